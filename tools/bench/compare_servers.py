@@ -1,16 +1,16 @@
 """Compares the speed of actd and etcd under the same load on this machine: `python -m tools.bench`.
 
-Each round starts a new cluster of three nodes for each server, one after the other, on the same disk. The results are
-medians of all rounds. Writes them as JSON, a Markdown table and a plot.
+A cluster of three nodes of each server runs on the same disk. They get each load in turns, because the speed of a
+shared machine changes within minutes. The results are medians of all rounds, as JSON, a Markdown table and a plot.
 """
 
 import os
-import shutil
 import signal
 import statistics
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from types import FrameType
 from typing import Annotated
@@ -19,10 +19,12 @@ import typer
 from rich.console import Console
 
 from tools.bench import loads, million_keys
+from tools.bench.api_server import start_api_server
+from tools.bench.go_programs import default_etcd, has_go
 from tools.bench.grpc_load import BenchFailed
 from tools.bench.load_table import CASES, Case
-from tools.bench.report import Report, Usage, million_table, table_of, write
-from tools.bench.targets import Actd, Etcd, Target, cpu_seconds, pss_bytes
+from tools.bench.report import Report, million_table, table_of, write
+from tools.bench.targets import Actd, Etcd, Target, Tls, cpu_seconds, pss_bytes
 
 app = typer.Typer(add_completion=False, help=__doc__)
 console = Console(width=max(Console().width, 150))
@@ -49,8 +51,8 @@ def fdatasync_p50_us(directory: Path) -> float:
     return statistics.median(times) * 1e6
 
 
-def measure_case(target: Target, case: Case, report: Report, usage: Usage) -> None:
-    """Run one case over gRPC against the leader. Check the result against the revision of the cluster.
+def measure_case(target: Target, case: Case, report: Report, api_server_url: str) -> None:
+    """Run one case against the leader or the API server. Check the result against the revision of the cluster.
 
     Raises:
         BenchFailed: a request failed, the revision does not match, or a server process ended.
@@ -60,35 +62,18 @@ def measure_case(target: Target, case: Case, report: Report, usage: Usage) -> No
     revision = target.revision()
     cpu = cpu_seconds(pids)
     with loads.busy_processes(loads.BUSY_PROCESSES if case.busy else 0):
-        figure = loads.varied(leader, case) if case.varied else loads.h2load(leader, case)
+        if case.in_go:
+            figure = loads.go(api_server_url if case.load.startswith("kubernetes") else target.load_url(leader), case)
+        else:
+            figure = loads.varied(leader, case) if case.varied else loads.h2load(leader, target.load_url(leader), case)
     cpu = cpu_seconds(pids) - cpu
-    usage.add(cpu, pss_bytes(pids))
+    report.usage[target.name].add(cpu, pss_bytes(pids))
     written = target.revision() - revision
-    if written != (case.requests if case.writes else 0):
+    if not case.in_go and written != (case.requests if case.writes else 0):
         raise BenchFailed(f"{target.name} {case.name}: {case.requests} requests moved the revision by {written}")
     if target.pids() != pids:
         raise BenchFailed(f"{target.name} {case.name}: a server process ended; see {target.directory}")
     report.add(target.name, case, figure._replace(cpu_us=cpu / case.requests * 1e6))
-
-
-def measure(target: Target, cases: list[Case], report: Report, *, with_zmq: bool) -> Usage:
-    """Run every case once against a new cluster. Return the resources that the server processes used for gRPC.
-
-    After a failure, data and logs are kept.
-    """
-    usage = Usage()
-    target.wipe()
-    try:
-        target.start()
-        loads.prepare(target.leader(), cases)
-        for case in cases:
-            measure_case(target, case, report, usage)
-        for case in [case for case in cases if not case.busy] if with_zmq and target.zmq else ():
-            report.add("actd zmq", case, loads.zmq(target.zmq[target.clients.index(target.leader())], case))
-    finally:
-        target.stop()
-    target.wipe()
-    return usage
 
 
 def wanted_cases(only: str, *, quick: bool) -> list[Case]:
@@ -120,18 +105,41 @@ def _stop_cleanly(_number: int, _frame: FrameType | None) -> None:
     raise SystemExit("stopped by a signal")
 
 
-def run_rounds(cases: list[Case], directory: Path, etcd: str, rounds: int, *, with_zmq: bool) -> Report:
-    """Run all rounds. The two servers take turns in running first."""
-    report = Report(rounds=rounds, etcd=version_of(etcd) if etcd else "", cores=os.cpu_count() or 0)
-    for number in range(rounds):
-        kinds: list[Target] = [Etcd(directory / "etcd", etcd)] if etcd else []
-        kinds.append(Actd(directory / "actd"))
-        for target in kinds if number % 2 == 0 else kinds[::-1]:
-            report.fdatasync_us.append(fdatasync_p50_us(directory))
-            usage = measure(target, cases, report, with_zmq=with_zmq)
-            report.usage.setdefault(target.name, []).append(usage)
-            console.print(f"round {number + 1} of {rounds}, {target.name}: {usage}")
-    return report
+def run_rounds(cases: list[Case], targets: list[Target], report: Report, api_server: str, *, with_zmq: bool) -> None:
+    """Start the clusters and add all rounds of each case to `report`. After a failure, data and logs are kept."""
+    api_server_urls: dict[Target, str] = {}
+    with ExitStack() as running:
+        for target in targets:
+            target.wipe()
+            running.callback(target.stop)
+            target.start()
+            loads.prepare(target.leader(), cases)
+        for case in cases:
+            if case.needs_api_server and not api_server_urls:
+                api_server_urls = {target: start_api_server(api_server, target) for target in targets}
+            report.fdatasync_us.append(fdatasync_p50_us(targets[0].directory))
+            for number in range(report.rounds):
+                for target in targets if number % 2 == 0 else targets[::-1]:
+                    measure_case(target, case, report, api_server_urls.get(target, ""))
+                    if with_zmq and target.name == "actd" and not (case.busy or case.in_go):
+                        endpoint = target.zmq[target.clients.index(target.leader())]
+                        report.add("actd zmq", case, loads.zmq(endpoint, case))
+            console.print(f"measured {case.name}")
+    for target in targets:
+        target.wipe()
+
+
+def possible_cases(cases: list[Case], tls: Tls, api_server: str) -> list[Case]:
+    """Return the cases whose programs are installed and support `tls`; print the others."""
+    impossible = {
+        "without Go": [case for case in cases if case.in_go and not has_go()],
+        "without --kube-apiserver": [case for case in cases if case.needs_api_server and not api_server],
+        "with TLS": [case for case in cases if (case.varied or case.needs_api_server) and tls is not Tls.NONE],
+    }
+    for reason, omitted in impossible.items():
+        if omitted:
+            console.print(f"not measured {reason}: {', '.join(dict.fromkeys(case.load for case in omitted))}")
+    return [case for case in cases if not any(case in omitted for omitted in impossible.values())]
 
 
 @app.command()
@@ -141,7 +149,10 @@ def bench(
         str, typer.Option(help="cases or loads, separated by commas, e.g. 'put 64,range'; default: all")
     ] = "",
     quick: Annotated[bool, typer.Option("--quick", help="a tenth of the requests and keys, for a quick test")] = False,
-    etcd: Annotated[str, typer.Option(help="etcd binary; default: the one on PATH")] = "",
+    etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.1, built with Go, or the one on PATH")] = "",
+    baseline: Annotated[Path | None, typer.Option(help="another checkout of actd, to measure a change")] = None,
+    tls: Annotated[Tls, typer.Option(help="the connections that use TLS")] = Tls.NONE,
+    kube_apiserver: Annotated[str, typer.Option(help="kube-apiserver binary, for the loads of Kubernetes")] = "",
     skip_etcd: Annotated[bool, typer.Option("--skip-etcd", help="measure only actd")] = False,
     skip_zmq: Annotated[bool, typer.Option("--skip-zmq", help="omit the ZeroMQ client")] = False,
     skip_million: Annotated[bool, typer.Option("--skip-million", help="omit the test with a million keys")] = False,
@@ -158,18 +169,18 @@ def bench(
 
     `--only` omits the test with a million keys.
     """
-    binary = "" if skip_etcd else etcd or shutil.which("etcd") or ""
-    if not binary and not skip_etcd:
-        console.print("no etcd on PATH (Debian: apt-get install etcd-server); use --etcd or --skip-etcd", style="red")
-        raise typer.Exit(2)
     signal.signal(signal.SIGTERM, _stop_cleanly)
-    cases = [] if million_only else wanted_cases(only, quick=quick)
+    cases = [] if million_only else possible_cases(wanted_cases(only, quick=quick), tls, kube_apiserver)
     keys = keys // QUICK_SHARE if quick else keys
     directory = directory.resolve()
     try:
-        rounds = rounds if cases else 0
-        found = run_rounds(cases, directory, binary, rounds, with_zmq=not skip_zmq)
+        binary = "" if skip_etcd else etcd or default_etcd()
+        found = Report(rounds if cases else 0, version_of(binary) if binary else "", os.cpu_count() or 0, tls)
         if cases:
+            targets: list[Target] = [Actd(directory / "actd", tls)]
+            targets += [Etcd(directory / "etcd", binary, tls)] if binary else []
+            targets += [Actd(directory / "baseline", tls, baseline.resolve())] if baseline else []
+            run_rounds(cases, targets, found, kube_apiserver, with_zmq=not skip_zmq and tls is Tls.NONE)
             console.print(table_of(cases, found))
         if million_only or not (only or skip_million):
             found.fdatasync_us.append(fdatasync_p50_us(directory))

@@ -35,6 +35,16 @@ class Case(NamedTuple):
         """Whether other processes use the CPUs meanwhile."""
         return self.load.endswith("busy")
 
+    @property
+    def in_go(self) -> bool:
+        """Whether `go_client/` has this load."""
+        return self.load.startswith(("go ", "kubernetes "))
+
+    @property
+    def needs_api_server(self) -> bool:
+        """Whether a Kubernetes API server uses the cluster meanwhile."""
+        return "kubernetes" in self.load
+
 
 LOADS: Final = ("put", "put varied", "range", "range varied", "range serializable")
 SIZES: Final = ((1, 1500), (16, 12_000), (64, 24_000), (1000, 60_000))
@@ -43,4 +53,16 @@ SIZES_BUSY: Final = ((1, 400), (16, 3200), (64, 6400))
 CASES: Final = (
     *(Case(load, *size) for load in LOADS for size in SIZES),
     *(Case("put busy", *size) for size in SIZES_BUSY),
+    Case("go put", 1, 1000),
+    *(Case("go guarded update", *size) for size in ((1, 1000), (50, 6000))),
+    *(Case("go get", *size) for size in ((1, 2000), (50, 20_000))),
+    Case("go keep-alive", 100, 40_000),
+    Case("go watch delay", 1, 1000),
+    Case("go watch events", 300, 150_000),
+    Case("go put beside kubernetes", 1, 1000),
+    *(
+        Case(f"kubernetes {verb}", *size)
+        for size in ((1, 400), (50, 1500))
+        for verb in ("create", "get", "update", "delete")
+    ),
 )

@@ -1,4 +1,4 @@
-"""The loads: h2load for gRPC, `grpc_load` for varied keys, and the actd client for ZeroMQ.
+"""The loads: h2load for gRPC, `grpc_load` for varied keys, `go_client/`, and the actd client for ZeroMQ.
 
 Each returns requests per second, p50 and p99. A load with failed, empty or lost responses raises an error instead.
 """
@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from actors.supervisor.child_process import die_with_parent
 from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench import grpc_load
+from tools.bench.go_programs import go_client
 from tools.bench.grpc_load import BenchFailed
 from tools.bench.load_table import Case
 
@@ -75,8 +76,8 @@ def body_of(case: Case) -> bytes:
     return rpc.RangeRequest(key=KEY, serializable=case.serializable).SerializeToString()
 
 
-def h2load(address: str, case: Case) -> Measurement:
-    """Run one case with h2load against `address`.
+def h2load(address: str, url: str, case: Case) -> Measurement:
+    """Run one case with h2load against `url`; `address` is the same member's client port without TLS.
 
     Raises:
         BenchFailed: h2load is not installed, or a response is missing or incomplete.
@@ -95,7 +96,7 @@ def h2load(address: str, case: Case) -> Measurement:
         data.write_bytes(b"\0" + struct.pack(">I", len(body)) + body)
         command = [binary, "-n", str(case.requests), "-c", str(connections), "-m", str(streams), "-d", str(data)]
         command += ["-H", "content-type: application/grpc", "-H", "te: trailers", "--log-file", str(log)]
-        command.append(f"http://{address}{path}")
+        command.append(url + path)
         text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
         return h2load_measurement(case, text, log.read_text(), 5 + len(answer) if answer else 0)
 
@@ -135,19 +136,23 @@ def varied(address: str, case: Case) -> Measurement:
     connections, streams = INFLIGHT[case.inflight]
     method = "Put" if case.writes else "Range"
     arguments: list[str | int] = [address, method, connections, streams, case.requests, KEYS_VARIED, VALUE_BYTES]
-    return _run("tools.bench.grpc_load", arguments, case)
+    return _run([sys.executable, "-m", "tools.bench.grpc_load", *arguments], case)
 
 
 def zmq(endpoint: str, case: Case) -> Measurement:
     """Run one case with one Python process over ZeroMQ."""
-    return _run("tools.bench.zmq_load", [endpoint, case.load, case.inflight, case.requests], case)
+    return _run([sys.executable, "-m", "tools.bench.zmq_load", endpoint, case.load, case.inflight, case.requests], case)
 
 
-def _run(module: str, arguments: list[str | int], case: Case) -> Measurement:
-    command = [sys.executable, "-m", module, *(str(argument) for argument in arguments)]
-    done = subprocess.run(command, check=False, capture_output=True, text=True)
+def go(url: str, case: Case) -> Measurement:
+    """Run one case of `go_client/` against a member or an API server."""
+    return _run([go_client(), url, case.load.removesuffix(" beside kubernetes"), case.inflight, case.requests], case)
+
+
+def _run(command: list[str | int], case: Case) -> Measurement:
+    done = subprocess.run([str(word) for word in command], check=False, capture_output=True, text=True)
     if done.returncode:
-        raise BenchFailed(f"{case.name}: {module}: {done.stderr.strip()[-1000:]}")
+        raise BenchFailed(f"{case.name}: {done.stderr.strip()[-1000:]}")
     measured = json.loads(done.stdout)
     if measured["failed"] or measured["answered"] != case.requests:
         raise BenchFailed(

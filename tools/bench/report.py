@@ -2,6 +2,7 @@
 
 import json
 import statistics
+from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -10,15 +11,16 @@ from rich.table import Table
 
 from tools.bench.load_table import Case
 from tools.bench.loads import Measurement
+from tools.bench.targets import Tls
 
 TARGETS = ("etcd", "actd", "actd zmq")
 COLUMNS = ("case, in flight", "etcd/s", "actd/s", "ratio", "etcd p50/p99 ms", "actd p50/p99 ms", "etcd CPU µs",
-           "actd CPU µs", "actd zmq/s", "zmq ratio")  # fmt: skip
+           "actd CPU µs", "actd zmq/s", "zmq ratio", "ratio to baseline")  # fmt: skip
 
 
 @dataclass(slots=True)
 class Usage:
-    """CPU time of all server processes for the gRPC cases of one round, and their maximum memory."""
+    """CPU time of all server processes for all cases and rounds, and their maximum memory."""
 
     cpu_s: float = 0.0
     pss_bytes_peak: int = 0
@@ -39,10 +41,11 @@ class Report:
     rounds: int
     etcd: str
     cores: int
+    tls: Tls = Tls.NONE
     fdatasync_us: list[float] = field(default_factory=list)
     measurements: dict[str, dict[str, list[Measurement]]] = field(default_factory=dict)
     """By server, then by case: one measurement per round."""
-    usage: dict[str, list[Usage]] = field(default_factory=dict)
+    usage: defaultdict[str, Usage] = field(default_factory=lambda: defaultdict(Usage))
     million: dict[str, dict[str, float]] = field(default_factory=dict)
 
     def add(self, target: str, case: Case, figure: Measurement) -> None:
@@ -56,11 +59,18 @@ class Report:
             return None
         return Measurement(*(statistics.median(part) for part in zip(*found, strict=True)))
 
+    def ratio(self, target: str, base: str, case: Case) -> float | None:
+        """Return the median of the ratios of two servers' rates in each round, or None if one was not measured."""
+        ours, theirs = (self.measurements.get(name, {}).get(case.name) for name in (target, base))
+        if not ours or not theirs:
+            return None
+        return statistics.median(one.per_s / other.per_s for one, other in zip(ours, theirs, strict=True))
+
     @property
     def title(self) -> str:
         """The conditions of the measurement."""
         parts = [f"median of {self.rounds} interleaved rounds"] if self.rounds else []
-        parts += [self.etcd, f"{self.cores} cores"]
+        parts += [self.etcd, f"{self.cores} cores", "" if self.tls is Tls.NONE else f"TLS: {self.tls}"]
         if self.fdatasync_us:
             parts.append(f"fdatasync p50 {statistics.median(self.fdatasync_us):.0f} µs")
         return ", ".join(part for part in parts if part)
@@ -70,8 +80,8 @@ def _rate(figure: Measurement | None) -> str:
     return f"{figure.per_s:,.0f}" if figure else "-"
 
 
-def _ratio(ours: Measurement | None, base: Measurement | None) -> str:
-    return f"{ours.per_s / base.per_s:.2f}" if ours and base else "-"
+def _ratio(ratio: float | None) -> str:
+    return f"{ratio:.2f}" if ratio else "-"
 
 
 def _times(figure: Measurement | None) -> str:
@@ -85,17 +95,16 @@ def _cpu(figure: Measurement | None) -> str:
 def row_of(case: Case, report: Report) -> list[str]:
     """Return one row. A dash stands for a missing value."""
     etcd, actd, zmq = (report.median(target, case) for target in TARGETS)
-    cells = [case.name, _rate(etcd), _rate(actd), _ratio(actd, etcd), _times(etcd), _times(actd), _cpu(etcd)]
-    return [*cells, _cpu(actd), _rate(zmq), _ratio(zmq, etcd)]
+    return [
+        *(case.name, _rate(etcd), _rate(actd), _ratio(report.ratio("actd", "etcd", case))),
+        *(_times(etcd), _times(actd), _cpu(etcd), _cpu(actd)),
+        *(_rate(zmq), _ratio(report.ratio("actd zmq", "etcd", case)), _ratio(report.ratio("actd", "baseline", case))),
+    ]
 
 
 def usage_lines(report: Report) -> list[str]:
-    """Return one line per server with the medians of CPU time and memory."""
-    return [
-        f"{target}: {statistics.median(one.cpu_s for one in used):.1f} CPU s per round, "
-        f"{statistics.median(one.pss_bytes_peak for one in used) / 2**20:.0f} MiB PSS at most, all server processes"
-        for target, used in report.usage.items()
-    ]
+    """Return one line per server with CPU time and memory."""
+    return [f"{target}: {used}, all server processes" for target, used in report.usage.items()]
 
 
 def table_of(cases: list[Case], report: Report) -> Table:
@@ -161,7 +170,7 @@ def as_json(report: Report) -> dict[str, Any]:
             for target, by_case in report.measurements.items()
         },
         "usage": {
-            target: [{"cpu_s": one.cpu_s, "pss_bytes_peak": one.pss_bytes_peak} for one in used]
+            target: {"cpu_s": used.cpu_s, "pss_bytes_peak": used.pss_bytes_peak}
             for target, used in report.usage.items()
         },
         "million": report.million,

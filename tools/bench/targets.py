@@ -9,16 +9,27 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
+from enum import StrEnum
 from pathlib import Path
 
 import psutil
 
 from actors.supervisor.child_process import die_with_parent
+from actors.tls.make_certificates import issue, write_pair
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.cluster.shared_machine import free_ports
 from tools.bench.grpc_load import unary
+from tools.compile.import_compiled import ROOT
 
 START_TIMEOUT_S = 60.0
+
+
+class Tls(StrEnum):
+    """Which connections use TLS. Each member also has a client port without it, to check the results."""
+
+    NONE = "none"
+    CLIENTS = "clients"
+    ALL = "all"
 
 
 class Target(ABC):
@@ -26,10 +37,16 @@ class Target(ABC):
 
     name = ""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, tls: Tls) -> None:
         self.directory = directory
+        self.tls = tls
         self.processes: list[subprocess.Popen[bytes]] = []
-        self.clients: list[str] = []
+        self._client_processes: list[subprocess.Popen[bytes]] = []
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(9)]
+        self.clients = addresses[:3]
+        self._secure_urls = [f"https://{address}" for address in addresses[3:6]]
+        self._peers = addresses[6:]
+        self._peer_urls = [f"{'https' if tls is Tls.ALL else 'http'}://{address}" for address in self._peers]
         self.zmq: list[str] = []
         self.version = ""
 
@@ -41,6 +58,18 @@ class Target(ABC):
                 root = psutil.Process(process.pid)
                 found += [root.pid, *(child.pid for child in root.children(recursive=True))]
         return found
+
+    def certificate_files(self) -> tuple[Path, Path]:
+        """Return the files of a self-signed certificate for servers and clients, and of its key."""
+        files = self.directory / "bench.crt", self.directory / "bench.key"
+        if not files[0].exists():
+            self.directory.mkdir(parents=True, exist_ok=True)
+            write_pair(issue(None, "bench", ["127.0.0.1"], 30, server=True, client=True), *files)
+        return files
+
+    def load_url(self, client: str) -> str:
+        """Return the URL for loads of the member that serves `client`."""
+        return f"http://{client}" if self.tls is Tls.NONE else self._secure_urls[self.clients.index(client)]
 
     def start(self) -> None:
         """Start the cluster and wait for a leader."""
@@ -64,6 +93,10 @@ class Target(ABC):
 
     def stop(self) -> None:
         """Stop all processes."""
+        while self._client_processes:
+            client = self._client_processes.pop()
+            client.kill()
+            client.wait()
         for process in self.processes:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGTERM)
@@ -79,13 +112,15 @@ class Target(ABC):
         """Delete the data."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def spawn(self, command: list[str]) -> None:
-        """Start one process in its own process group. It ends with this process."""
+    def spawn(self, command: list[str], checkout: Path = ROOT, *, is_client: bool = False) -> None:
+        """Start one process in its own process group. It ends with this process. Clients are not in `pids`."""
         self.directory.mkdir(parents=True, exist_ok=True)
         follow = functools.partial(die_with_parent, os.getpid(), signal.SIGTERM)
-        with (self.directory / f"log-{len(self.processes)}").open("ab") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True, preexec_fn=follow)
-        self.processes.append(process)
+        with (self.directory / f"log-{'client' if is_client else len(self.processes)}").open("ab") as log:
+            process = subprocess.Popen(
+                command, cwd=checkout, stdout=log, stderr=log, start_new_session=True, preexec_fn=follow
+            )
+        (self._client_processes if is_client else self.processes).append(process)
 
     def leader(self) -> str:
         """Wait for a leader and return its client address."""
@@ -115,16 +150,16 @@ class Target(ABC):
 
 
 class Actd(Target):
-    """Three nodes of actd from this checkout."""
+    """Three nodes of actd from a checkout."""
 
     name = "actd"
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
-        ports = free_ports(9)
-        self.clients = [f"127.0.0.1:{port}" for port in ports[:3]]
-        self.zmq = [f"tcp://127.0.0.1:{port}" for port in ports[6:]]
-        self._ports = ports
+    def __init__(self, directory: Path, tls: Tls = Tls.NONE, checkout: Path = ROOT) -> None:
+        super().__init__(directory, tls)
+        self.zmq = [f"tcp://127.0.0.1:{port}" for port in free_ports(3)]
+        self._checkout = checkout
+        if checkout != ROOT:
+            self.name = "baseline"
 
     def spawn_all(self) -> None:
         """Start one launcher with its own cluster file."""
@@ -134,13 +169,27 @@ class Actd(Target):
             lines += [
                 "[[nodes]]",
                 f'name = "n{number + 1}"',
-                f'client = "127.0.0.1:{self._ports[number]}"',
-                f'peer = "127.0.0.1:{self._ports[3 + number]}"',
-                f'zmq = "127.0.0.1:{self._ports[6 + number]}"',
+                f'client = "{self.clients[number]}"',
+                f'peer = "{self._peers[number]}"',
+                f'zmq = "{self.zmq[number].removeprefix("tcp://")}"',
+                *self._tls_lines(number),
             ]
         file = self.directory / "cluster.toml"
         file.write_text("\n".join(lines))
-        self.spawn([sys.executable, "-m", "tools.launch", str(file), "--log-level", "warning"])
+        self.spawn([sys.executable, "-m", "tools.launch", str(file), "--log-level", "warning"], self._checkout)
+
+    def _tls_lines(self, number: int) -> list[str]:
+        if self.tls is Tls.NONE:
+            return []
+        certificate, key = self.certificate_files()
+        files = f'cert_file = "{certificate}", key_file = "{key}"'
+        lines = [
+            f'listen_client_urls = ["http://{self.clients[number]}", "{self._secure_urls[number]}"]',
+            f"client_transport_security = {{{files}}}",
+        ]
+        if self.tls is Tls.ALL:
+            lines.append(f'peer_transport_security = {{{files}, trusted_ca_file = "{certificate}"}}')
+        return lines
 
     def restart(self, client: str) -> None:
         """Kill the node's actors. Its supervisor restarts them."""
@@ -154,15 +203,13 @@ class Actd(Target):
 
 
 class Etcd(Target):
-    """Three nodes of the etcd on PATH."""
+    """Three nodes of etcd."""
 
     name = "etcd"
 
-    def __init__(self, directory: Path, binary: str) -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, binary: str, tls: Tls = Tls.NONE) -> None:
+        super().__init__(directory, tls)
         self._binary = binary
-        self._ports = free_ports(6)
-        self.clients = [f"127.0.0.1:{port}" for port in self._ports[:3]]
 
     def spawn_all(self) -> None:
         """Start three processes with etcd's defaults and a quota that is sufficient for a million keys."""
@@ -178,14 +225,23 @@ class Etcd(Target):
         self.processes[number] = self.processes.pop()
 
     def _command(self, number: int) -> list[str]:
-        peers = ",".join(f"e{each + 1}=http://127.0.0.1:{self._ports[3 + each]}" for each in range(3))
-        client, peer = (f"http://127.0.0.1:{port}" for port in (self._ports[number], self._ports[3 + number]))
+        members = ",".join(f"e{each + 1}={url}" for each, url in enumerate(self._peer_urls))
+        client, peer = f"http://{self.clients[number]}", self._peer_urls[number]
         name = f"e{number + 1}"
+        tls_flags: list[str] = []
+        if self.tls is not Tls.NONE:
+            certificate, key = self.certificate_files()
+            client += f",{self._secure_urls[number]}"
+            tls_flags += [f"--cert-file={certificate}", f"--key-file={key}"]
+            if self.tls is Tls.ALL:
+                tls_flags += [f"--peer-cert-file={certificate}", f"--peer-key-file={key}"]
+                tls_flags.append(f"--peer-trusted-ca-file={certificate}")
         return [
             *(self._binary, "--name", name, "--data-dir", str(self.directory / name)),
             *("--listen-client-urls", client, "--advertise-client-urls", client),
             *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-            *("--initial-cluster", peers, "--log-level", "error", "--quota-backend-bytes", str(8 << 30)),
+            *("--initial-cluster", members, "--log-level", "error", "--quota-backend-bytes", str(8 << 30)),
+            *tls_flags,
         ]
 
 

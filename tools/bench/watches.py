@@ -6,7 +6,6 @@ the events are checked: each once and in order, also if the follower restarts me
 
 import asyncio
 import json
-import shutil
 import statistics
 import sys
 import time
@@ -20,6 +19,7 @@ from rich.console import Console
 
 from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench import grpc_load
+from tools.bench.go_programs import default_etcd
 from tools.bench.grpc_load import BenchFailed
 from tools.bench.lease_expiry import expiry
 from tools.bench.targets import Actd, Etcd, Target, pss_bytes
@@ -191,12 +191,8 @@ def bench(
     if unknown := [name for name in names if name not in LOADS]:
         raise typer.BadParameter(f"there is no load {unknown[0]!r}; the loads are {', '.join(CASES)}")
     directory = directory.resolve()
-    binary = shutil.which("etcd")
-    if binary is None and not skip_etcd:
-        console.print("no etcd on PATH (Debian: apt-get install etcd-server); use --skip-etcd", style="red")
-        raise typer.Exit(2)
     try:
-        theirs = measure(Etcd(directory / "etcd", binary), names) if binary and not skip_etcd else {}
+        theirs = {} if skip_etcd else measure(Etcd(directory / "etcd", default_etcd()), names)
         ours = measure(Actd(directory / "actd"), names)
     except BenchFailed as failed:
         console.print(f"{failed}\ndata and logs are in {directory}", style="red", markup=False)

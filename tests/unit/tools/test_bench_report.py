@@ -55,10 +55,10 @@ def test_incomplete_response_fails_benchmark(text: str, log: str, expected: str)
         h2load_measurement(RANGE, text, log, 10)
 
 
-def test_ratio_uses_medians() -> None:
-    """One slow round does not change the ratio."""
+def test_ratio_is_median_of_ratios_of_rounds() -> None:
+    """A round in which one server is slow does not change it."""
     cells = dict(zip(COLUMNS, row_of(PUT, report(etcd=[100, 1, 110], actd=[300, 200, 9])), strict=True))
-    assert (cells["etcd/s"], cells["actd/s"], cells["ratio"]) == ("100", "200", "2.00")
+    assert (cells["etcd/s"], cells["actd/s"], cells["ratio"]) == ("100", "200", "3.00")
     assert cells["actd p50/p99 ms"] == "5.00 / 10.00"
 
 
@@ -89,7 +89,7 @@ def test_title_contains_conditions_of_measurement() -> None:
 def test_report_is_written_as_json_markdown_and_plot(tmp_path: Path) -> None:
     """JSON contains the values of every round."""
     made = report(etcd=[100, 120, 110], actd=[300, 200, 250])
-    made.usage["actd"] = [Usage(2.0, 3 << 20), Usage(4.0, 5 << 20)]
+    made.usage["actd"] = Usage(3.0, 4 << 20)
     made.million = {"etcd": {"load, puts/s": 1.0}, "actd": {"load, puts/s": 2.5}}
     written = write([PUT], 1000, made, tmp_path / "deep" / "bench.json")
     assert [path.name for path in written] == ["bench.json", "bench.md", "bench.png"]
@@ -99,7 +99,7 @@ def test_report_is_written_as_json_markdown_and_plot(tmp_path: Path) -> None:
     assert "| 1,000 keys of 256 bytes | etcd | actd | ratio |" in written[1].read_text()
     assert "| load, puts/s | 1.00 | 2.50 | 2.50 |" in written[1].read_text()
     assert million_table(1000, made).row_count == 1
-    assert "actd: 3.0 CPU s per round, 4 MiB PSS at most" in written[1].read_text()
+    assert "actd: 3.0 CPU s, 4 MiB PSS at most" in written[1].read_text()
     assert written[2].read_bytes().startswith(b"\x89PNG")
     assert table_of([PUT], made).row_count == 1
     assert markdown([], 1000, report()).count("|") == 0
@@ -118,7 +118,7 @@ def test_cases_are_selected_by_name_or_load() -> None:
 @pytest.mark.parametrize("case", [*CASES, *map(shortened, CASES)], ids=lambda case: f"{case.name} of {case.requests}")
 def test_requests_divide_evenly_among_connections(case: Case) -> None:
     """Otherwise the number of requests would differ from the number of responses."""
-    connections, streams = INFLIGHT[case.inflight]
+    connections, streams = (1, case.inflight) if case.in_go else INFLIGHT[case.inflight]
     assert connections * streams == case.inflight
     assert case.requests > 0
     assert case.requests % case.inflight == 0

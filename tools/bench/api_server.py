@@ -1,0 +1,49 @@
+"""A Kubernetes API server that stores its objects in a measured cluster."""
+
+import ssl
+import time
+import urllib.request
+from contextlib import suppress
+from typing import Final
+
+from testing.chaos.cluster.shared_machine import free_ports
+from tools.bench.grpc_load import BenchFailed
+from tools.bench.targets import START_TIMEOUT_S, Target
+
+TOKEN: Final = "bench"  # noqa: S105 - `go_client/kubernetes_loads.go` sends it
+
+
+def start_api_server(program: str, target: Target) -> str:
+    """Start kube-apiserver with all members as its endpoints, and return its URL. It stops with `target`.
+
+    Raises:
+        BenchFailed: it does not become ready.
+    """
+    (port,) = free_ports(1)
+    certificate, key = target.certificate_files()
+    tokens = target.directory / "tokens.csv"
+    tokens.write_text(f"{TOKEN},bench,bench,system:masters\n")
+    flags = {
+        "etcd-servers": ",".join(f"http://{client}" for client in target.clients),
+        "bind-address": "127.0.0.1",
+        "secure-port": port,
+        "advertise-address": "127.0.0.1",
+        "endpoint-reconciler-type": "none",
+        "tls-cert-file": certificate,
+        "tls-private-key-file": key,
+        "token-auth-file": tokens,
+        "service-account-issuer": "bench",
+        "service-account-key-file": certificate,
+        "service-account-signing-key-file": key,
+        "service-cluster-ip-range": "10.96.0.0/16",
+    }
+    target.spawn([program, *(f"--{name}={value}" for name, value in flags.items())], is_client=True)
+    url = f"https://127.0.0.1:{port}"
+    context = ssl.create_default_context(cafile=certificate)
+    ready = urllib.request.Request(f"{url}/readyz", headers={"Authorization": f"Bearer {TOKEN}"})  # noqa: S310
+    until = time.monotonic() + START_TIMEOUT_S
+    while time.monotonic() < until:
+        with suppress(OSError), urllib.request.urlopen(ready, timeout=5, context=context):  # noqa: S310
+            return url
+        time.sleep(0.2)
+    raise BenchFailed(f"the API server on {target.name} is not ready; see {target.directory}")
