@@ -49,6 +49,7 @@ class Target(ABC):
         self._peer_urls = [f"{'https' if tls is Tls.ALL else 'http'}://{address}" for address in self._peers]
         self.zmq: list[str] = []
         self.version = ""
+        self._last_leader = ""
 
     def pids(self) -> list[int]:
         """Return the ids of all server processes."""
@@ -123,13 +124,16 @@ class Target(ABC):
         (self._client_processes if is_client else self.processes).append(process)
 
     def leader(self) -> str:
-        """Wait for a leader and return its client address."""
+        """Wait for a leader and return its client address.
+
+        The last leader is asked first, because a follower of actd that serves a client is not lazy (decision 21).
+        """
         until = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < until:
-            for address in self.clients:
+            for address in sorted(self.clients, key=lambda each: each != self._last_leader):
                 status = self._status(address)
                 if status is not None and status.leader and status.leader == status.header.member_id:
-                    self.version = status.version
+                    self.version, self._last_leader = status.version, address
                     return address
             time.sleep(0.05)
         raise RuntimeError(f"{self.name} has no leader after {START_TIMEOUT_S:.0f} s; see {self.directory}")
