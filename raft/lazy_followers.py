@@ -1,8 +1,8 @@
-"""Which followers get their entries late, because the quorum does not need them.
+"""Which followers get their entries and read rounds late, because the quorum does not need them.
 
 A write needs the disks of a majority. An append costs as much for a follower outside that quorum as for one inside it.
 So the leader delays entries for these lazy followers and sends more of them in one append. If a lazy follower's reply
-commits an entry, a quorum follower was slower: the leader then chooses again.
+commits an entry or confirms a read, a quorum follower was slower: the leader then chooses again.
 
 Invariants: the leader and the followers that are not lazy form a quorum; in a joint configuration no voter is lazy;
 entries wait at most `lazy_replication_delay_ms`. They do not wait if the follower serves clients, is the target of a
@@ -24,7 +24,8 @@ def choose_lazy_followers(state: MemberState) -> None:
     needed = len(leading.progress) if configuration.outgoing else majority
     # Among equals, quorum followers stay quorum followers.
     ranked = sorted(
-        leading.progress.values(), key=lambda each: (not _ready(state, each), -each.matched, each.lazy, each.member)
+        leading.progress.values(),
+        key=lambda each: (not _ready(state, each), -each.matched, -each.round_acked, each.lazy, each.member),
     )
     for progress in ranked:
         voter = configuration.is_voter(progress.member)

@@ -30,6 +30,8 @@ class LeaderState:
 
     lazy_append_due: Millis | None = None
     """When lazy followers get the entries that were delayed for them; None: there are none."""
+    lazy_round_due: Millis | None = None
+    """When lazy followers get the latest read round; None: they have it."""
 
     def clear_commit_update_due(self) -> None:
         """Set `commit_update_due` to None.
@@ -69,4 +71,6 @@ class LeaderState:
             due = self.commit_update_due
         if self.lazy_append_due is not None and self.lazy_append_due < due:
             due = self.lazy_append_due
+        if self.lazy_round_due is not None and self.lazy_round_due < due:
+            due = self.lazy_round_due
         return due

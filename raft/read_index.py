@@ -14,6 +14,7 @@ from typing import NamedTuple
 from protocol.errors import ErrorCode
 from protocol.messages.peer import ForwardLeaseRequestsReply, PeerMessage, ReadIndexReply, RequestReadIndex
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
+from raft.leader_state import LeaderState
 from raft.member_state import FAR_FUTURE, MemberState
 from raft.quorum import VoteResult, vote_result
 
@@ -212,12 +213,12 @@ class ReadIndexQueue:
             ]
             self.round_acknowledged()
 
-    def round_acknowledged(self) -> None:
-        """Release every read whose round a majority has answered."""
+    def round_acknowledged(self) -> bool:
+        """Release every read whose round a majority has answered; return whether there was one."""
         state = self._state
         leading = state.leading
         if leading is None or not self._unconfirmed:
-            return
+            return False
         kept: list[PendingRead] = []
         confirmed: dict[int, bool] = {}
         for waiting in self._unconfirmed:
@@ -232,26 +233,43 @@ class ReadIndexQueue:
             elif waiting.requester == NO_MEMBER:
                 self.released.append(ReleasedRead(waiting.index, waiting.batch_number, waiting.data))
             else:
-                leading.expect_commit(waiting.requester, waiting.index)
-                reply = ReadIndexReply(term=state.term, context=waiting.context, index=waiting.index, code=0)
-                state.send(waiting.requester, reply)
+                self._reply(leading, waiting.requester, waiting.context, waiting.index)
+        has_released = len(kept) < len(self._unconfirmed)
         self._unconfirmed = kept
+        return has_released
+
+    def _reply(self, leading: LeaderState, requester: MemberId, context: int, index: Index) -> None:
+        leading.expect_commit(requester, index)
+        self._state.send(requester, ReadIndexReply.make(term=self._state.term, context=context, index=index, code=0))
 
     def _is_confirmed(self, number: int) -> bool:
         """Whether a majority has answered round `number` or a later one."""
         state = self._state
         leading = state.leading
         assert leading is not None, "only a leader counts replies"
-        votes = {member: True for member, progress in leading.progress.items() if progress.round_acked >= number}
+        return self._is_quorum([each.member for each in leading.progress.values() if each.round_acked >= number])
+
+    def _is_quorum(self, followers: list[MemberId]) -> bool:
+        """Whether these followers and this member are a majority."""
+        state = self._state
+        votes = dict.fromkeys(followers, True)
         votes[state.member] = True
-        configuration = state.configuration
-        return vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON
+        return vote_result(state.configuration.voters, state.configuration.outgoing, votes) is VoteResult.WON
 
     def on_request_read_index(self, sender: MemberId, message: PeerMessage) -> None:
-        """Queue a follower's request; the reply follows when a round has confirmed this leader."""
+        """Reply to a follower's request when a majority has confirmed this leader.
+
+        The follower has sent the request after its reads arrived. So a request of this term shows the same as a reply
+        to a new round: the follower was in no later term then. Of three voters, no other is needed.
+        """
         assert isinstance(message, RequestReadIndex), f"{message.kind} reached on_request_read_index"
-        if self._state.leading is None:
+        state = self._state
+        leading = state.leading
+        if leading is None:
             self._refuse_member(sender, message.context)
+            return
+        if message.term == state.term and state.commit >= leading.first_own_index and self._is_quorum([sender]):
+            self._reply(leading, sender, message.context, state.commit)
             return
         if len(self._unconfirmed) >= READS_QUEUED_MAX:
             return

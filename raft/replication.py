@@ -63,7 +63,7 @@ class Replication:
                 state.log_event("quorum_inactive", {"term": state.term})
                 self._elections.become_follower(state.term, NO_MEMBER, Cause.STEPPED_DOWN)
                 return
-        self.send_heartbeats()
+        self._send_heartbeats(leading, to_lazy_followers=True)
         for progress in leading.progress.values():
             self._retry_lost_appends(progress)
         lazy_followers.replace_silent_quorum_followers(state)
@@ -81,13 +81,17 @@ class Replication:
         configuration = state.configuration
         return vote_result(configuration.voters, configuration.outgoing, active) is VoteResult.WON
 
-    def send_heartbeats(self) -> None:
-        """Send every follower a heartbeat with the latest read round."""
+    def _send_heartbeats(self, leading: LeaderState, *, to_lazy_followers: bool) -> None:
+        """Send followers a heartbeat with the latest read round."""
         state = self._state
-        leading = state.leading
-        assert leading is not None, "only a leader sends heartbeats"
         leading.round_wanted = False
+        if to_lazy_followers:
+            leading.lazy_round_due = None
         for member, progress in leading.progress.items():
+            if progress.lazy and not to_lazy_followers:
+                if leading.lazy_round_due is None:
+                    leading.lazy_round_due = Millis(state.now + state.config.lazy_replication_delay_ms)
+                continue
             commit = Index(min(progress.matched, state.commit))
             state.send(member, Heartbeat(term=state.term, commit=commit, round=leading.round))
             progress.commit_sent = max(progress.commit_sent, commit)
@@ -125,8 +129,9 @@ class Replication:
         state = self._state
         leading = state.leading
         assert leading is not None, "only a leader sends appends"
-        if leading.round_wanted:
-            self.send_heartbeats()
+        is_lazy_round_due = leading.lazy_round_due is not None and state.now >= leading.lazy_round_due
+        if leading.round_wanted or is_lazy_round_due:
+            self._send_heartbeats(leading, to_lazy_followers=is_lazy_round_due)
         # Followers with the same next index share a message, which is encoded once.
         built: dict[Index, AppendEntries] = {}
         commit_only: dict[Index, AppendEntries] = {}
@@ -308,7 +313,8 @@ class Replication:
             progress.serving_clients_until = Millis(state.now + state.config.election_timeout_ms)
         if message.round > progress.round_acked:
             progress.round_acked = message.round
-            self._reads.round_acknowledged()
+            if self._reads.round_acknowledged() and progress.lazy:
+                lazy_followers.choose_lazy_followers(state)  # a quorum follower was slower than this one
         self._retry_lost_appends(progress)
 
     def advance_commit(self) -> None:

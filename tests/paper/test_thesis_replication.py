@@ -439,6 +439,36 @@ def test_follower_requests_read_index_once_per_turn() -> None:
     assert [(read.batch_number, read.index) for read in follower.reads] == [(1, 2), (2, 2), (3, 2)]
 
 
+@pytest.mark.parametrize(
+    ("size", "learners", "terms_behind", "needs_round"),
+    [(3, (), 0, False), (3, (), 1, True), (4, (2,), 0, True), (4, (), 0, True), (5, (), 0, True)],
+)
+def test_request_of_voter_confirms_leader_of_its_term(
+    size: int, learners: tuple[int, ...], terms_behind: int, needs_round: bool
+) -> None:
+    """If the leader and the requesting follower are a majority, the read needs no heartbeats (section 6.4, step 3)."""
+    cluster = CoreCluster(size, learners=learners)
+    leader = cluster.elect(1)
+    request = RequestReadIndex(term=leader.core.term - terms_behind, context=1)
+    cluster.step(leader, MemberId(2), request)
+    assert {wire.message.kind for wire in cluster.wire} == {"Heartbeat" if needs_round else "ReadIndexReply"}
+
+
+def test_request_of_voter_waits_for_commit_of_own_term() -> None:
+    """A new leader does not know the commit index yet (section 6.4, step 1)."""
+    cluster = CoreCluster()
+    leader = cluster[1]
+    leader.core.elections.due = cluster.now
+    leader.core.tick(cluster.now)
+    leader.turn()
+    while leader.core.role is not Role.LEADER:
+        cluster.deliver()
+        for number in (1, 2, 3):
+            cluster[number].persist()
+    cluster.step(leader, MemberId(2), RequestReadIndex(term=leader.core.term, context=1))
+    assert "ReadIndexReply" not in {wire.message.kind for wire in cluster.wire}
+
+
 def test_reads_of_a_turn_share_heartbeat_round() -> None:
     """All reads of a turn share one round of heartbeats (section 6.4)."""
     cluster = CoreCluster()

@@ -387,7 +387,7 @@ def test_confirmed_read_is_sent_after_the_entries_it_needs(driver: RaftDriver) -
     driver.acknowledge_all()
     driver.forget()
     driver.turn(gateway_raft.RequestReads(batch_number=2, data=b"r"))
-    ((_, heartbeat), _) = driver.to_peers(peer.Heartbeat)
+    ((_, heartbeat),) = driver.to_peers(peer.Heartbeat)
     core = driver.actor.core
     assert core is not None
     driver.turn(peer.HeartbeatReply(term=core.term, round=heartbeat.round), sender=N3)

@@ -110,6 +110,23 @@ def test_lazy_follower_replaces_silent_quorum_follower() -> None:
     assert cluster.commands(1) == [b"a", b"b"]
 
 
+def test_read_round_reaches_lazy_follower_late() -> None:
+    """It then replaces a quorum follower that has not replied, and the next read does not wait."""
+    cluster = new_cluster()
+    (lazy,) = lazy_members(cluster)
+    silent = 5 - lazy
+    cluster.crash(silent)
+    cluster.read(1, 1)
+    cluster.settle()
+    assert not cluster[1].reads
+    cluster.advance(CONFIG.lazy_replication_delay_ms)
+    assert len(cluster[1].reads) == 1
+    assert lazy_members(cluster) == [silent]
+    cluster.read(1, 2)
+    cluster.settle()
+    assert len(cluster[1].reads) == 2
+
+
 def test_lazy_follower_with_clients_gets_entries_immediately() -> None:
     """A lazy follower gets its own proposals immediately, and all entries while clients use it."""
     cluster = new_cluster()
