@@ -20,6 +20,7 @@ from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import LEASE_TTL_S_MAX
+from storage.mvcc.guarded_put import guarded_put
 
 
 class Route(Enum):
@@ -154,6 +155,8 @@ def route_txn_in_steps(body: bytes, operations_max: int) -> request_validation.S
 
 def _route_txn(body: bytes, operations_max: int) -> RoutingDecision:
     """Route a txn that one step of the check decides; leave larger ones to `LargeTxns`."""
+    if operations_max and guarded_put(body) is not None:
+        return _TXN_PUT
     if len(body) > TXN_BYTES_AT_ONCE_MAX:
         return _TXN_LARGE
     try:

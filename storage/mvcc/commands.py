@@ -38,10 +38,18 @@ from storage.cluster_state.downgrade import DowngradeState
 from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine import Engine
+from storage.mvcc.guarded_put import guarded_put, guarded_put_response
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
-from storage.mvcc.response_bytes import header_frame, header_prefix, plain_put, term_field, varint
+from storage.mvcc.response_bytes import (
+    header_frame,
+    header_prefix,
+    plain_put,
+    term_field,
+    value_and_lease_fields,
+    varint,
+)
 from storage.mvcc.txn import TxnRun, check_path, choose, has_put
 from storage.v2.v2_commands import V2Commands
 
@@ -230,6 +238,11 @@ class CommandHandlers:
 
     def _txn(self, body: bytes, encode: bool) -> Result:
         writer = self._writer
+        guarded = guarded_put(body)
+        if guarded is not None:
+            key, key_field, value, lease, mod_revision = guarded
+            if writer.mod_revision(key) == mod_revision and (not lease or writer.lease_exists(lease)):
+                return self._guarded_put(key, key_field, value, lease, encode)
         path = choose(TxnRequest.FromString(body), writer.unwritten, writer.keys)
         check_path(path, writer, self)
         writer.begin(self.revision + 1)
@@ -245,6 +258,14 @@ class CommandHandlers:
         if not self._reserve_answer_bytes(len(answer)):
             return _TOO_LARGE
         return _OK, self.header(self.revision) + answer if encode else _NO_BODY
+
+    def _guarded_put(self, key: bytes, key_field: bytes, value: bytes, lease: int, encode: bool) -> Result:
+        self.revision += 1
+        self._writer.begin(self.revision)
+        self._writer.put_fields(key, key_field, b"\x2a" + value + value_and_lease_fields(b"", lease), lease)
+        self.counters["txn"] += 1
+        self.counters["put"] += 1
+        return (_OK, self.header(self.revision) + guarded_put_response(self.revision)) if encode else _OK_WITHOUT_BODY
 
     def _compact(self, body: bytes, origin: Origin, position: int, *, encode: bool) -> Result:
         request = CompactionRequest.FromString(body)

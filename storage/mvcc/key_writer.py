@@ -171,6 +171,14 @@ class KeyWriter:
         """Return the record of the live version of `key`, or None."""
         return self.unwritten.get(KV + key)
 
+    def mod_revision(self, key: bytes) -> int:
+        """Return the mod revision of the live version of `key`, or 0; a put of the key then finds it in the cache."""
+        known = self._recent_versions.get(key) or self._newest(key)
+        if known is None:
+            return 0
+        self._recent_versions[key] = known
+        return known[2]
+
     def lease_exists(self, lease: int) -> bool:
         """Return whether the lease exists."""
         return self.unwritten.get(lease_key(lease)) is not None

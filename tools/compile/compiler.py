@@ -61,7 +61,7 @@ COMPILED_MODULES: Final = {
     "storage/engine": "disk engine posix_disk rocksdb_engine",
     "storage/mvcc": (
         "commands compares_in_one_pass early_put_replies key_count key_writer mvcc_store record_format response_bytes "
-        "event_history puts_and_deletions txn txn_compares unwritten_changes"
+        "event_history guarded_put puts_and_deletions txn txn_compares unwritten_changes"
     ),
     "storage/mvcc/reads": "range_read range_stream_page read_requests",
     "storage/wal": "wal_format write_ahead_log",
