@@ -54,6 +54,8 @@ class PeriodicTasks:
         self._hash_comparison = HashComparison()
         self._v2_expiry = V2Expiry(propose, unix_ns)
         self._logs: list[Effect] = []
+        self.deadline: Millis | None = None
+        """When `wake` has something to do. It is stored, because the loop reads it twice in every turn."""
 
     # --- hash checks -------------------------------------------------------------------------------
 
@@ -79,11 +81,9 @@ class PeriodicTasks:
 
     # --- timers ------------------------------------------------------------------------------------
 
-    @property
-    def deadline(self) -> Millis | None:
-        """When `wake` has something to do."""
+    def _update_deadline(self) -> None:
         all_due = (self._compaction.deadline, self._check_due, self._v2_expiry.deadline)
-        return min([due for due in all_due if due is not None], default=None)
+        self.deadline = min([due for due in all_due if due is not None], default=None)
 
     def progressed(self, message: StoreProgressed) -> None:
         """Note the alarms, the size and the revision of the store."""
@@ -91,12 +91,14 @@ class PeriodicTasks:
         self.quota.progressed(message)
         self._revision = message.revision
         self._v2_expiry.progressed(message.v2_expiry_ns)
+        self._update_deadline()
 
     def start(self, now: Millis) -> None:
         """Start the timers."""
         self._compaction.start(now)
         if self._check_every_ms:
             self._check_due = Millis(now + self._check_every_ms)
+        self._update_deadline()
 
     def wake(self, now: Millis, *, is_leader: bool) -> list[Effect]:
         """Propose the commands that are due; return log events."""
@@ -108,10 +110,12 @@ class PeriodicTasks:
             body = rpc.CompactionRequest(revision=target).SerializeToString()
             self._propose(CommandKind.COMPACT, body, now, self._on_compacted)
             self._logs.append(Log("info", "auto_compaction", {"revision": target}))
+        self._update_deadline()
         logs, self._logs = self._logs, []
         return logs
 
     def _on_compacted(self, code: int, _body: bytes) -> None:
         self._compaction.ended(self._now, done=code in _COMPACTED)
+        self._update_deadline()
         if code not in _COMPACTED:
             self._logs.append(Log("warning", "auto_compaction_failed", {"code": ErrorCode(code).name}))
