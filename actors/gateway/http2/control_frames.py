@@ -3,6 +3,8 @@
 Limits how many of them, and how many cancelled requests, a client can send.
 """
 
+from typing import Final
+
 from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.flood_limits import Http2Limits, TokenBucket
 from actors.gateway.http2.frames import (
@@ -16,6 +18,11 @@ from actors.gateway.http2.frames import (
 )
 from actors.gateway.http2.responses import DRAIN_PING, Http2Handler, Http2Responses
 
+BANDWIDTH_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+"""grpc-go sends this ping to size its windows: after every response, unless the last one is unanswered."""
+BANDWIDTH_PING_DELAY_S: Final = 0.01
+"""An immediate answer would cost each request of a single client another turn and write on both sides."""
+
 
 class Http2ControlFrames(Http2Responses):
     """A method for each type of these frames; `Http2Connection` calls them."""
@@ -27,6 +34,7 @@ class Http2ControlFrames(Http2Responses):
         "_requests_received",
         "_reset_tokens",
         "_settings_received",
+        "has_delayed_ping",
     )
 
     def __init__(self, handler: Http2Handler, now: int, limits: Http2Limits) -> None:
@@ -38,6 +46,14 @@ class Http2ControlFrames(Http2Responses):
         self._fast_path = False
         """Whether requests may take the fast path: SETTINGS have been received and no header block is open."""
         self._requests_received = 0
+        self.has_delayed_ping = False
+        """Whether the owner must call `answer_delayed_ping` after `BANDWIDTH_PING_DELAY_S`."""
+
+    def answer_delayed_ping(self) -> None:
+        """Acknowledge the last `BANDWIDTH_PING`."""
+        self.has_delayed_ping = False
+        if not self.closed:
+            self.sender.out.append(wire.ping(BANDWIDTH_PING, ack=True))
 
     def _on_priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
         self._spend_control()
@@ -113,7 +129,9 @@ class Http2ControlFrames(Http2Responses):
             raise Http2ConnectionError(Http2ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
             raise Http2ConnectionError(Http2ErrorCode.FRAME_SIZE_ERROR, "PING is not 8 bytes")
-        if not flags & ACK:
+        if not flags & ACK and payload == BANDWIDTH_PING and not self.has_delayed_ping:
+            self.has_delayed_ping = True
+        elif not flags & ACK:
             self.sender.out.append(wire.ping(payload, ack=True))
         elif payload == DRAIN_PING and self._draining:
             self._drain_acknowledged = True

@@ -22,6 +22,7 @@ from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
 from actors.gateway.http.http1_socket import Http1Connection, ProtocolInspector
 from actors.gateway.http2.connection import Http2Connection
+from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
 from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.frames import PREFACE
 from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
@@ -337,6 +338,7 @@ class Http2Protocol(asyncio.Protocol):
         "_flush_scheduled",
         "_loop",
         "_paused",
+        "_ping_timer_runs",
         "_queued",
         "_read_to",
         "_stalled_at",
@@ -352,6 +354,7 @@ class Http2Protocol(asyncio.Protocol):
         self._transport = transport
         self._flush_scheduled = False
         self._paused = False
+        self._ping_timer_runs = False
         self._stalled_at = 0
         self._stalled_bytes = 0
         self._unread = b""
@@ -374,7 +377,7 @@ class Http2Protocol(asyncio.Protocol):
             self._receive_in_pieces(data)
             return
         core = self._core
-        core.receive(data, self._loop.now_ms())
+        self._receive(data)
         if self.grpc.unprocessed_streams:
             self._receive_in_pieces(b"")
             return
@@ -382,6 +385,17 @@ class Http2Protocol(asyncio.Protocol):
         if not self._flush_scheduled and core.needs_flush:
             self._flush_scheduled = True
             self._loop.mark_dirty(self)
+
+    def _receive(self, data: bytes) -> None:
+        self._core.receive(data, self._loop.now_ms())
+        if self._core.has_delayed_ping and not self._ping_timer_runs:
+            self._ping_timer_runs = True
+            self._loop.loop.call_later(BANDWIDTH_PING_DELAY_S, self._answer_ping)
+
+    def _answer_ping(self) -> None:
+        self._ping_timer_runs = False
+        self._core.answer_delayed_ping()
+        self._schedule_flush()
 
     def _receive_in_pieces(self, data: bytes) -> None:
         self._unread = self._unread[self._read_to :] + data
@@ -397,7 +411,7 @@ class Http2Protocol(asyncio.Protocol):
         else:
             begin = self._read_to
             self._read_to += max(RECEIVE_PIECE_BYTES, self._core.missing_bytes)
-            self._core.receive(self._unread[begin : self._read_to], self._loop.now_ms())
+            self._receive(self._unread[begin : self._read_to])
         self._schedule_flush()
         if self._read_to < len(self._unread) or self.grpc.unprocessed_streams:
             return True

@@ -1,16 +1,19 @@
 """The gateway's loop: turns, answers, timers, links, and its end."""
 
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 import uvloop
-from echo_gateway import HOLD, EchoCore
+from echo_gateway import HOLD, EchoCore, echo_gateway
 from structlog.testing import capture_logs
 from zmq_sockets import arrives
 
 from actors.gateway.gateway_loop import ANSWERS_PER_SLICE, GatewayLoop
+from actors.gateway.http2 import frames as wire
+from actors.gateway.http2.control_frames import BANDWIDTH_PING
 from actors.gateway.rpc_table import PUT
 from actors.links.links import LocalLinks
 from actors.links.pull_socket import SocketPoller
@@ -457,3 +460,18 @@ def test_address_in_use_ends_the_gateway_with_a_reason(node: Node) -> None:
 
     assert halt.failed
     assert "Address already in use" in halt.reason
+
+
+def test_bandwidth_ping_is_answered_after_other_pings() -> None:
+    """The answer needs no further input, also for the next such ping."""
+    delayed, other = wire.ping(BANDWIDTH_PING, ack=True), wire.ping(b"12345678", ack=True)
+    with echo_gateway() as gateway, socket.create_connection(("127.0.0.1", gateway.client_port.port), 60) as client:
+        client.sendall(wire.PREFACE + wire.settings(()))
+        for _ in range(2):
+            client.sendall(wire.ping(BANDWIDTH_PING, ack=False) + wire.ping(b"12345678", ack=False))
+            received = b""
+            while delayed not in received:
+                piece = client.recv(4096)
+                assert piece, "the connection was closed"
+                received += piece
+            assert received.endswith(other + delayed)
