@@ -289,6 +289,21 @@ class Cluster:
         launcher.wait(60)
         wait_until(lambda: not [process for process in tree if _alive(process)], 10, f"all of {name} is dead")
 
+    def each_node_down(self) -> Iterator[str]:
+        """Kill each node in turn, the leader first, and yield its name; start it again before the next one is killed.
+
+        So each client loses its connection, whichever node it has chosen. The last node stays down.
+        """
+        leader = self.await_leader()
+        down = ""
+        for name in sorted(self.names, key=leader.__ne__):
+            if down:
+                self.launch(down)
+                self.await_serving(down)
+            self.kill_node(name)
+            down = name
+            yield name
+
     def kill_everything(self) -> None:
         """Send SIGKILL to all processes of the cluster; return when they are dead."""
         running = list(self.processes().values())

@@ -33,11 +33,13 @@ STATIC: Final[tuple[Part, ...]] = (
     ("types", ["mypy"]),
 )
 KUBERNETES: Final = "tests/interop/test_kubernetes.py"
+INTEGRATIONS: Final = "tests/interop/test_integrations.py"
 FULL: Final[tuple[Part, ...]] = (
     ("compile", ["tools.compile"]),
     ("tests", ["pytest", "-n", "auto", "-q"]),
     ("chaos, every scenario", ["pytest", "-n", "auto", "-q", "-m", "chaos"]),
-    ("long tests", ["pytest", "-m", "long", "-q", f"--ignore={KUBERNETES}"]),
+    ("long tests", ["pytest", "-m", "long", "-q", f"--ignore={KUBERNETES}", f"--ignore={INTEGRATIONS}"]),
+    ("integrations", ["pytest", "-m", "long", "-q", INTEGRATIONS]),
     ("kubernetes", ["pytest", "-m", "long", "-q", KUBERNETES]),
     ("simulator, 2,000 seeds", ["tools.simulate", "--seeds", "0..2000", "--jobs", "2"]),
     ("memberships, 2,000 seeds", ["tools.simulate", "--core", "--seeds", "0..2000", "--jobs", "2"]),

@@ -5,6 +5,7 @@ import hashlib
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -17,8 +18,8 @@ BUILD_SLOW = "ACTD_BUILD_SLOW_CLIENTS"
 
 
 def program(name: str) -> str:
-    """Return the path of a toolchain's program; skip the test if it is not installed."""
-    found = shutil.which(name)
+    """Return the path of a program; skip the test if it is not installed."""
+    found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
     if found is None:
         pytest.skip(f"{name} is not installed")
     return found
@@ -66,3 +67,26 @@ def built(
             pytest.skip(reason)
         (target / "built").touch()
     return target
+
+
+def python_packages(name: str) -> Path:
+    """Return a directory for PYTHONPATH with the packages of the folder `name`."""
+    return built(
+        name,
+        ["requirements.txt"],
+        lambda target: [
+            *(sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"),
+            *("--target", str(target), "--requirement", "requirements.txt"),
+        ],
+    )
+
+
+def conda_program(name: str) -> str:
+    """Return the path of a program: the one on the PATH, or else the one of conda-forge."""
+    if found := shutil.which(name):
+        return found
+    if shutil.which("micromamba") is None:
+        pytest.skip(f"{name} is not on the PATH, and micromamba, which would install it, is not either")
+    create = ["micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
+    target = built(name, ["packages.txt"], lambda target: [*create, "--file=packages.txt", f"--prefix={target}/env"])
+    return str(target / "env" / "bin" / name)

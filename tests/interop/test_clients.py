@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from built_programs import PROGRAMS, built, go, program
-from clusters import Cluster, free_ports, running, wait_until
+from built_programs import PROGRAMS, built, go, program, python_packages
+from clusters import Cluster, free_ports, running
 from typer.testing import CliRunner
 
 from tools.keygen import app as keygen
@@ -95,18 +95,6 @@ def run(command: Sequence[str | Path], **variables: str) -> list[str]:
     return done.stdout.split()
 
 
-def python_packages() -> Path:
-    """Return the directory with the Python clients."""
-    return built(
-        "python",
-        ["requirements.txt"],
-        lambda target: [
-            *(sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"),
-            *("--target", str(target), "--requirement", "requirements.txt"),
-        ],
-    )
-
-
 @pytest.mark.parametrize(
     ("client", "access"),
     [(client, access) for client in ("etcd3gw", "pyetcd") for access in ("open", "tls")]
@@ -117,55 +105,21 @@ def test_python_clients(addresses: ListenerAddresses, client: str, access: str) 
     program = PROGRAMS / "python" / f"with_{client}.py"
     # requests prefers the CA of the environment to the one of the program.
     trust = {"REQUESTS_CA_BUNDLE": "", "CURL_CA_BUNDLE": ""}
-    done = run([sys.executable, program, *addresses.words(access)], PYTHONPATH=str(python_packages()), **trust)
+    done = run([sys.executable, program, *addresses.words(access)], PYTHONPATH=str(python_packages("python")), **trust)
     assert done == [*COMMON_STEPS, *USER_STEPS[access]]
 
 
 def test_client_of_the_v2_api(addresses: ListenerAddresses) -> None:
     """Python-etcd has no releases since 2017, but many users."""
     program = PROGRAMS / "python" / "with_python_etcd.py"
-    done = run([sys.executable, program, *addresses.open], PYTHONPATH=str(python_packages()))
+    done = run([sys.executable, program, *addresses.open], PYTHONPATH=str(python_packages("python")))
     assert done == ["put", "txn", "directory", "watch", "lock"]
-
-
-@pytest.mark.long
-def test_clients_of_the_v2_api_continue_when_the_leader_is_killed(tmp_path: Path) -> None:
-    """Python-etcd writes and follows numbers, and `etcdctl exec-watch` runs a program for each, as confd does."""
-    path = tmp_path / "numbers"
-    with running(Cluster(tmp_path / "three")) as cluster:
-        cluster.start_separately()
-        leader = cluster.await_leader()
-        # All clients first use the leader.
-        addresses = sorted(map(cluster.client_address, cluster.names), key=cluster.client_address(leader).__ne__)
-        endpoints = ",".join(f"http://{address}" for address in addresses)
-        append = ["exec-watch", "--recursive", "/numbers", "--", "sh", "-c", f'echo "$ETCD_WATCH_VALUE" >> {path}']
-        program = PROGRAMS / "python" / "with_python_etcd.py"
-        environment = os.environ | {"ETCDCTL_API": "2", "PYTHONPATH": str(python_packages())}
-        with (
-            subprocess.Popen(["etcdctl", "--endpoints", endpoints, *append], env=environment) as watching,
-            subprocess.Popen(
-                [sys.executable, program, *addresses], env=environment, stdout=subprocess.PIPE, text=True
-            ) as numbers,
-        ):
-            try:
-                assert numbers.stdout is not None
-                for line in numbers.stdout:
-                    if line == "wrote 10\n":
-                        cluster.kill_node(leader)
-                assert line == "followed\n"
-                assert numbers.wait(RUN_S) == 0
-                wait_until(lambda: "40" in path.read_text().split(), RUN_S, "the last number is in the file")
-            finally:
-                watching.kill()
-                numbers.kill()
-    written = {int(text) for text in path.read_text().split()}
-    assert written >= set(range(min(written), 41))
 
 
 def test_client_without_tls_gets_a_clear_error(addresses: ListenerAddresses) -> None:
     """Aetcd fails immediately on a TLS port, with a text about the protocol."""
     command = [sys.executable, PROGRAMS / "python" / "with_aetcd.py", addresses.tls[0]]
-    environment = os.environ | {"PYTHONPATH": str(python_packages())}
+    environment = os.environ | {"PYTHONPATH": str(python_packages("python"))}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=RUN_S, check=False)
     assert "ConnectionFailedError" in done.stderr
     assert "Trying to connect an http1.x server (HTTP status 400)" in done.stderr

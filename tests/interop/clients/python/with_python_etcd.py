@@ -1,16 +1,17 @@
 """Uses python-etcd, a client of the v2 API: keys, conditions, directories, watches and locks.
 
-With several addresses it writes numbers and follows them, while the test kills a member. `wrote N` is printed after
-each number.
+With several addresses it writes numbers and follows them while the test kills members. It prints each number
+that its watch has got.
 """
 
+import itertools
 import sys
 import threading
 import time
 
 import etcd
 
-NUMBERS = 40
+WRITE_INTERVAL_S = 0.05
 RETRY_S = 60
 
 addresses = tuple((host, int(port)) for host, _, port in (text.rpartition(":") for text in sys.argv[1:]))
@@ -72,26 +73,18 @@ def write(client: etcd.Client, number: int) -> int:
                 raise
 
 
-def follow_numbers(first_index: int, seen: list[int]) -> None:
-    """Add each number that is written to `seen`."""
-    client = etcd.Client(addresses[::-1], allow_reconnect=True, read_timeout=RETRY_S)
+def follow_numbers(first_index: int) -> None:
+    """Print each number that is written."""
+    client = etcd.Client(addresses, allow_reconnect=True, read_timeout=RETRY_S)
     for event in client.eternal_watch("/numbers", index=first_index, recursive=True):
-        seen.append(int(event.value))
-        if seen[-1] == NUMBERS:
-            return
+        print(event.value, flush=True)
 
 
 if len(addresses) == 1:
     use_every_function(etcd.Client(*addresses[0], read_timeout=RETRY_S))
 else:
     writer = etcd.Client(addresses, allow_reconnect=True, read_timeout=10)
-    seen: list[int] = []
-    follower = threading.Thread(target=follow_numbers, args=(write(writer, 0), seen), daemon=True)
-    follower.start()
-    for number in range(1, NUMBERS + 1):
+    threading.Thread(target=follow_numbers, args=(write(writer, 0),), daemon=True).start()
+    for number in itertools.count(1):
         write(writer, number)
-        print("wrote", number, flush=True)
-    follower.join(RETRY_S)
-    # A repeated request can write a number twice.
-    assert list(dict.fromkeys(seen)) == list(range(NUMBERS + 1)), seen
-    print("followed")
+        time.sleep(WRITE_INTERVAL_S)
