@@ -22,6 +22,9 @@ from raft.log.pending_writes import Ready
 
 REPORT_INTERVAL_MS: Final = 100
 """Time between two reports, unless an election is in progress."""
+BUSY_ENTRIES_MIN: Final = 10
+BUSY_INTERVAL_MS: Final = 600
+"""The time instead if `BUSY_ENTRIES_MIN` entries were added since the last report. Each report wakes four processes."""
 EVENTS_KEPT_MAX: Final = 100
 MESSAGES_MAX: Final = 200
 """Limit of message records in one report."""
@@ -79,6 +82,7 @@ class RaftTrace:
         self._events: deque[Record] = deque(maxlen=EVENTS_KEPT_MAX)
         self._unreported_events = 0
         self._due = Millis(0)
+        self._reported_index: int | None = None
 
     def start(self) -> None:
         """Report all kept events again, because somebody has begun to watch."""
@@ -104,7 +108,10 @@ class RaftTrace:
             and now < self._due + (0 if messages else REPORT_INTERVAL_MS)
         ):
             return None  # a turn with messages shows more
-        self._due = Millis(now + REPORT_INTERVAL_MS)
+        last = core.log.last.index
+        is_busy = self._reported_index is not None and last - self._reported_index >= BUSY_ENTRIES_MIN
+        self._due = Millis(now + (BUSY_INTERVAL_MS if is_busy else REPORT_INTERVAL_MS))
+        self._reported_index = last
         events = list(self._events)[len(self._events) - self._unreported_events :]
         self._unreported_events = 0
         sent = [describe_message(outbound.to, outbound.message) for outbound in messages[:MESSAGES_MAX]]

@@ -1,12 +1,13 @@
 """What raft reports to clients that watch it."""
 
+import itertools
 import json
 from typing import Any
 
 import pytest
 from test_raft_actor import N2, RaftDriver
 
-from actors.raft.raft_trace import EVENTS_KEPT_MAX, REPORT_INTERVAL_MS
+from actors.raft.raft_trace import BUSY_ENTRIES_MIN, BUSY_INTERVAL_MS, EVENTS_KEPT_MAX, REPORT_INTERVAL_MS
 from protocol.messages import actor_lifecycle, gateway_raft, peer
 from protocol.types import Incarnation, Index, Millis, Term
 
@@ -83,6 +84,26 @@ def test_reports_have_samples_of_frequent_messages(raft: RaftDriver) -> None:
     message, state = records(raft)
     assert (message["kind"], message["round"], message["to"]) == ("HeartbeatReply", 5, f"{N2:x}")
     assert state["type"] == "state"
+
+
+def test_busy_member_reports_less_often(raft: RaftDriver) -> None:
+    """It returns to the short interval when few entries are added."""
+    raft.lead()
+    raft.turn(gateway_raft.TraceRaft(enabled=True))
+    records(raft)
+    numbers = itertools.count(1)
+
+    def is_reported(after_ms: int, entries: int) -> bool:
+        raft.now = Millis(raft.now + after_ms)
+        raft.turn(*(gateway_raft.ProposeBatch(batch_number=next(numbers), data=b"x") for _ in range(entries)))
+        return bool(records(raft))
+
+    # A turn without messages is reported one interval later.
+    late_ms = 2 * REPORT_INTERVAL_MS
+    assert is_reported(late_ms, BUSY_ENTRIES_MIN)
+    assert not is_reported(late_ms, 1)
+    assert is_reported(BUSY_INTERVAL_MS - REPORT_INTERVAL_MS, 1)
+    assert is_reported(late_ms, 1)
 
 
 def test_number_of_kept_events_is_limited(raft: RaftDriver) -> None:
