@@ -4,6 +4,9 @@ The browser keeps the token of a login and sends it in a header. It would send a
 host, whatever its port, and for the pages of each of them.
 """
 
+import asyncio
+import contextlib
+import functools
 import secrets
 import time
 from typing import Final
@@ -17,6 +20,8 @@ SESSION_HEADER: Final = "dashboard-session"
 """The token of a login, or empty. Each request to the API must have this header."""
 IDLE_S_MAX: Final = 1800.0
 LOGINS_MAX: Final = 100
+EARLIER_CLIENTS_MAX: Final = 16
+STATUS_TIMEOUT_S: Final = 1.0
 
 
 class LoginRequired(Exception):
@@ -26,16 +31,27 @@ class LoginRequired(Exception):
 class _Login:
     """One login and its client."""
 
-    def __init__(self, user: str, client: AsyncClient) -> None:
+    def __init__(self, connect: Connect, user: str, password: str) -> None:
         self.user = user
-        self.client = client
+        self._connect = functools.partial(connect, user, password)
+        self.client = self._connect("")
+        self._earlier: list[AsyncClient] = []
+        """Clients that were replaced. Their streams can still be open."""
+        self.moving = asyncio.Lock()
         self.members: dict[str, AsyncClient] = {}
         """A client for each member, by endpoint."""
         self.used_at = time.monotonic()
 
+    async def move_to(self, endpoint: str) -> None:
+        """Make further requests at `endpoint` while it answers."""
+        self._earlier.append(self.client)
+        self.client = self._connect(endpoint)
+        if len(self._earlier) > EARLIER_CLIENTS_MAX:
+            await self._earlier.pop(0).close()
+
     async def close(self) -> None:
         """Close all clients."""
-        for client in (self.client, *self.members.values()):
+        for client in (self.client, *self._earlier, *self.members.values()):
             await client.close()
 
 
@@ -45,7 +61,7 @@ class Logins:
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self._logins: dict[str, _Login] = {}
-        self._anonymous = _Login("", connect("", ""))
+        self._anonymous = _Login(connect, "", "")
 
     async def log_in(self, user: str, password: str) -> str:
         """Return the token of a new login.
@@ -53,15 +69,15 @@ class Logins:
         Raises:
             ActdError: the store refuses the user.
         """
-        client = self._connect(user, password)
+        login = _Login(self._connect, user, password)
         try:
-            await client.members(linearizable=False)
+            await login.client.members(linearizable=False)
         except ActdError:
-            await client.close()
+            await login.close()
             raise
         await self._close_unused()
         token = secrets.token_urlsafe(32)
-        self._logins[token] = _Login(user, client)
+        self._logins[token] = login
         return token
 
     async def log_out(self, token: str) -> None:
@@ -131,3 +147,27 @@ def member_clients(request: Request) -> dict[str, AsyncClient]:
         if endpoint not in login.members:
             login.members[endpoint] = login.client.at(endpoint)
     return login.members
+
+
+async def leader_endpoint(request: Request) -> str | None:
+    """Return the endpoint of the member that says that it leads; None if there is none."""
+    for endpoint, client in list(member_clients(request).items()):
+        with contextlib.suppress(ActdError):  # a member that is down
+            status = await client.status(timeout_s=STATUS_TIMEOUT_S)
+            if status.member_id == status.leader:
+                return endpoint
+    return None
+
+
+async def client_at_leader(request: Request) -> AsyncClient:
+    """Return the user's client after moving it to the leader, if there is one.
+
+    A follower that serves a watch or a read is no longer lazy, which lowers the rate of a busy cluster.
+    """
+    login = _login_of(request)
+    async with login.moving:
+        with contextlib.suppress(ActdError):  # the caller's own request reports it
+            status = await login.client.status(timeout_s=STATUS_TIMEOUT_S)
+            if status.leader not in (0, status.member_id) and (endpoint := await leader_endpoint(request)):
+                await login.move_to(endpoint)
+    return login.client

@@ -24,9 +24,10 @@ class DashboardSettings:
     ca_file: str = ""
     controls_fd: int = -1
 
-    def connect(self, user: str = "", password: str = "") -> AsyncClient:
-        """Return a new client of the cluster."""
-        return AsyncClient(self.endpoints, name="dashboard", curve=self.curve, user=user, password=password)
+    def connect(self, user: str = "", password: str = "", first: str = "") -> AsyncClient:
+        """Return a new client of the cluster, which tries the endpoint `first` before the others."""
+        endpoints = list(dict.fromkeys([first, *self.endpoints] if first else self.endpoints))
+        return AsyncClient(endpoints, name="dashboard", curve=self.curve, user=user, password=password)
 
 
-Connect = Callable[[str, str], AsyncClient]
+Connect = Callable[[str, str, str], AsyncClient]

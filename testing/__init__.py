@@ -1,1 +1,1 @@
-"""Test equipment: simulator, chaos tests on real processes, linearizability checker, fuzzers."""
+"""Test equipment: simulator, chaos tests on real processes, linearizability checker, fuzzers, a browser."""

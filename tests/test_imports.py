@@ -15,12 +15,13 @@ ALLOWED = {
     "actors.gateway": (*BASE, "actors"),
     "actd": ("protocol",),
     "dashboard": ("protocol", "actd"),
+    "testing.browser": (),
     "testing.checker": ("protocol",),
     "testing.simulator": (*BASE, "raft", "actors", "actors.gateway", "testing.checker"),
     "testing.chaos": (*BASE, "actors", "actors.gateway", "actd", "testing.checker"),
     "testing.fuzz": (*BASE, "actors", "actors.gateway", "actd", "testing.simulator"),
     "tools": (*BASE, "raft", "actors", "actors.gateway", "actd", "dashboard", "testing.checker", "testing.simulator",
-              "testing.chaos", "testing.fuzz"),
+              "testing.chaos", "testing.fuzz", "testing.browser"),
 }  # fmt: skip
 """The packages that each package is allowed to import. A package inside another one has its own rules."""
 EDGE = {"time", "random", "os", "socket", "asyncio", "zmq", "threading", "subprocess"}

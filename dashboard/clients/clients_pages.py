@@ -32,8 +32,9 @@ async def leases(request: Request) -> Response:
 async def locks(request: Request) -> Response:
     """Return the locks and elections."""
     client = client_of(request)
-    found, _ = await lease_lists.read_leases(client)
-    return answer({"queues": await lease_lists.read_queues(client, found)})
+    found, count = await lease_lists.read_leases(client)
+    read = {"leases": len(found), "keys": sum(len(lease.keys) for lease in found)}
+    return answer({"queues": await lease_lists.read_queues(client, found), "read": read, "count": count})
 
 
 async def access(request: Request) -> Response:

@@ -8,6 +8,9 @@ from dashboard.keys.key_text import key_text
 
 LEASES_MAX: Final = 500
 """Each lease costs one request to the leader."""
+READ_KEYS_MAX: Final = 20_000
+"""A response has all keys of its lease. After this number of keys, no more leases are read."""
+IN_FLIGHT_MAX: Final = 16
 KEYS_MAX: Final = 20
 QUEUES_MAX: Final = 100
 WAITING_MAX: Final = 100
@@ -16,7 +19,11 @@ WAITING_MAX: Final = 100
 async def read_leases(client: AsyncClient) -> tuple[list[LeaseTimeResult], int]:
     """Return the first leases, and the number of all."""
     ids = await client.leases()
-    found = await asyncio.gather(*(client.lease_time_to_live(lease, keys=True) for lease in ids[:LEASES_MAX]))
+    found: list[LeaseTimeResult] = []
+    wanted = ids[:LEASES_MAX]
+    while len(found) < len(wanted) and sum(len(lease.keys) for lease in found) < READ_KEYS_MAX:
+        part = wanted[len(found) : len(found) + min(len(found) + 1, IN_FLIGHT_MAX)]
+        found += await asyncio.gather(*(client.lease_time_to_live(lease, keys=True) for lease in part))
     return [lease for lease in found if lease.ttl_s >= 0], len(ids)
 
 

@@ -1,8 +1,10 @@
 """Searches keys by a part of their name, and follows the changes below a prefix."""
 
 import asyncio
+import contextlib
+import itertools
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, Final
 
 from actd import AsyncClient, WatchEvent
@@ -14,7 +16,9 @@ PROGRESS_S: Final = 0.2
 CHECK_TIME_KEYS: Final = 500
 CHANGES_S: Final = 0.25
 CHANGES_MAX: Final = 100
-"""Changes of one message. If there are more, the older ones are counted and omitted."""
+"""Changes of one message. A full message ends the watch for `GAP_S`."""
+GAP_S: Final = 4.0
+"""Nobody can read so many changes, and a watch of all keys takes a quarter of a busy cluster's rate."""
 PREVIEW_BYTES: Final = 100
 
 
@@ -38,23 +42,28 @@ async def search(client: AsyncClient, prefix: bytes, text: bytes, revision: int 
     yield {"keys": found, "scanned": scanned, "done": True, "is_complete": found_count < FOUND_MAX}
 
 
-async def changes(client: AsyncClient, prefix: bytes) -> AsyncGenerator[Any, None]:
-    """Yield the changes below a prefix, several at a time."""
-    async with client.watch(prefix) as watch:
-        yield {"events": [], "omitted": 0}
-        while True:
-            events = [await anext(watch)]
-            omitted = 0
-            send_at = time.monotonic() + CHANGES_S
-            while (left := send_at - time.monotonic()) > 0:
-                try:
-                    events.append(await asyncio.wait_for(anext(watch), left))
-                except TimeoutError:
-                    break
-                if len(events) > CHANGES_MAX:
-                    del events[0]
-                    omitted += 1
-            yield {"events": [described(event) for event in events], "omitted": omitted}
+async def changes(client: AsyncClient, key: bytes, *, is_prefix: bool) -> AsyncGenerator[Any, None]:
+    """Yield the changes of a key or below a prefix, several at a time; of too many, only samples.
+
+    The first message of each watch has no events. With `is_after_gap`, changes before it were skipped.
+    """
+    for number in itertools.count():
+        async with client.watch(key, None if is_prefix else b"") as watch:
+            yield {"events": [], "is_after_gap": number > 0}
+            while len(events := await _next_events(watch)) < CHANGES_MAX:
+                yield {"events": events}
+        yield {"events": events}
+        await asyncio.sleep(GAP_S)
+
+
+async def _next_events(watch: AsyncIterator[WatchEvent]) -> list[dict[str, Any]]:
+    """Return the next event and those of the following `CHANGES_S`, at most `CHANGES_MAX`."""
+    events = [described(await anext(watch))]
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CHANGES_S):
+            while len(events) < CHANGES_MAX:
+                events.append(described(await anext(watch)))
+    return events
 
 
 def described(event: WatchEvent) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from dashboard.keys.key_text import key_bytes, key_text
 from dashboard.keys.key_tree import Entry, read_level
 from dashboard.keys.permitted_entries import permitted_entries
 from dashboard.keys.value_formats import formats_of
-from dashboard.logins import client_of, user_of
+from dashboard.logins import client_at_leader, client_of, user_of
 from dashboard.responses import BadRequest, answer, json_body, live
 from dashboard.view import View
 from protocol.errors import ErrorCode
@@ -122,8 +122,9 @@ async def search(request: Request) -> Response:
 
 
 async def changes(request: Request) -> Response:
-    """Stream the changes below a prefix."""
-    return live(key_search.changes(client_of(request), _key(request, "prefix")))
+    """Stream the changes of a key, or else below a prefix."""
+    client, key = await client_at_leader(request), _key(request)
+    return live(key_search.changes(client, key or _key(request, "prefix"), is_prefix=not key))
 
 
 def _field(body: dict[str, Any], name: str, kind: type) -> Any:

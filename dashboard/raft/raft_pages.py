@@ -7,8 +7,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from actd import ActdError, Unavailable
-from dashboard.logins import client_of, member_clients
+from actd import ActdError
+from dashboard.logins import client_of, leader_endpoint, member_clients
 from dashboard.raft.demo_controls import DemoControls
 from dashboard.raft.member_reports import reports_of_members
 from dashboard.responses import BadRequest, answer, json_body, live
@@ -51,13 +51,10 @@ async def transfer_leadership(request: Request, name: str) -> None:
     target = next((member.id for member in members if member.name == name), None)
     if target is None:
         raise BadRequest(f"there is no member {name}")
-    for client in list(member_clients(request).values()):
-        with contextlib.suppress(Unavailable):  # a member that is down
-            status = await client.status(timeout_s=CONNECT_TIMEOUT_S)
-            if status.member_id == status.leader:
-                await client.move_leader(target)
-                return
-    raise BadRequest("no member leads now")
+    leader = await leader_endpoint(request)
+    if leader is None:
+        raise BadRequest("no member leads now")
+    await member_clients(request)[leader].move_leader(target)
 
 
 VIEW: Final = View(

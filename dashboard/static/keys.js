@@ -60,12 +60,15 @@ const showDetail = reporting(async () => {
     await tree.refresh(key);
     await showDetail();
   });
-  await showValue(place, { key, revision: shown.revision, onWritten });
+  let seen = await showValue(place, { key, revision: shown.revision, onWritten });
   if (shown.revision || !place.isConnected) return;
-  endLive = listen("keys/changes", { prefix: key }, ({ events }) => {
+  const showChange = async ({ events }) => {
+    // A message without events begins a watch. The key can have changed before it.
+    const isChanged = events.length > 0 || (await get("keys/value", { key })).mod_revision !== seen;
     const isEditing = place.querySelector("form");
-    if (events.some((event) => event.key === key) && !isEditing) reporting(showValue)(place, { key, revision: "", onWritten });
-  });
+    if (isChanged && !isEditing) seen = await showValue(place, { key, revision: "", onWritten });
+  };
+  endLive = listen("keys/changes", { key }, reporting(showChange));
 });
 
 async function chooseRevision() {

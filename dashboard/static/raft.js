@@ -78,7 +78,7 @@ function draw() {
   if (document.hidden || performance.now() - drawnAt < DRAW_MS) return;
   drawnAt = performance.now();
   stage.draw(cluster, now());
-  table.draw(cluster);
+  table.draw(cluster, !replay);
 }
 
 function drawSlowly() {

@@ -1,5 +1,6 @@
 """The demo in real Chromium: kill the leader in the page, and watch the election."""
 
+import json
 import os
 import subprocess
 import sys
@@ -7,8 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from browser import CHROMIUM, Page, running_browser
 from clusters import ROOT, START_S, Cluster, free_ports, wait_until
+
+from testing.browser import CHROMIUM, Page, running_browser
 
 pytestmark = [
     pytest.mark.processes,
@@ -65,3 +67,40 @@ def test_leader_is_killed_in_the_page_and_replaced(page: Page) -> None:
     page.evaluate("document.querySelector('.link.cut').focus()")
     page.press("Enter")
     page.wait_for("!document.querySelector('.link.cut')")
+
+
+def test_member_is_paused_and_stopped_in_the_page(page: Page) -> None:
+    """A paused leader is replaced, and follows when it continues."""
+    leader = page.evaluate(LEADER)
+    for button, status in (("Pause", "paused"), ("Continue", "follower"), ("Stop", "stopped")):
+        page.click(f"button[aria-label='{button} {leader}']")
+        page.wait_for(
+            f"[...document.querySelectorAll('.ring .{status} .name')].some((one) => one.textContent === '{leader}')"
+        )
+        page.wait_for(f"{LEADER} && {LEADER} !== '{leader}'")
+
+
+def test_recorded_run_is_replayed_step_by_step(page: Page, tmp_path: Path) -> None:
+    """The page shows the recording's leaders instead of the cluster's, and then returns to the cluster."""
+    file = tmp_path / "run.trace"
+    subprocess.run([sys.executable, "-m", "tools.simulate", "--seed", "7", "--record", file], cwd=ROOT, check=True)
+    records = [json.loads(line) for line in file.read_text().splitlines()]
+    elected = next(record for record in records if record.get("event") == "leader_elected")
+    chooser = page.call("Runtime.evaluate", expression="document.querySelector('[type=file]')")["result"]["objectId"]
+    page.call("DOM.setFileInputFiles", files=[str(file)], objectId=chooser)
+    page.wait_for_text("Seed 7", ".source")
+    position = "document.querySelector('.player [type=range]')"
+    page.evaluate(f"{position}.value = {int(elected['at']) - 1}; {position}.dispatchEvent(new Event('input'))")
+    page.wait_for(f"!{LEADER}")
+
+    def has_leader_after_step() -> bool:
+        page.click("button", "Step")
+        return bool(page.evaluate(LEADER))
+
+    wait_until(has_leader_after_step, START_S, "a step shows the first leader")
+    page.wait_for_text("was elected", ".elections")
+    page.screenshot(Path(os.environ.get("ACTD_SCREENSHOTS", tmp_path), "replay.png"))
+    assert page.evaluate("document.querySelector(\"button[aria-label^='Kill']\")") is None
+    page.click("button", "Back to the cluster")
+    page.wait_for_text("live", ".source")
+    page.wait_for(LEADER)

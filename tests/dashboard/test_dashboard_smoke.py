@@ -1,12 +1,14 @@
-"""One path through the dashboard in real Chromium: find a key, read it, change it, and look at its history."""
+"""One path through the dashboard in real Chromium, and a cluster whose dashboard fails."""
 
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 import pytest
-from browser import CHROMIUM, running_browser
-from clusters import Cluster
+from clusters import STABLE_LEADER, START_S, Cluster, free_ports, wait_until
 from dashboard_process import running_dashboard
+
+from testing.browser import CHROMIUM, running_browser
 
 pytestmark = [
     pytest.mark.processes,
@@ -43,3 +45,27 @@ def test_user_changes_a_key_in_the_browser(make_cluster: Callable[..., Cluster],
         with cluster.client() as client:
             assert client.get(key).text == '{"new": true}'
         assert dashboard.resident_bytes < PROCESS_BYTES_MAX
+
+
+@pytest.mark.long
+def test_cluster_serves_while_its_dashboard_hangs_and_dies(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    """The launcher prints the address. The dashboard stops while it watches all keys."""
+    (port,) = free_ports(1)
+    cluster = make_cluster(raft=STABLE_LEADER, dashboard={"listen": f'"127.0.0.1:{port}"'})
+    cluster.start()
+    url = f"http://127.0.0.1:{port}/"
+    wait_until(lambda: url in cluster.log, START_S, "the launcher prints the address")
+    (launcher,) = cluster.launchers
+    (dashboard,) = [one for one in psutil.Process(launcher.pid).children() if "tools.dashboard" in one.cmdline()]
+    with running_browser(tmp_path) as browser, cluster.client(timeout_s=START_S) as client:
+        browser.open(f"{url}keys").wait_for_text("Live: changes appear here")
+        for fault in (dashboard.suspend, dashboard.kill):
+            fault()
+            for _ in range(200):
+                revision = client.put("key", b"x" * 100_000).revision
+            for name in cluster.names:
+                cluster.await_serving(name)
+            assert len(set(cluster.hashes(revision).values())) == 1
+    assert launcher.poll() is None

@@ -3,20 +3,21 @@
 With `ACTD_SCREENSHOTS=DIRECTORY` the tests write pictures of the views, for the documentation.
 """
 
+import itertools
 import json
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from browser import Page, running_browser
-from clusters import STABLE_LEADER, Cluster, running, wait_until
+from clusters import STABLE_LEADER, Cluster, put_until_acknowledged, running, wait_until
 from dashboard_process import Dashboard, running_dashboard
 
 from actd import Client, Put
 from actd.errors import ActdError
 from actd.txn import TxnParts
+from testing.browser import Page, running_browser
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 OPERATIONS_MAX = 128
@@ -121,7 +122,7 @@ def test_keys_can_be_used_by_keyboard(page: Page) -> None:
 
 
 def test_changes_appear_while_they_happen(page: Page, cluster: Cluster) -> None:
-    """More changes than the page can show are counted."""
+    """Of more changes than the page can show, it gets samples. Then it is complete again."""
     page.show("/keys?prefix=/live/")
     page.wait_for_text("Live: changes appear here")
     with cluster.client() as client:
@@ -129,11 +130,42 @@ def test_changes_appear_while_they_happen(page: Page, cluster: Cluster) -> None:
         page.wait_for_text("first", ".events")
         client.delete("/live/a")
         page.wait_for_text("deleted", ".events")
+        put_many(client, "/live", folders=1, keys=OPERATIONS_MAX)
+        page.wait_for_text("too fast to show")
+        client.put("/live/b", "last")
+        page.wait_for_text("last", ".events")
+    assert page.evaluate("document.querySelectorAll('.events li').length") < OPERATIONS_MAX
+
+
+def test_busy_key_shows_its_last_value(page: Page, cluster: Cluster) -> None:
+    """The page reads the key again after changes that it has skipped."""
+    with cluster.client() as client:
+        client.put("/busy", "first")
+        page.show("/keys?key=/busy")
+        page.wait_for_text("first", ".value")
         with client.pipeline() as pipeline:
             for number in range(3000):
-                pipeline.put(f"/live/{number}", "x")
-    page.wait_for_text("too fast to show")
-    assert page.evaluate("document.querySelectorAll('.events li').length") <= 200
+                pipeline.put("/busy", str(number))
+        client.put("/busy", "last")
+    page.wait_for_text("last", ".value")
+
+
+def test_key_is_created_with_a_time_to_live(page: Page, cluster: Cluster) -> None:
+    """Its value is shown in each format in which it is readable."""
+    page.click("button", "New key")
+    page.type("/made/here")
+    page.evaluate("document.querySelector('textarea').focus()")
+    page.type('{"a": [1]}')
+    page.evaluate("document.querySelector('form select').focus()")
+    page.press("ArrowDown")
+    page.press("Tab")
+    page.type("600")
+    page.press("Enter")
+    page.wait_for_text('"a": [', ".value")
+    page.click("button", "Hex")
+    page.wait_for_text("7b22 6122", ".value")
+    with cluster.client() as client:
+        assert client.lease_time_to_live(client.get("/made/here").lease).granted_ttl_s == 600
 
 
 def test_store_is_shown_as_it_was(page: Page, cluster: Cluster) -> None:
@@ -168,18 +200,22 @@ def test_change_of_a_changed_key_is_refused(page: Page, cluster: Cluster) -> Non
 
 
 def test_names_and_values_are_never_markup(page: Page, cluster: Cluster) -> None:
-    """This holds for keys, values, leases, locks, watched ranges and names of clients."""
+    """This holds for keys, values, leases, locks, watched ranges, and names of clients, users and roles."""
     with cluster.client() as client, Client(cluster.zmq("n1"), name=HOSTILE[0]) as other:
         for text in HOSTILE:
             lease = client.lease_grant(600).lease
             client.put(f"/evil/{text}/{lease:x}", text, lease=lease)
             other.watch(text)
+            client.auth.role_add(text)
+            client.auth.role_grant_prefix(text, "read", text)
+        client.auth.user_add(HOSTILE[0], "password")
         other.get("/evil")
         for path, place in (
             ("/keys?prefix=/evil/", ".tree"),
             ("/clients#connections", ".content"),
             ("/clients#leases", ".content"),
             ("/clients#locks", ".content"),
+            ("/clients#access", ".content"),
         ):
             page.show(path)
             page.wait_for_text("onerror", place)
@@ -204,6 +240,50 @@ def test_clients_view_shows_who_uses_the_cluster(page: Page, cluster: Cluster, t
     photograph(page, "locks", tmp_path)
     page.click(".tabs a", "Leases")
     page.wait_for_text("/shop/services/checkout/10.0.3.17:8443")
+
+
+def test_clients_view_limits_long_lists(page: Page, cluster: Cluster) -> None:
+    """It shows the first of many watches, and says so."""
+    with cluster.client() as client, cluster.client() as other:
+        for one, number in itertools.product((client, other), range(300)):
+            one.watch(f"/watched/{number}")
+        page.show("/clients")
+        page.wait_for_text("Shown are 500.")
+        assert page.evaluate("document.querySelectorAll('table')[1].tBodies[0].rows.length") == 500
+
+
+def test_live_view_watches_at_the_leader(cluster: Cluster, tmp_path: Path) -> None:
+    """A watch at a follower would end its lazy replication."""
+    leader = cluster.await_leader()
+    endpoints = [cluster.zmq(name) for name in sorted(cluster.names, key=leader.__eq__)]
+    with running_dashboard(endpoints) as dashboard, running_browser(tmp_path) as browser:
+        page = browser.open(f"{dashboard.url}/keys?prefix=/where/")
+        page.wait_for_text("Live: changes appear here")
+        request = "fetch('/api/clients/connections', {headers: {'Dashboard-Session': ''}}).then((one) => one.json())"
+
+        def watching() -> list[str]:
+            members = page.evaluate(request)["members"]
+            return [member["name"] for member in members for one in member["watchers"] if one["range"] == "/where/*"]
+
+        wait_until(watching, 60, "the watch is listed")
+        assert watching() == [leader]
+
+
+def test_keys_and_clients_are_shown_while_a_member_is_killed(page: Page, cluster: Cluster) -> None:
+    """The dashboard leaves the member that it uses. The live view continues without a new load of the page."""
+    page.show("/keys?prefix=/failover/")
+    page.wait_for_text("Live: changes appear here")
+    with cluster.client() as client:
+        for down in cluster.each_node_down():
+            put_until_acknowledged(client, f"/failover/{down}", "x")
+            page.wait_for_text(f"/failover/{down}", ".events")
+    page.show("/clients")
+    page.wait_for_text("does not answer", ".problem")
+    page.click(".tabs a", "Locks")
+    page.wait_for_text("/locks/nightly-report")
+    cluster.launch(down)
+    cluster.await_serving(down)
+    assert [error for error in page.errors() if "503" not in error] == []
 
 
 def test_health_view_survives_a_killed_leader(page: Page, cluster: Cluster, tmp_path: Path) -> None:
@@ -283,28 +363,33 @@ def test_user_sees_only_what_it_may_read(make_cluster: Callable[..., Cluster], t
         page.press("Enter")
         page.wait_for_text("No role of alice allows to read /secret.")
         photograph(page, "access", tmp_path)
+        page.evaluate("document.activeElement.select()")
+        page.type("/app/a")
+        page.press("Enter")
+        page.wait_for_text("Yes. The role app has the permission read on /app/*.")
 
 
-def put_many(client: Client, folders: int, keys: int) -> None:
-    """Put keys in folders, in large transactions."""
-    for folder in range(folders):
+def put_many(client: Client, prefix: str, folders: int, keys: int, leases: Sequence[int] = (0,)) -> None:
+    """Put keys in folders, in large transactions. The folders use the leases in turn."""
+    for folder, lease in zip(range(folders), itertools.cycle(leases)):
         calls = []
         for start in range(0, keys, OPERATIONS_MAX):
             parts = TxnParts()
             numbers = range(start, min(keys, start + OPERATIONS_MAX))
-            parts.add((), tuple(Put(f"/many/{folder:03d}/{number:05d}", b"x") for number in numbers), ())
+            parts.add((), tuple(Put(f"{prefix}/{folder:03d}/{n:05d}", b"x", lease=lease) for n in numbers), ())
             calls.append(client.submit(parts.call()))
         for call in calls:
             call.result()
 
 
-def test_tree_is_fast_with_a_million_keys(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
-    """Opening a folder reads only the keys that are shown. The process stays small, also during a search."""
+@pytest.mark.timeout(900)
+def test_each_view_works_with_a_million_keys(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """All keys have leases. The views read only a part of the keys, and the process stays small."""
     cluster = make_cluster(nodes=1)
     cluster.start()
     folders, keys = 100, 10_000
-    with cluster.client(timeout_s=60) as client:
-        put_many(client, folders, keys)
+    with cluster.client(timeout_s=600) as client:
+        put_many(client, "/many", folders, keys, [client.lease_grant(3600).lease for _ in range(folders)])
     with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
         page = browser.open(f"{dashboard.url}/keys?prefix=/many/")
         page.wait_for(f"document.querySelectorAll('.tree ul ul .folder').length === {folders}")
@@ -314,7 +399,24 @@ def test_tree_is_fast_with_a_million_keys(make_cluster: Callable[..., Cluster], 
         page.click(".more .name")
         page.wait_for("document.querySelectorAll('.tree .key').length === 400")
         page.press("/")
-        page.type("099/09999")
+        page.type("09999")
         page.press("Enter")
-        page.wait_for_text("found in", ".results")
-        assert dashboard.resident_bytes < 80 << 20
+        page.wait_for_text("1 found in 10,000 keys", ".results")
+        page.show("/keys")
+        page.wait_for("document.querySelector('.tree .name')")
+        page.press("/")
+        page.type("001/09999")
+        page.press("Enter")
+        page.wait_for_text("/many/001/09999", ".results")
+        for path, text in (
+            ("/keys?key=/many/099/09999", "created"),
+            ("/clients#connections", "Watches"),
+            ("/clients#leases", "and 9,980 more"),
+            ("/clients#locks", "Searched were 3 of 100 leases."),
+            ("/health", "1,000,000"),
+            ("/raft", "term"),
+        ):
+            page.show(path)
+            page.wait_for_text(text)
+        assert page.errors() == []
+        assert dashboard.resident_bytes < 80_000_000

@@ -20,12 +20,11 @@ export function showFolder(place, { prefix, revision, onSelect }) {
     (error) => replace(size, error.message),
   );
   if (revision) return () => {};
-  let omitted = 0;
   const onMessage = (message) => {
-    omitted += message.omitted;
+    if (message.is_after_gap) events.prepend(element("li", { class: "gap faint" }, "Changes were too fast to show. Some may be missing here."));
     events.prepend(...message.events.reverse().map((event) => row(event, onSelect)));
     while (events.children.length > SHOWN_MAX) events.lastChild.remove();
-    if (events.firstChild) replace(state, omitted ? `Live. ${count(omitted)} more changes were too fast to show.` : "Live");
+    if (events.firstChild) replace(state, "Live");
   };
   const onState = (name, error) => replace(state, name === "open" ? "Live: changes appear here as they happen." : error?.message || "");
   return listen("keys/changes", { prefix }, onMessage, onState);

@@ -8,7 +8,7 @@ import { get, post } from "../parts/server.js";
 import { editor } from "./editor.js";
 
 /**
- * Show a key in `place`.
+ * Show a key in `place`. Return the revision of its last change; undefined if it does not exist.
  * @param {{key: string, revision: string, onWritten: (key: string) => void}} options
  */
 export async function showValue(place, { key, revision, onWritten }) {
@@ -25,6 +25,7 @@ export async function showValue(place, { key, revision, onWritten }) {
   replace(place, heading(key), facts(current, revision), actions, element("div", { class: "split" }, content, element("section", { class: "history" }, element("h2", "History"), versions)));
   draw(state);
   await addVersions(state, revision);
+  return current.mod_revision;
 }
 
 const heading = (key) =>

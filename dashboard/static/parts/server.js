@@ -76,15 +76,19 @@ export function listen(path, parameters, onMessage, onState = () => {}) {
   return stop;
 }
 
-/** Call `update` now and at intervals while the page is visible. Return a function that ends this. */
+/**
+ * Call `update` now and at intervals while the page is visible. Return a function that ends this.
+ *
+ * `update` can return a longer time until the next call.
+ */
 export function repeat(update, intervalMs) {
   let timer = 0;
   let isStopped = false;
   const run = async () => {
     clearTimeout(timer);
-    if (!document.hidden) await update();
+    const pauseMs = document.hidden ? 0 : await update();
     clearTimeout(timer);
-    if (!isStopped) timer = setTimeout(run, intervalMs);
+    if (!isStopped) timer = setTimeout(run, Math.max(intervalMs, pauseMs || 0));
   };
   const onVisibility = () => document.hidden || run();
   document.addEventListener("visibilitychange", onVisibility);

@@ -56,8 +56,9 @@ export class MembersTable {
     this.layout = "";
   }
 
-  draw(cluster) {
-    const { members: processes } = this.controls.state;
+  /** Only a live cluster gets controls: the members of a recording have the same names. */
+  draw(cluster, isLive) {
+    const processes = isLive ? this.controls.state.members : null;
     const layout = cluster.list.map((member) => `${member.name} ${processes?.[member.name]} ${statusOf(member) === "leader"}`).join();
     if (layout !== this.layout) {
       this.layout = layout;

@@ -81,7 +81,7 @@ export class Stage {
     );
     const [xs, ys] = ["x", "y"].map((axis) => [...this.places.values()].map((place) => place[axis]));
     const [left, top] = [Math.min(...xs) - RADIUS - 30, Math.min(...ys) - RADIUS - 10];
-    this.node.setAttribute("viewBox", `${left} ${top} ${Math.max(...xs) + RADIUS + 30 - left} ${Math.max(...ys) + RADIUS + 28 - top}`);
+    if (members.length) this.node.setAttribute("viewBox", `${left} ${top} ${Math.max(...xs) + RADIUS + 30 - left} ${Math.max(...ys) + RADIUS + 28 - top}`);
     this.parts = new Map(members.map((member) => [member.id, this.#member(member, this.places.get(member.id))]));
     replace(this.nodes, [...this.parts.values()].map((part) => part.group));
     this.named = members;

@@ -1,0 +1,206 @@
+"""Measures what an open page of the dashboard costs: `python -m tools.bench.dashboard_cost raft keys`.
+
+h2load writes to three nodes all the time, while a view is closed and open in alternating turns. A browser on this
+machine takes CPU time from the nodes. Without `--browser`, a cheap client makes the page's requests instead, as a
+browser on another machine does.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import statistics
+import struct
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Annotated, Final, NamedTuple
+
+import psutil
+import typer
+
+from actd import AsyncClient
+from dashboard.logins import SESSION_HEADER
+from testing.browser import Page, running_browser
+from testing.chaos.cluster.shared_machine import free_ports
+from tools.bench.grpc_load import BenchFailed
+from tools.bench.load_table import Case
+from tools.bench.loads import PUT_PATH, body_of
+from tools.bench.targets import Actd, cpu_seconds
+
+CONNECTIONS: Final = 64
+WARM_UP_S: Final = 2.0
+
+
+class ViewRequests(NamedTuple):
+    """What the page of a view does."""
+
+    ready: str
+    """The selector of an element that exists once the page shows its data."""
+    stream: str
+    polls: dict[str, float]
+    """The interval in seconds, by path."""
+
+
+HEADER: Final = {"cluster/": 3.0}
+VIEWS: Final = {
+    "raft": ViewRequests(".ring .leader", "raft/events", HEADER),
+    "keys": ViewRequests(".tree .name", "keys/changes", HEADER),
+    "clients": ViewRequests(".content table", "", HEADER | {"clients/connections": 3.0}),
+    "health": ViewRequests(".finding", "", HEADER | {"health/history": 5.0}),
+}
+OpenView = Callable[[], contextlib.AbstractAsyncContextManager[None]]
+
+app = typer.Typer(add_completion=False, help=__doc__)
+
+
+async def request(port: int, path: str) -> None:
+    """Make a request to the dashboard's API, and discard the response."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    with contextlib.closing(writer):
+        head = f"GET /api/{path} HTTP/1.1\r\nHost: 127.0.0.1\r\n{SESSION_HEADER}: \r\nConnection: close\r\n\r\n"
+        writer.write(head.encode())
+        if b" 200 " not in (status := await reader.readline()):
+            raise BenchFailed(f"{path}: {status!r}")
+        while await reader.read(1 << 16):
+            pass
+
+
+def cheap_client(port: int, view: ViewRequests) -> OpenView:
+    """Return a function that opens a view without a browser. The intervals of its polls run only while it is open."""
+    remaining_s = dict.fromkeys(view.polls, 0.0)
+
+    async def poll(path: str) -> None:
+        while True:
+            due = time.monotonic() + remaining_s[path]
+            try:
+                await asyncio.sleep(remaining_s[path])
+            finally:
+                remaining_s[path] = due - time.monotonic()
+            remaining_s[path] = view.polls[path]
+            await request(port, path)
+
+    @contextlib.asynccontextmanager
+    async def open_view() -> AsyncIterator[None]:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(poll(path)) for path in view.polls]
+            tasks += [group.create_task(request(port, view.stream))] if view.stream else []
+            yield
+            for task in tasks:
+                task.cancel()
+
+    return open_view
+
+
+def real_browser(page: Page, name: str) -> OpenView:
+    """Return a function that opens a view in Chromium."""
+
+    @contextlib.asynccontextmanager
+    async def open_view() -> AsyncIterator[None]:
+        page.show(f"/{name}")
+        page.wait_for(f"document.querySelector('{VIEWS[name].ready}')")
+        yield
+        page.show("/static/icon.svg")
+
+    return open_view
+
+
+def first_load(page: Page, name: str) -> str:
+    """Return the time until a view shows its data, and its bytes, with an empty cache."""
+    page.call("Network.clearBrowserCache")
+    page.errors()
+    page.show(f"/{name}")
+    page.wait_for(f"document.querySelector('{VIEWS[name].ready}')")
+    text = f"ready after {page.evaluate('performance.now()'):.0f} ms, {page.received_bytes() / 1000:.0f} kB"
+    page.show("/static/icon.svg")
+    return text
+
+
+async def compare(endpoint: str, open_view: OpenView, dashboard: int, turns: int, turn_s: float) -> str:
+    """Return the rate with the open view, as a part of the rates in the turns before and after it."""
+    async with AsyncClient(endpoint) as client:
+
+        async def rate() -> float:
+            await asyncio.sleep(turn_s / 5)  # streams begin or end
+            first, began = (await client.status()).revision, time.monotonic()
+            await asyncio.sleep(turn_s)
+            return ((await client.status()).revision - first) / (time.monotonic() - began)
+
+        closed, opened, shares = [await rate()], [], []
+        for _ in range(turns):
+            async with open_view():
+                used_s, began = cpu_seconds([dashboard]), time.monotonic()
+                opened.append(await rate())
+                shares.append((cpu_seconds([dashboard]) - used_s) / (time.monotonic() - began))
+            closed.append(await rate())
+    if not all(closed):
+        raise BenchFailed("the load has stopped")
+    ratios = [one / statistics.mean(pair) for one, pair in zip(opened, itertools.pairwise(closed), strict=True)]
+    error = statistics.stdev(ratios) / turns**0.5
+    return (
+        f"{100 * statistics.mean(ratios):.1f} ± {100 * error:.1f} % of {statistics.mean(closed):,.0f} puts/s; "
+        f"the dashboard uses {100 * statistics.mean(shares):.1f} % of a core"
+    )
+
+
+@contextlib.contextmanager
+def running_cluster(directory: Path) -> Iterator[tuple[Actd, int]]:
+    """Return a context with three nodes, and the port of their dashboard, which is the last of their processes."""
+    with contextlib.ExitStack() as stack:
+        cluster = Actd(directory)
+        stack.callback(cluster.kill)
+        cluster.start()
+        (port,) = free_ports(1)
+        # The worse case: the dashboard begins at a follower.
+        endpoints = sorted(cluster.zmq, key=leader_endpoint(cluster).__eq__)
+        options = ["--listen", f"127.0.0.1:{port}", "--endpoints", ",".join(endpoints)]
+        cluster.spawn([sys.executable, "-m", "tools.dashboard", *options])
+        time.sleep(WARM_UP_S)
+        yield cluster, port
+
+
+def leader_endpoint(cluster: Actd) -> str:
+    """Return the leader's address for ZeroMQ clients."""
+    return cluster.zmq[cluster.clients.index(cluster.leader())]
+
+
+def start_load(cluster: Actd) -> None:
+    """Start endless puts at the leader."""
+    body, file = body_of(Case("put", CONNECTIONS, 0)), cluster.directory / "put"
+    file.write_bytes(b"\0" + struct.pack(">I", len(body)) + body)
+    command = ["h2load", "--duration=86400", f"--clients={CONNECTIONS}", f"--data={file}"]
+    command += ["-H", "content-type: application/grpc", "-H", "te: trailers", f"http://{cluster.leader()}{PUT_PATH}"]
+    cluster.spawn(command)
+    time.sleep(WARM_UP_S)
+
+
+@app.command()
+def measure(
+    views: Annotated[list[str], typer.Argument(help=", ".join(VIEWS))],
+    browser: Annotated[bool, typer.Option("--browser", help="use Chromium, and measure the first load too")] = False,
+    turns: Annotated[int, typer.Option(min=2, help="turns with an open view")] = 40,
+    turn_s: Annotated[float, typer.Option(help="length of a turn")] = 3.0,
+) -> None:
+    """Print the figures of each view, with the standard error of the rate."""
+    if unknown := set(views) - set(VIEWS):
+        raise typer.BadParameter(f"there is no view {min(unknown)}")
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        cluster, port = stack.enter_context(running_cluster(directory / "cluster"))
+        dashboard = cluster.processes[-1].pid
+        page = None
+        start_load(cluster)
+        if browser:
+            page = stack.enter_context(running_browser(directory)).open(f"http://127.0.0.1:{port}/static/icon.svg")
+            time.sleep(WARM_UP_S)
+            for name in views:
+                typer.echo(f"{name}: {first_load(page, name)}")
+        for name in views:
+            open_view = real_browser(page, name) if page else cheap_client(port, VIEWS[name])
+            typer.echo(f"{name}: {asyncio.run(compare(leader_endpoint(cluster), open_view, dashboard, turns, turn_s))}")
+        typer.echo(f"memory of the dashboard: {psutil.Process(dashboard).memory_info().rss / 1e6:.0f} MB")
+
+
+if __name__ == "__main__":
+    app()
