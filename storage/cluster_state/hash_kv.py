@@ -6,16 +6,21 @@ Invariant: the hash depends only on the revision and the compacted revision. A v
 revision counts if it is its key's newest at the hashed revision and not a tombstone, even if it is not physically
 deleted yet. The hashes equal etcd's, with one exception: if no key is live at the revision, etcd includes versions that
 its compaction has not deleted yet.
+
+The hash at the compacted revision itself is the one from before that compaction. It covers two parts. The versions up
+to the previous compaction that were still live remain in the store. The changes between both compactions do not, so the
+compaction hashes them while it walks them (`CompactedChanges`).
 """
 
 from collections.abc import Generator
 from struct import Struct
+from typing import Final, NamedTuple
 
 import google_crc32c
 
 from storage.engine.engine import Engine
 from storage.mvcc.record_format import (
-    LOG,
+    META,
     TOMBSTONE,
     key_value_bytes,
     log_key,
@@ -27,34 +32,89 @@ from storage.mvcc.record_format import (
 )
 from storage.mvcc.response_bytes import varint
 
-_BUCKET = b"key"
-_REVISION_KEY = Struct(">QcQ")
+COMPACTED_CHANGES_KEY: Final = META + b"compacted"
+_BUCKET: Final = b"key"
+_REVISION_KEY: Final = Struct(">QcQ")
+_COMPACTED_CHANGES: Final = Struct(">qqIQ")
+_ZEROS_PER_SLICE: Final = 1 << 20
+
+
+class CompactedChanges(NamedTuple):
+    """The hash of the changes after revision `previous` and up to `compacted`, as far as the compaction has walked."""
+
+    previous: int
+    """The compacted revision before this compaction."""
+    compacted: int
+    crc: int = 0
+    size: int = 0
+    """Number of bytes in `crc`."""
+
+    def extended(self, data: bytes) -> "CompactedChanges":
+        """Return the hash with one more change, given by `hashed_bytes`."""
+        crc = google_crc32c.extend(self.crc, data)
+        return CompactedChanges(self.previous, self.compacted, crc, self.size + len(data))
+
+    def pack(self) -> bytes:
+        """Return the value to store as `COMPACTED_CHANGES_KEY`."""
+        return _COMPACTED_CHANGES.pack(*self)
+
+
+def compacted_changes(engine: Engine, compacted: int) -> CompactedChanges | None:
+    """Return the hash that the compaction at `compacted` has stored. A store built from a file of etcd has none."""
+    stored = engine.get(COMPACTED_CHANGES_KEY)
+    if stored is None:
+        return None
+    changes = CompactedChanges._make(_COMPACTED_CHANGES.unpack(stored))
+    return changes if changes.compacted == compacted else None
+
+
+def hashed_bytes(record: bytes, main: int, sub: int, *, is_tombstone: bool) -> bytes:
+    """Return the key and the value of a version as etcd stores them."""
+    if is_tombstone:
+        key = record_key(record)
+        return b"%bt\x0a%b%b" % (_REVISION_KEY.pack(main, b"_", sub), varint(len(key)), key)
+    return _REVISION_KEY.pack(main, b"_", sub) + key_value_bytes(record)
 
 
 def hash_slices(engine: Engine, revision: int, compacted: int, rows: int) -> Generator[None, None, int]:
     """Return the hash at `revision`, in slices of `rows`. No compaction can write while this runs."""
-    crc = google_crc32c.value(_BUCKET)
-    parts: list[bytes] = []
-    for walked, (row_key, record) in enumerate(engine.scan(LOG, log_key(revision + 1, 0)), start=1):
+    return _extend(engine, google_crc32c.value(_BUCKET), range(revision + 1), revision, compacted, rows)
+
+
+def hash_before_compaction_slices(
+    engine: Engine, changes: CompactedChanges, not_walked: int, rows: int
+) -> Generator[None, None, int]:
+    """Return the hash that the compacted revision had before its compaction. No compaction can write while this runs.
+
+    `not_walked` is the first revision that the compaction has not walked yet.
+    """
+    previous, revision = changes.previous, changes.compacted
+    crc = yield from _extend(engine, google_crc32c.value(_BUCKET), range(previous + 1), revision, previous, rows)
+    # A CRC is linear: the CRCs of the same bytes from two start values differ as those of as many zeros do.
+    of_zeros = 0
+    for done in range(0, changes.size, _ZEROS_PER_SLICE):
+        zeros = bytes(min(_ZEROS_PER_SLICE, changes.size - done))
+        crc, of_zeros = google_crc32c.extend(crc, zeros), google_crc32c.extend(of_zeros, zeros)
+        yield
+    rest = range(max(not_walked, previous + 1), revision + 1)
+    return (yield from _extend(engine, crc ^ of_zeros ^ changes.crc, rest, revision, previous, rows))
+
+
+def _extend(
+    engine: Engine, crc: int, mains: range, revision: int, compacted: int, rows: int
+) -> Generator[None, None, int]:
+    """Return `crc` extended by the versions of the revisions `mains` that count for the hash at `revision`."""
+    for walked, (row_key, record) in enumerate(engine.scan(log_key(mains.start, 0), log_key(mains.stop, 0)), start=1):
         main, sub = parse_log_key(row_key)
-        tombstone = trailer(record).kind == TOMBSTONE
-        if main > compacted or (not tombstone and _kept(engine, record, main, sub, revision)):
-            parts.append(_REVISION_KEY.pack(main, b"_", sub) + (b"t" if tombstone else b""))
-            parts.append(_tombstone_bytes(record) if tombstone else key_value_bytes(record))
+        is_tombstone = trailer(record).kind == TOMBSTONE
+        if main > compacted or (not is_tombstone and _kept(engine, record, main, sub, revision)):
+            crc = google_crc32c.extend(crc, hashed_bytes(record, main, sub, is_tombstone=is_tombstone))
         if walked % rows == 0:
-            crc = google_crc32c.extend(crc, b"".join(parts))
-            parts.clear()
             yield
-    return int(google_crc32c.extend(crc, b"".join(parts)))
+    return crc
 
 
 def _kept(engine: Engine, record: bytes, main: int, sub: int, revision: int) -> bool:
     """Return whether a read at `revision` finds this version, which is at or below the compacted revision."""
     superseded = engine.get(old_key(record_key(record), main, sub))
     return superseded is None or unpack_old_version(superseded).superseded_by > revision
-
-
-def _tombstone_bytes(record: bytes) -> bytes:
-    """Return a tombstone as etcd stores it, with only the key."""
-    key = record_key(record)
-    return b"\x0a" + varint(len(key)) + key

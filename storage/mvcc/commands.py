@@ -35,6 +35,7 @@ from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks
 from storage.cluster_state.alarms import AlarmStore
 from storage.cluster_state.downgrade import DowngradeState
+from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChanges
 from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine import Engine
@@ -275,6 +276,8 @@ class CommandHandlers:
             raise ClientError(ErrorCode.FUTURE_REVISION)
         if not self.compacting:
             self.cursor = max(self.finished, 0)
+        not_hashed_yet = CompactedChanges(self.compacted, request.revision)
+        self._writer.unwritten.changes[COMPACTED_CHANGES_KEY] = not_hashed_yet.pack()
         self.compacted = request.revision
         answer = self.header(self.revision)
         if request.physical and encode:

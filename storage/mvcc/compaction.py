@@ -3,13 +3,14 @@
 The walk scans the log once, from the last finished compaction to the new one. Each version names the version that it
 superseded, which is deleted; a tombstone below the compacted revision is deleted itself. Below the compacted revision,
 only each key's newest version remains (etcd-semantics, rule 24). A tombstone exactly at the compacted revision remains
-until the next compaction, so that a watch from there sees it.
+until the next compaction, so that a watch from there sees it. The walk also hashes the changes for HashKV.
 Invariants: each slice is one atomic write that includes the cursor, so a slice repeated after a crash changes nothing.
 Results of reads and HashKV do not depend on the progress of the walk.
 """
 
 from typing import NamedTuple
 
+from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
 from storage.engine.engine import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.record_format import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
@@ -17,7 +18,7 @@ from storage.v2.v2_compaction import delete_events
 
 
 class CompactionSlice(NamedTuple):
-    """The result of one slice: deletions to write, the new cursor, and the freed space."""
+    """The result of one slice: changes to write, the new cursor, and the freed space."""
 
     changes: dict[bytes, bytes | None]
     cursor: int
@@ -36,6 +37,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> Com
     freed_bytes = freed_revisions = 0
     walked = last_main = 0
     next_cursor = target + 1
+    hashed = compacted_changes(engine, target)
     for row_key, record in engine.scan(log_key(max(cursor, 0), 0), log_key(target + 1, 0)):
         main, sub = parse_log_key(row_key)
         if walked >= rows and main != last_main:
@@ -44,6 +46,8 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> Com
         walked += 1
         last_main = main
         version = trailer(record)
+        if hashed is not None and main > hashed.previous:
+            hashed = hashed.extended(hashed_bytes(record, main, sub, is_tombstone=version.kind == TOMBSTONE))
         is_tombstone = version.kind == TOMBSTONE and main < target
         if not is_tombstone and not version.previous_main:
             continue
@@ -57,6 +61,8 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> Com
             changes[old_key(key, main, sub)] = None
             freed_bytes += len(record) + LOG_KEY_BYTES
             freed_revisions += 1
+    if hashed is not None:
+        changes[COMPACTED_CHANGES_KEY] = hashed.pack()
     delete_events(engine, changes, cursor, min(next_cursor, target))
     return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions)
 

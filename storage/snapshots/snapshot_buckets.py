@@ -3,8 +3,8 @@
 `storage.snapshots.bbolt_file` reads and writes the file. Both directions keep the history from the compacted revision
 on, leases with their remaining time, users and roles. Members and alarms belong to the saved cluster and are omitted;
 only a store that continues the same cluster keeps its alarms.
-Invariant: a store that is exported and built again has the same revision, the same HashKV at every revision, the same
-leases and the same users.
+Invariant: a store that is exported and built again has the same revision, leases and users, and the same HashKV at
+every revision above the compacted one.
 """
 
 from collections.abc import Iterator

@@ -6,12 +6,15 @@ quick suite, hundreds in `python -m tools.check --full`. A failure contains the 
 """
 
 import itertools
+import random
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from clusters import STABLE_LEADER, Cluster, running
 from etcd_server import need_etcd, running_etcd
+from etcd_versions import etcd_version
 from google.protobuf.message import Message
 from grpc_endpoint import GrpcEndpoint, answer_of
 
@@ -112,3 +115,31 @@ def test_responses_to_random_requests_equal_those_of_etcd(pair: Pair, etcd_round
     for number in etcd_rounds:
         Round(pair, number).play()
     assert len(pair.seen) >= OUTCOMES_MIN or len(etcd_rounds) < 10, pair.seen
+
+
+@pytest.mark.long
+def test_hash_at_compacted_revision_equals_that_of_etcd_3_7(tmp_path: Path) -> None:
+    """It is the hash from before the compaction. Every member returns it, also after a restart."""
+    rng = random.Random(0)
+    with (
+        running_etcd(tmp_path, binary=etcd_version("3.7").server) as address,
+        running(Cluster(tmp_path / "actd", raft=STABLE_LEADER)) as cluster,
+    ):
+        cluster.start()
+        etcd = GrpcEndpoint(address)
+        pair = Pair(etcd, [GrpcEndpoint(cluster.client_address(name)) for name in cluster.names])
+        for number in range(12):
+            for _ in range(STEPS):
+                key = b"%d" % rng.randrange(20)
+                write = rpc.PutRequest(key=key, value=b"x") if rng.random() < 0.7 else rpc.DeleteRangeRequest(key=key)
+                [(_, written)] = pair.step([write], f"round {number}")
+            hashing = rpc.HashKVRequest(revision=written.header.revision - number % 3)
+            before = pair.step([hashing], f"round {number}")
+            pair.step([rpc.CompactionRequest(revision=hashing.revision, physical=True)], f"round {number}")
+            for _ in cluster.names:
+                assert pair.step([hashing, rpc.HashKVRequest()], f"round {number}")[:1] == before
+        cluster.stop()
+        cluster.start()
+        for name in cluster.names:
+            node = GrpcEndpoint(cluster.client_address(name))
+            assert [comparable(hashing, node.answer(hashing))] == before

@@ -200,6 +200,8 @@ class _MvccAgainstModel(RuleBasedStateMachine):
     def hashes(self, revision: int) -> None:
         """Check that HashKV does not depend on the progress of the physical compaction."""
         assert self.eager.hash_kv(revision) == self.lazy.hash_kv(revision)
+        compacted = self.lazy.store.compacted
+        assert self.eager.hash_kv(compacted) == self.lazy.hash_kv(compacted)
 
     @precondition(lambda self: self.lazy.store.compacting)
     @rule(rows=st.integers(1, 4))

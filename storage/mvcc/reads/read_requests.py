@@ -28,7 +28,7 @@ from protocol.protobuf.rpc_pb2 import (
 from protocol.types import LeaseId
 from storage.auth.auth_requests import AUTH_READS, credentials, users_and_roles
 from storage.cluster_state.alarms import ALARM_END, ALARM_PREFIX
-from storage.cluster_state.hash_kv import hash_slices
+from storage.cluster_state.hash_kv import compacted_changes, hash_before_compaction_slices, hash_slices
 from storage.cluster_state.lease_store import leases_from
 from storage.engine.timings import HASH, HASH_REVISION
 from storage.mvcc.commands import Result
@@ -255,7 +255,13 @@ def _hash_kv(store: MvccStore, request: HashKVRequest, header: bytes) -> Slices:
     began = timings.clock()
     revision = request.revision if request.revision > 0 else store.revision
     compacted = store.compacted
-    crc = yield from hash_slices(store.engine, revision, compacted, SLICE_ROWS)
+    changes = compacted_changes(store.engine, compacted) if 0 < request.revision == compacted else None
+    if changes is None:
+        crc = yield from hash_slices(store.engine, revision, compacted, SLICE_ROWS)
+    else:
+        not_walked = store.cursor if store.compacting else compacted + 1
+        crc = yield from hash_before_compaction_slices(store.engine, changes, not_walked, SLICE_ROWS)
+        compacted = changes.previous
     timings.note(HASH_REVISION, timings.clock() - began)
     parts = [header]
     for tag, value in ((b"\x10", crc), (b"\x18", compacted), (b"\x20", revision)):

@@ -165,12 +165,18 @@ def _update_to_no_url(step: Step, etcd: str, _actd: str) -> bool:
 
 
 def _remembered_hash(step: Step, etcd: object, actd: object) -> bool:
-    """HashKV: since 3.6, etcd caches the hashes of its last compactions with the state before each of them."""
-    if step.rpc.name != "HashKV" or not isinstance(etcd, list):
+    """HashKV: etcd keeps the hashes of its last ten compactions, and actd only that of the last one.
+
+    etcd has such a hash only when the compaction has ended. It returns that of a compaction at 0 for the current
+    revision.
+    """
+    request = step.messages[0] if step.messages else None
+    if not isinstance(request, rpc.HashKVRequest) or not isinstance(etcd, list):
         return False
-    return _text(actd) == WIRE_ERRORS[ErrorCode.COMPACTED].text or (
-        isinstance(actd, list) and etcd[0].compact_revision < actd[0].compact_revision
-    )
+    if not isinstance(actd, list):
+        return _text(actd) == WIRE_ERRORS[ErrorCode.COMPACTED].text
+    theirs, ours = etcd[0].compact_revision, actd[0].compact_revision
+    return bool(ours < theirs == request.revision or (request.revision == 0 and theirs < 0 <= ours))
 
 
 EQUIVALENCE_RULES: Final = (

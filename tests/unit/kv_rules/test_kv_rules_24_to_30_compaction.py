@@ -196,6 +196,41 @@ def test_rule_27_hash_equals_etcds(store: StoreDriver) -> None:
     assert store.hash_kv().response.hash == ETCD_HASH_AT_9_COMPACTED_AT_7
 
 
+@pytest.mark.parametrize("slices", [0, 1, 2, 100])
+@pytest.mark.parametrize("compactions", [(7,), (9,), (3, 6), (6, 8), (2, 4, 9)])
+def test_rule_27_compaction_keeps_hash_at_its_revision(
+    store: StoreDriver, compactions: tuple[int, ...], slices: int
+) -> None:
+    """Also during the compaction, if the one before it is not finished, and after a restart."""
+    make_history(store)
+    for revision in compactions:
+        before = store.hash_kv(revision).response
+        store.compact(revision)
+        for _ in range(slices):
+            if store.store.compacting:
+                store.store.compact_step(2)
+        assert store.hash_kv(revision).response == before
+        store.restart()
+        assert store.hash_kv(revision).response == before
+    store.finish_compaction()
+    assert store.hash_kv(compactions[-1]).response == before
+    assert store.hash_kv().response.compact_revision == compactions[-1], "as in etcd, revision 0 hashes what remains"
+
+
+def test_rule_27_compaction_does_not_read_unchanged_keys(store: StoreDriver) -> None:
+    """The hash does not make a compaction as expensive as the store. Large changes are hashed in slices."""
+    store.do(*(PutRequest(key=b"%d" % number) for number in range(100)))
+    store.compact(101)
+    store.finish_compaction()
+    for _ in range(3):
+        store.put(b"7", bytes(700_000))
+    before = store.hash_kv(104).response
+    store.compact(104)
+    store.store.compact_step(4)
+    assert not store.store.compacting
+    assert store.hash_kv(104).response == before
+
+
 def test_rule_27_every_change_changes_the_hash(store: StoreDriver) -> None:
     """All revisions of the history have different hashes."""
     make_history(store)

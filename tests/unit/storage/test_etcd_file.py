@@ -141,7 +141,8 @@ def test_restored_store_equals_exported_store(history: list[tuple[str, object, o
     assert (built.revision, built.compacted) == (store.store.revision, store.store.compacted)
     for revision in range(store.store.revision + 2):
         assert again.hash_kv(revision)[0] == store.hash_kv(revision)[0]
-        if store.hash_kv(revision).code == ErrorCode.OK:
+        # As in etcd, the file does not have the hash from before the last compaction.
+        if store.hash_kv(revision).code == ErrorCode.OK and not 0 < revision == built.compacted:
             assert again.hash_kv(revision).response.hash == store.hash_kv(revision).response.hash
         wanted = store.range(b"\x00", b"\x00", revision=revision)
         got = again.range(b"\x00", b"\x00", revision=revision)
