@@ -7,15 +7,17 @@ import ssl
 from collections.abc import Callable
 from typing import Final
 
-from config.discovery.member_registry import JsonClient, join_registry
+from config.discovery.member_registry import Registration, Registry, join_registry
 from config.discovery.srv_records import SrvRecord, lookup_srv
+from config.discovery.v2_registry import V2Registry
+from config.discovery.v3_registry import JsonClient, V3Registry
 from config.flags.initial_cluster import Resolve, advertised_peer_urls
 from config.flags.precedence import Settings
 from protocol.errors import ConfigError
 from protocol.node_identity import member_id_of
 from protocol.urls import parse_url
 
-SOURCES: Final = ("initial-cluster", "discovery-srv", "discovery-endpoints")
+SOURCES: Final = ("initial-cluster", "discovery", "discovery-srv", "discovery-endpoints")
 """Flags that say who the members are. Only one can be given."""
 SERVICES: Final = {"https": "etcd-server-ssl", "http": "etcd-server"}
 """The DNS service for each scheme of peer URLs."""
@@ -43,8 +45,10 @@ def find_initial_members(
         raise ConfigError(f"{' and '.join(map(settings.source, given))} both say who the members are; remove one")
     if given == ["discovery-srv"]:
         settings.given["initial-cluster"] = _members_from_dns(settings, resolve, lookup)
+    elif given == ["discovery"]:
+        _join_registry(settings, _v2_registry(settings), settings.text("discovery"), pause)
     elif given == ["discovery-endpoints"] or settings.text("discovery-token"):
-        _join_registry(settings, pause)
+        _join_registry(settings, _v3_registry(settings), settings.text("discovery-token"), pause)
 
 
 def _members_from_dns(settings: Settings, resolve: Resolve, lookup: Callable[[str], list[SrvRecord]]) -> str:
@@ -78,11 +82,26 @@ def _members_from_dns(settings: Settings, resolve: Resolve, lookup: Callable[[st
     return ",".join(found)
 
 
-def _join_registry(settings: Settings, pause: Callable[[str], None]) -> None:
+def _join_registry(settings: Settings, registry: Registry, token: str, pause: Callable[[str], None]) -> None:
+    urls = advertised_peer_urls(settings)
+    named = ",".join(f"{settings.text('name')}={url}" for url in urls)
+    # As in etcd, the ids of members and cluster are derived from this token.
+    settings.given["initial-cluster-token"] = token
+    own = Registration(f"{member_id_of(list(urls), token):x}", named)
+    settings.given["initial-cluster"] = join_registry(registry, own, pause)
+
+
+def _v2_registry(settings: Settings) -> V2Registry:
+    url = settings.text("discovery")
+    if not url.startswith(("http://", "https://")):
+        raise ConfigError(f"{settings.source('discovery')}={url}: must be an http:// or https:// URL")
+    return V2Registry(url, settings.text("discovery-proxy"), settings.milliseconds("discovery-request-timeout") / 1000)
+
+
+def _v3_registry(settings: Settings) -> V3Registry:
     token, endpoints = settings.text("discovery-token"), settings.parts("discovery-endpoints")
     if not token or not endpoints:
         raise ConfigError("both --discovery-token and --discovery-endpoints must be set")
-    urls = advertised_peer_urls(settings)
     user, colon, password = settings.text("discovery-user").partition(":")
     certificate, ca_file = settings.text("discovery-cert"), settings.text("discovery-cacert")
     try:
@@ -102,8 +121,4 @@ def _join_registry(settings: Settings, pause: Callable[[str], None]) -> None:
         user,
         password if colon else settings.text("discovery-password"),
     )
-    named = ",".join(f"{settings.text('name')}={url}" for url in urls)
-    # As in etcd, the ids of members and cluster are derived from this token.
-    settings.given["initial-cluster-token"] = token
-    member = f"{member_id_of(list(urls), token):x}"
-    settings.given["initial-cluster"] = join_registry(token, member, named, client.call, pause)
+    return V3Registry(token, client.call)

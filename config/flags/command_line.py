@@ -64,5 +64,5 @@ def check_value(flag: Flag, value: str) -> None:
         # Undecodable bytes arrive as surrogates, which cannot be encoded later.
         raise ValueError("not valid UTF-8")
     go_values.check(flag.kind, value)
-    if flag.choices and value not in flag.choices:
+    if flag.choices and flag.choice(value) not in flag.choices:
         raise ValueError(f"must be one of {', '.join(repr(choice) for choice in flag.choices)}")

@@ -48,6 +48,15 @@ class Flag(NamedTuple):
         """The name of the flag's environment variable."""
         return ("ACTD_" if self.is_actd_only else "ETCD_") + self.name.upper().replace("-", "_").replace(".", "_")
 
+    def choice(self, value: str) -> str:
+        """Return the element of `choices` that `value` means, or else `value`.
+
+        Case does not matter, and an empty value means the default: etcd accepts both for some of these flags.
+        """
+        if not self.choices:
+            return value
+        return next((each for each in self.choices if each.lower() == value.lower()), value or self.default)
+
 
 class FlagGroup(NamedTuple):
     """The flags under one heading of `--help`."""

@@ -11,7 +11,7 @@ from config.flags.deprecated_flags import OLD_FLAGS
 from config.flags.flag import Flag, FlagGroup, FlagSupport, Kind
 from config.flags.tls_and_auth_flags import SECURITY_FLAGS
 
-_S, _I, _R = FlagSupport.SUPPORTED, FlagSupport.IGNORED, FlagSupport.REFUSED
+_S, _I = FlagSupport.SUPPORTED, FlagSupport.IGNORED
 
 MEMBER_FLAGS: Final = (
     Flag("name", Kind.TEXT, "default", _S, "name of this member in --initial-cluster"),
@@ -141,14 +141,7 @@ CLUSTER_FLAGS: Final = (
     ),
     Flag("initial-cluster-token", Kind.TEXT, "etcd-cluster", _S, "distinguishes clusters with the same URLs"),
     Flag("advertise-client-urls", Kind.URLS, "http://localhost:2379", _S, "client URLs in the member list"),
-    Flag(
-        "discovery",
-        Kind.TEXT,
-        "",
-        _R,
-        "the discovery service of etcd 2 is not supported; use --discovery-endpoints, --discovery-srv or "
-        "--initial-cluster",
-    ),
+    Flag("discovery", Kind.TEXT, "", _S, "URL in the v2 API at which the members of a new cluster find each other"),
     Flag(
         "discovery-endpoints",
         Kind.LIST,
@@ -158,7 +151,7 @@ CLUSTER_FLAGS: Final = (
     ),
     Flag("discovery-token", Kind.TEXT, "", _S, "name of the new cluster at --discovery-endpoints"),
     Flag("discovery-dial-timeout", Kind.TIME, "2s", _I, "--discovery-request-timeout includes it"),
-    Flag("discovery-request-timeout", Kind.TIME, "5s", _S, "time limit of a request to --discovery-endpoints"),
+    Flag("discovery-request-timeout", Kind.TIME, "5s", _S, "time limit of a request to the discovery service"),
     Flag("discovery-keepalive-time", Kind.TIME, "2s", _I, "each request has its own connection"),
     Flag("discovery-keepalive-timeout", Kind.TIME, "6s", _I, "each request has its own connection"),
     Flag(
@@ -188,7 +181,7 @@ CLUSTER_FLAGS: Final = (
         "the proxy of etcd 2 does not exist; a node that finds no members stops",
         choices=("exit", "proxy"),
     ),
-    Flag("discovery-proxy", Kind.TEXT, "", _I, "only the discovery service of etcd 2 uses it"),
+    Flag("discovery-proxy", Kind.TEXT, "", _S, "HTTP proxy for --discovery"),
     Flag("discovery-srv", Kind.TEXT, "", _S, "DNS domain with SRV records of the initial members"),
     Flag("discovery-srv-name", Kind.TEXT, "", _S, "suffix of the service names for --discovery-srv"),
     Flag("strict-reconfig-check", Kind.BOOLEAN, "true", _S, "refuse membership changes that could lose the quorum"),

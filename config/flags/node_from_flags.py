@@ -22,6 +22,7 @@ from config.flags.precedence import Settings, check_support
 from config.node_settings import NodeConfig
 from config.setting_errors import describe, errors_of
 from config.settings import ClusterConfig
+from config.socket_security import BROKEN_SUITES
 from protocol.errors import ConfigError
 from protocol.node_identity import InitialCluster
 from protocol.urls import Address, parse_listen_url, parse_url
@@ -281,9 +282,7 @@ def _compaction_table(settings: Settings) -> dict[str, Any]:
     plain = retention.isascii() and retention.isdigit()
     if retention in ("", "0"):
         return {}
-    if mode == "revision":
-        if not plain:
-            raise ConfigError(f"{source}: must be a number of revisions, because --auto-compaction-mode is revision")
+    if mode == "revision" and plain:
         return {"auto_mode": mode, "auto_retention_revisions": int(retention)} if int(retention) else {}
     try:
         kept_ms = int(retention) * 3_600_000 if plain else go_values.nanoseconds(retention) // 1_000_000
@@ -291,6 +290,10 @@ def _compaction_table(settings: Settings) -> dict[str, Any]:
         raise ConfigError(f"{source}: must be a duration such as 30m, or a number of hours") from None
     if kept_ms < 0:
         raise ConfigError(f"{source}: must not be negative")
+    if mode == "revision":
+        # etcd keeps as many revisions as the duration has nanoseconds, so it never compacts.
+        settings.warn("flag has no effect", flag=source, reason="the mode revision needs a number of revisions")
+        return {}
     return {"auto_mode": mode, "auto_retention_ms": kept_ms} if kept_ms else {}
 
 
@@ -321,6 +324,8 @@ def _node_table(settings: Settings) -> dict[str, Any]:
     if not serves_https and not any(address.secure for address in peer):
         for name in filter(settings.is_non_default, COMMON_TLS_FLAGS.values()):
             settings.warn("flag has no effect", flag=settings.source(name), reason="no URL is https://")
+    if broken := sorted(BROKEN_SUITES.intersection(settings.parts("cipher-suites"))):
+        settings.warn("insecure cipher suites are not used", flag=settings.source("cipher-suites"), suites=broken)
     return {
         "name": settings.text("name"),
         "client": "",
@@ -379,6 +384,7 @@ def _tls_table(settings: Settings, flags: dict[str, str]) -> dict[str, Any]:
             table[key] = settings.number(name)
         else:
             table[key] = settings.parts(name) if kind is Kind.LIST else settings.text(name)
+    table["cipher_suites"] = tuple(suite for suite in table["cipher_suites"] if suite not in BROKEN_SUITES)
     return table
 
 

@@ -49,7 +49,7 @@ class Settings:
             raise ConfigError(f"{self.where[name]} and {where} say the same thing; remove the older one")
         if flag.current_name:
             self.warn("flag has a newer name", given=where, use=f"--{name}")
-        self.given[name] = value
+        self.given[name] = FLAGS[name].choice(value)
         self.where[name] = where
 
     def source(self, name: str) -> str:
@@ -160,7 +160,7 @@ def _check(flag: Flag, value: str, where: str) -> None:
 def check_support(settings: Settings, *, has_data: bool) -> None:
     """Warn about flags without an effect. Refuse flags that would be dangerous to ignore.
 
-    A node that has data ignores discovery, as in etcd: its members are known.
+    A node that has data ignores them, as in etcd: it knows its cluster.
 
     Raises:
         ConfigError: a setting is refused.
@@ -169,6 +169,6 @@ def check_support(settings: Settings, *, has_data: bool) -> None:
         flag = FLAGS[name]
         if flag.support is FlagSupport.SUPPORTED or not settings.is_non_default(name):
             continue
-        if flag.support is FlagSupport.REFUSED and not (has_data and name == "discovery"):
+        if flag.support is FlagSupport.REFUSED and not has_data:
             raise ConfigError(f"{settings.source(name)}={settings.text(name)} is refused: {flag.note}")
         settings.warn("flag has no effect", flag=settings.source(name), value=settings.text(name), reason=flag.note)

@@ -104,9 +104,22 @@ def test_log_rotation_has_etcds_settings() -> None:
 
 
 def test_only_few_flags_are_refused() -> None:
-    """Their effect would be missed: the node would create a cluster of its own."""
-    assert {flag.name for flag in FLAGS.values() if flag.support is FlagSupport.REFUSED} == {"discovery", "proxy"}
-    assert planned("--discovery=https://discovery.example/token", has_data=True)
+    """A new node would create a cluster of its own in place of a proxy. A member knows its cluster."""
+    assert {flag.name for flag in FLAGS.values() if flag.support is FlagSupport.REFUSED} == {"proxy"}
+    assert planned("--proxy=on", has_data=True) == planned(has_data=True)
+
+
+def test_values_that_etcd_accepts_are_not_refused() -> None:
+    """None of them loses data or only seems to protect."""
+    assert planned("--log-format=", "--tls-min-version=", "--auto-compaction-mode=", "--logger=") == planned()
+    assert planned(environment={"ETCD_LOG_LEVEL": "WARN"}) == planned("--log-level=warn") != planned()
+    duration_as_revisions = "--auto-compaction-mode=revision", "--auto-compaction-retention=1h"
+    assert planned(*duration_as_revisions) == planned()
+    assert "needs a number of revisions" in warned(*duration_as_revisions)
+    https = "--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1", "--auto-tls"
+    secure, insecure = "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384", "TLS_RSA_WITH_3DES_EDE_CBC_SHA"
+    assert planned(*https, f"{secure},{insecure}") == planned(*https, secure)
+    assert insecure in warned(*https, f"{secure},{insecure}")
 
 
 WITH_VALUE = [

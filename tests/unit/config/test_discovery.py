@@ -4,6 +4,7 @@ import base64
 import socket
 import struct
 import threading
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,8 +13,9 @@ from hypothesis import strategies as st
 from node_plans import addresses, settings_of
 
 from config.discovery.initial_members import find_initial_members
-from config.discovery.member_registry import join_registry
+from config.discovery.member_registry import Registration, join_registry
 from config.discovery.srv_records import SrvRecord, lookup_srv, name_servers, pack_question, parse_reply
+from config.discovery.v3_registry import V3Registry
 from protocol.errors import ConfigError
 
 NAME = "_etcd-server._tcp.example.org"
@@ -97,7 +99,7 @@ def test_any_dns_reply_is_read_or_refused(data: bytes) -> None:
             continue
 
 
-class Registry:
+class RegistryKeys:
     """The keys of a cluster, as its JSON gateway shows them."""
 
     def __init__(self, size: str) -> None:
@@ -127,9 +129,14 @@ class Registry:
         }
 
 
+def join(keys: RegistryKeys, member: str, urls: str, pause: Callable[[str], None]) -> str:
+    """Return the initial cluster that a member finds."""
+    return join_registry(V3Registry("t", keys.call), Registration(member, urls), pause)
+
+
 def test_member_waits_until_all_have_registered() -> None:
     """The members are in the order of their registration. A failed request is repeated."""
-    registry = Registry("2")
+    registry = RegistryKeys("2")
     reasons: list[str] = []
 
     def pause(reason: str) -> None:
@@ -138,15 +145,29 @@ def test_member_waits_until_all_have_registered() -> None:
             registry.pairs["/_etcd/registry/t/members/1"] = "b=http://b:1"
 
     expected = "a=http://a:1,b=http://b:1"
-    assert join_registry("t", "9", "a=http://a:1", registry.call, pause) == expected
+    assert join(registry, "9", "a=http://a:1", pause) == expected
     assert reasons == ["no answer", "1 of 2 members have registered"]
-    assert join_registry("t", "1", "b=http://b:1", registry.call, pause) == expected, "after a restart"
-    with pytest.raises(ConfigError, match="cluster t is full: it has 2 members"):
-        join_registry("t", "5", "c=http://c:1", registry.call, pause)
+    assert join(registry, "1", "b=http://b:1", pause) == expected, "after a restart"
+    with pytest.raises(ConfigError, match=r"the cluster is full: .*/t/_config/size allows 2 members"):
+        join(registry, "5", "c=http://c:1", pause)
 
 
 @pytest.mark.parametrize("size", ["", "0", "many"])
 def test_registry_without_valid_size_is_refused(size: str) -> None:
     """An operator has to create the key."""
     with pytest.raises(ConfigError, match="/_etcd/registry/t/_config/size must be the number of members"):
-        join_registry("t", "9", "a=http://a:1", Registry(size).call, lambda _reason: None)
+        join(RegistryKeys(size), "9", "a=http://a:1", lambda _reason: None)
+
+
+def test_members_with_one_name_are_refused() -> None:
+    """They would count as one member with two URLs."""
+    registry = RegistryKeys("2")
+    registry.pairs["/_etcd/registry/t/members/1"] = "default=http://b:1"
+    with pytest.raises(ConfigError, match="two members have the same --name"):
+        join(registry, "9", "default=http://a:1", lambda _reason: None)
+
+
+def test_discovery_url_must_be_http() -> None:
+    """Otherwise the node would read a local file, or wait without an end."""
+    with pytest.raises(ConfigError, match="--discovery=file:///x: must be an http:// or https:// URL"):
+        found("--discovery=file:///x", records=[])
