@@ -48,7 +48,8 @@ CYCLES_LEFT = {
 }
 """Modules that import a module that imports them, directly or through others. Add none.
 
-These are the simulated world, its nodes and their processes, which refer to each other, but only in types.
+These are the simulated world, its nodes and their processes, which refer to each other, but only in types. Protocols
+in their place would repeat some thirty members of `World` and `SimNode`, each with a single implementation.
 """
 
 

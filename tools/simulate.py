@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from testing.simulator.faults.fault_plan import FAULT_KINDS, KNOBS
+from testing.simulator.faults.fault_plan import FAULT_KINDS, SETTING_VALUES
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
 from testing.simulator.runs.auth_run import run_auth_seed
@@ -67,9 +67,13 @@ def main(
     faults: Annotated[
         str, typer.Option(help=f"Active kinds of faults, separated by commas, or none. {_FAULTS_HELP}")
     ] = "",
-    knobs: Annotated[str, typer.Option(help="Settings with extreme values, separated by commas, or none.")] = "",
+    extreme_settings: Annotated[
+        str, typer.Option(help="Settings with extreme values, separated by commas, or none.")
+    ] = "",
     core: Annotated[bool, typer.Option(help="Simulate only the raft core, with membership changes.")] = False,
-    wishes: Annotated[bool, typer.Option(help="With --core: request membership changes like clients.")] = False,
+    member_requests: Annotated[
+        bool, typer.Option(help="With --core: request membership changes like clients.")
+    ] = False,
     leases: Annotated[bool, typer.Option(help="Clients hold leases and a lock; all leases expire.")] = False,
     watches: Annotated[bool, typer.Option(help="Clients watch, disconnect, and resume at other nodes.")] = False,
     v2: Annotated[bool, typer.Option(help="Clients of the v2 and the v3 API use the same keys.")] = False,
@@ -89,8 +93,8 @@ def main(
     """
     console = Console(stderr=True)
     options = Options(
-        core=core or wishes,
-        wishes=wishes,
+        core=core or member_requests,
+        member_requests=member_requests,
         leases=leases,
         watches=watches,
         v2=v2,
@@ -100,7 +104,7 @@ def main(
         clients=clients,
         ticks=ticks,
         faults=_names("--faults", faults, FAULT_KINDS),
-        knobs=_names("--knobs", knobs, KNOBS),
+        extreme_settings=_names("--extreme-settings", extreme_settings, SETTING_VALUES),
     )
     if worker:
         _work(options)
@@ -133,7 +137,7 @@ def _check_mode(options: Options, *, minimize: bool) -> None:
         raise typer.BadParameter("--minimize does not support --core")
     if sum((options.core, options.leases, options.watches, options.v2, options.auth, options.members)) > 1:
         raise typer.BadParameter(
-            "--core (or --wishes), --leases, --watches, --v2, --auth and --members are modes: use only one of them"
+            "--core (or --member-requests), --leases, --watches, --v2, --auth and --members are modes: use only one"
         )
 
 
@@ -239,7 +243,7 @@ def _timed(seed: int, options: Options, show: Show | None = None) -> Report:
 def _run(seed: int, options: Options, show: Show | None = None) -> Report:
     """Run a seed in the mode given by the options."""
     if options.core:
-        return run_core_seed(seed, schedule=CoreMembershipRequests(seed) if options.wishes else None)
+        return run_core_seed(seed, schedule=CoreMembershipRequests(seed) if options.member_requests else None)
     for mode, run in MODES.items():
         if getattr(options, mode):
             return run(seed, options, show=show)
@@ -249,15 +253,15 @@ def _run(seed: int, options: Options, show: Show | None = None) -> Report:
 def _flags(options: Options) -> list[str]:
     """Return the command-line flags for these options."""
     if options.core:
-        return ["--core", "--wishes"] if options.wishes else ["--core"]
+        return ["--core", "--member-requests"] if options.member_requests else ["--core"]
     flags = [f"--{mode}" for mode in MODES if getattr(options, mode)]
     flags += [] if options.ticks == TICKS else ["--ticks", str(options.ticks)]
     for name in ("nodes", "clients"):
         number = getattr(options, name)
         flags += [] if number is None else [f"--{name}", str(number)]
-    for name in ("faults", "knobs"):
+    for name in ("faults", "extreme_settings"):
         names = getattr(options, name)
-        flags += [] if names is None else [f"--{name}", ",".join(sorted(names)) or "none"]
+        flags += [] if names is None else [f"--{name.replace('_', '-')}", ",".join(sorted(names)) or "none"]
     return flags
 
 

@@ -461,7 +461,7 @@ class PeerListener:
         """Return the header of a packet of `size` bytes and its counter; None if the packet is refused."""
         header = PeerHeader.unpack(head)
         if is_from_joining_node(header):
-            return None if size > UNKNOWN_SENDER_BYTES_MAX else (header, "actd_peer_join_questions_bytes_total")
+            return None if size > UNKNOWN_SENDER_BYTES_MAX else (header, "actd_peer_join_requests_bytes_total")
         problem = refusal(header, self._identity.cluster, self._identity.member)
         if problem:
             self._metrics.count("actd_peer_refused_total")

@@ -85,7 +85,7 @@ class RaftTrace:
         self._reported_index: int | None = None
 
     def start(self) -> None:
-        """Report all kept events again, because somebody has begun to watch."""
+        """Report all kept events again, because a client has begun to watch."""
         self._unreported_events = len(self._events)
         self._due = Millis(0)
 

@@ -305,7 +305,7 @@ MAINTENANCE_FLAGS: Final = (
         Kind.BOOLEAN,
         "false",
         _S,
-        "remove all other members at the start; for a cluster that has lost its majority for good",
+        "remove all other members at the start; for a cluster that has lost its majority permanently",
     ),
     Flag("unsafe-no-fsync", Kind.BOOLEAN, "false", _I, "acknowledged writes are always synced to disk"),
 )

@@ -41,7 +41,7 @@ SECTIONS: Final[dict[str, dict[str, str]]] = {
 """The keys of each section, and their flags."""
 
 BRACKETS_MAX: Final = 200
-"""Limits the time for nested brackets: PyYAML needs a second for 500 levels. No real configuration has so many."""
+"""Limits the time for nested brackets: PyYAML needs a second for 500 levels. Real configurations have far fewer."""
 
 
 class FileSettings(NamedTuple):

@@ -121,8 +121,8 @@ def test_kubernetes_works_while_leader_is_killed(tmp_path: Path) -> None:
             wait_until(lambda: "settings" in changes.read_text(), START_S, "the watch has started")
             if leader_of(machines) is first:
                 listed = json.loads(first.run(f"{ETCDCTL} member list -w json"))["members"]
-                (heir,) = [member["ID"] for member in listed if member["name"] == machines[1].name]
-                first.run(f"{ETCDCTL} move-leader {heir:x}")
+                (transfer_target,) = [member["ID"] for member in listed if member["name"] == machines[1].name]
+                first.run(f"{ETCDCTL} move-leader {transfer_target:x}")
             leader = leader_of(machines)
             assert leader is not first
             container = leader.kubelet.containers["etcd"][1]

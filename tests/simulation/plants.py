@@ -52,7 +52,7 @@ class Nodes:
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         """Run the simulator."""
         options = self.options or self._options()
-        config = options.config or draw_config(seed, options.nodes or self.size, options.knobs)
+        config = options.config or draw_config(seed, options.nodes or self.size, options.extreme_settings)
         return run_seed(
             seed, replace(options, config=config), actor_factory=(actor_factory or ProductionActorFactory)(config)
         )

@@ -85,7 +85,7 @@ class Machine:
     faulty_disk: FaultyDisk = field(init=False)
     wal: WalActor = field(init=False)
     applier: ApplierActor = field(init=False)
-    inbox: list[Message] = field(default_factory=list)
+    received: list[Message] = field(default_factory=list)
     ticket: int = 0
     entries: dict[int, Entry] = field(default_factory=dict)
     applied: int = 0
@@ -98,11 +98,11 @@ class Machine:
         disk = self.faulty_disk
         self.wal = WalActor(disk, CONFIG.storage, IDENTITY)
         self.applier = ApplierActor(IDENTITY, disk, lambda path: self.engine(disk, path), CONFIG)
-        self.inbox = []
+        self.received = []
         self.ticket = 0
         self.perform(self.wal, self.wal.start(Millis(0)))
         self.deliver(self.wal, raft_wal.RecoverLog())
-        recovered = [message for message in self.inbox if isinstance(message, raft_wal.LogRecovered)]
+        recovered = [message for message in self.received if isinstance(message, raft_wal.LogRecovered)]
         self.entries = {entry.index: entry for part in recovered for entry in part.entries}
         mark = recovered[-1].mark
         self.deliver(self.applier, raft_applier.OpenStore(mark=mark))
@@ -114,10 +114,10 @@ class Machine:
         self.apply([self.entries[index] for index in sorted(self.entries) if index > opened.applied])
 
     def perform(self, actor: Actor, effects: list[object]) -> None:
-        """Perform effects immediately. Messages to raft and to the gateway are put into the inbox."""
+        """Perform effects immediately. Messages to raft and to the gateway are put into `received`."""
         for effect in effects:
             if isinstance(effect, Send):
-                self.inbox.append(codec.decode(codec.encode(effect.message)))
+                self.received.append(codec.decode(codec.encode(effect.message)))
             elif isinstance(effect, RunInBackground):
                 self.perform(actor, list(actor.handle(effect.job(), Source(actor.name), Millis(0))))
             elif isinstance(effect, Halt):
@@ -130,7 +130,7 @@ class Machine:
 
     def last(self, kind: type[M]) -> M:
         """Return the newest message of a kind."""
-        return next(message for message in reversed(self.inbox) if isinstance(message, kind))
+        return next(message for message in reversed(self.received) if isinstance(message, kind))
 
     def persist(self, entries: list[Entry]) -> None:
         """Write and sync entries."""

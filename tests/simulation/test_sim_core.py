@@ -51,7 +51,7 @@ def test_membership_requests_are_applied_or_refused(first: int) -> None:
     """Each request is answered at most once and correctly, and every promised promotion happens."""
     for seed in range(first, first + SEEDS_PER_TEST):
         report = run_core_seed(seed, schedule=CoreMembershipRequests(seed))
-        assert report.failure is None, f"{report.failure}\npython -m tools.simulate --wishes --seed {seed}"
+        assert report.failure is None, f"{report.failure}\npython -m tools.simulate --member-requests --seed {seed}"
 
 
 def test_membership_requests_get_every_answer() -> None:

@@ -14,12 +14,12 @@ from testing.simulator.cluster.world import World
 from testing.simulator.faults.fault_plan import (
     FAULT_KINDS,
     FAULT_RATES,
-    KNOBS,
     NO_FAULTS,
+    SETTING_VALUES,
     describe_config,
     draw_config,
+    draw_extreme_settings,
     draw_fault_plan,
-    hostile_knobs,
     plain_config,
 )
 from testing.simulator.runs.run import Options, Report, run_seed
@@ -28,13 +28,13 @@ from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import DiskFull, SimDisk
 
 OWNER = WalOwner(1, 2, 3)
-CUTTING = Options(nodes=3, ticks=60, knobs=frozenset({"raft.snapshot_count"}))
-"""A short run. Only the number of entries before a log cut is hostile; all other values are defaults."""
+CUTTING = Options(nodes=3, ticks=60, extreme_settings=frozenset({"raft.snapshot_count"}))
+"""A short run. Only the number of entries before a log cut is extreme; all other values are defaults."""
 
 
 def _run(seed: int, *kinds: str) -> Report:
     report = run_seed(
-        seed, Options(nodes=3, ticks=60, knobs=frozenset({"raft.snapshot_count"}), faults=frozenset(kinds))
+        seed, Options(nodes=3, ticks=60, extreme_settings=frozenset({"raft.snapshot_count"}), faults=frozenset(kinds))
     )
     assert report.failure is None, str(report.failure)
     return report
@@ -54,7 +54,7 @@ def test_selected_fault_kind_is_injected(kind: str) -> None:
 
 def test_run_without_faults_has_one_leader() -> None:
     """Without faults there is one leader, and every call is answered."""
-    report = run_seed(3, Options(nodes=3, ticks=40, faults=frozenset(), knobs=frozenset()))
+    report = run_seed(3, Options(nodes=3, ticks=40, faults=frozenset(), extreme_settings=frozenset()))
     assert report.failure is None, str(report.failure)
     assert not [kind for kind in report.counts if kind.startswith("fault_")]
     assert report.counts["leaders"] == 1
@@ -68,19 +68,19 @@ def test_removed_fault_kind_does_not_change_others() -> None:
         assert pinned == drawn
         fewer = draw_fault_plan(seed, 1000, frozenset(drawn.kinds[1:]))
         assert all(fewer.rates[kind] == rate for kind, rate in drawn.rates.items() if kind in drawn.kinds[1:])
-        knobs = hostile_knobs(seed)
-        assert draw_config(seed, 3, frozenset(knobs)) == draw_config(seed, 3)
+        extreme_settings = draw_extreme_settings(seed)
+        assert draw_config(seed, 3, frozenset(extreme_settings)) == draw_config(seed, 3)
 
 
-def test_seeds_include_every_fault_kind_and_hostile_value() -> None:
-    """Over 200 seeds each fault kind is active, each value is hostile, and none of them always."""
+def test_seeds_include_every_fault_kind_and_extreme_value() -> None:
+    """Over 200 seeds each fault kind is active, each value is extreme, and none of them always."""
     kinds: Counter[str] = Counter()
-    knobs: Counter[str] = Counter()
+    extreme_settings: Counter[str] = Counter()
     for seed in range(200):
         kinds.update(draw_fault_plan(seed, 1000).kinds)
-        knobs.update(hostile_knobs(seed))
+        extreme_settings.update(draw_extreme_settings(seed))
     assert set(kinds) == set(FAULT_KINDS)
-    assert set(knobs) == set(KNOBS)
+    assert set(extreme_settings) == set(SETTING_VALUES)
     assert max(kinds.values()) < 100, "no kind is active in most seeds"
     assert set(FAULT_RATES) < set(FAULT_KINDS)
     assert "raft.snapshot_count" in describe_config(draw_config(1, 3))
@@ -173,7 +173,9 @@ def test_damaged_snapshot_chunk_is_refused() -> None:
     """Snapshots with damaged chunks are refused by their checksum, and sent again."""
     counts: Counter[str] = Counter()
     kinds = frozenset({"chunk_rot", "partition", "power_cut", "pause_node", "bulk_cut"})
-    options = replace(CUTTING, ticks=80, knobs=CUTTING.knobs | {"raft.snapshot_catchup_entries"}, faults=kinds)
+    options = replace(
+        CUTTING, ticks=80, extreme_settings=CUTTING.extreme_settings | {"raft.snapshot_catchup_entries"}, faults=kinds
+    )
     for seed in range(1, 90):
         report = run_seed(seed, options)
         assert report.failure is None, str(report.failure)

@@ -33,11 +33,11 @@ class _LosesLog(ProductionActorFactory):
 
 
 def _run(seed: int, options: Options) -> Report:
-    return run_seed(seed, options, actor_factory=_LosesLog(draw_config(seed, 3, options.knobs)))
+    return run_seed(seed, options, actor_factory=_LosesLog(draw_config(seed, 3, options.extreme_settings)))
 
 
 def test_failing_run_is_minimized() -> None:
-    """A lost log needs only one restart, so at most one fault kind, one hostile value and one client are left."""
+    """A lost log needs only one restart, so at most one fault kind, one extreme value and one client are left."""
     options = Options(nodes=3)
     seed, report = next(
         (seed, report) for seed in range(1, 20) if (report := _run(seed, options)).failure and len(report.kinds) > 3
@@ -48,7 +48,7 @@ def test_failing_run_is_minimized() -> None:
     assert smaller.report.failure is not None
     assert smaller.report.failure.rule == report.failure.rule
     assert len(smaller.options.faults or ()) <= 1
-    assert len(smaller.options.knobs or ()) <= 1
+    assert len(smaller.options.extreme_settings or ()) <= 1
     assert smaller.options.ticks < options.ticks
     assert smaller.options.clients == 1
     assert smaller.runs <= RUNS_MAX

@@ -4,7 +4,7 @@ import pytest
 
 from testing.simulator.cluster.node import RESTART_GROUP
 from testing.simulator.cluster.node_parts import ProductionActorFactory
-from testing.simulator.cluster.watchdog import PATIENCE_TIMEOUTS, StallReason
+from testing.simulator.cluster.watchdog import WATCHDOG_ELECTION_TIMEOUTS, StallReason
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.fault_injector import ACTORS, ENDLESS_US
 from testing.simulator.faults.fault_plan import NO_FAULTS, plain_config
@@ -44,9 +44,9 @@ def test_hung_actor_is_killed_and_paused_actor_is_not(world: World, name: str) -
     """Both actors stall for longer than the watchdog's time-out."""
     paused, hung = world.nodes[:2]
     incarnations = {node: node.processes[name].incarnation for node in (paused, hung)}
-    paused.pause(name, 2 * PATIENCE_TIMEOUTS * ELECTION_TIMEOUT_US)
+    paused.pause(name, 2 * WATCHDOG_ELECTION_TIMEOUTS * ELECTION_TIMEOUT_US)
     hung.pause(name, ENDLESS_US, StallReason.HUNG)
-    world.run_until(world.now_us + (PATIENCE_TIMEOUTS + 1) * ELECTION_TIMEOUT_US)
+    world.run_until(world.now_us + (WATCHDOG_ELECTION_TIMEOUTS + 1) * ELECTION_TIMEOUT_US)
     assert paused.processes[name].incarnation == incarnations[paused]
     assert hung.processes[name].incarnation > incarnations[hung]
     assert world.counts["killed_by_watchdog"] == 1
@@ -75,7 +75,9 @@ def test_slow_entry_causes_no_leadership_transfer() -> None:
     """The next leader would have to apply the same entry."""
     slow = leaders = 0
     for seed in range(1, 5):
-        report = run_seed(seed, Options(nodes=3, ticks=60, faults=frozenset({"slow_entry"}), knobs=frozenset()))
+        report = run_seed(
+            seed, Options(nodes=3, ticks=60, faults=frozenset({"slow_entry"}), extreme_settings=frozenset())
+        )
         assert report.failure is None, str(report.failure)
         slow += report.counts.get("fault_slow_entry", 0)
         leaders += report.counts["leaders"]

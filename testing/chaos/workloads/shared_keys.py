@@ -23,7 +23,7 @@ KEYS: Final = 6
 WAIT_S: Final = 0.3
 LAST_WAIT_S: Final = 5.0
 EMPTY_WAITS_MAX: Final = 10
-"""At the end, when there are events, a client has missed one if so many waits of `LAST_WAIT_S` in a row return none."""
+"""At the end, a client has missed an event if this number of waits of `LAST_WAIT_S` in a row return none."""
 EVENTS_PER_STEP: Final = 20
 
 

@@ -270,8 +270,8 @@ class Administrator(MemberListClient):
             and self._last_call.request.method != "member_list"
             and may_have_been_applied(self._last_call)
         ):
-            patience_ms = (GIVE_UP_ELECTION_TIMEOUTS + 1) * self.world.config.raft.election_timeout_ms
-            self._outcome_unknown_until_us = self.world.now_us + patience_ms * 1000
+            timeout_ms = (GIVE_UP_ELECTION_TIMEOUTS + 1) * self.world.config.raft.election_timeout_ms
+            self._outcome_unknown_until_us = self.world.now_us + timeout_ms * 1000
         self._ask_after(self._pause_us() + self._rng.randrange(1000, 30_000))
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from testing.simulator.cluster.node import SimNode
 
 ASK_INTERVAL_US: Final = JOIN_RETRY_INTERVAL_MS * 1000
-PATIENCE_US: Final = int(JOIN_TIMEOUT_S * 1_000_000)
+JOIN_TIMEOUT_US: Final = int(JOIN_TIMEOUT_S * 1_000_000)
 ANONYMOUS_HEADER: Final = PeerHeader(
     PEER_WIRE_VERSION, ClusterId(0), NO_MEMBER, NO_MEMBER, NO_STORE, Incarnation(0), "raft"
 ).pack()
@@ -30,8 +30,8 @@ class JoiningNode:
     def __init__(self, node: "SimNode") -> None:
         self._node = node
         self._world = node.world
-        self._until_us = self._world.now_us + PATIENCE_US
-        self._question = encode(JoinRequest(peer_urls=node.peer_urls))
+        self._until_us = self._world.now_us + JOIN_TIMEOUT_US
+        self._request = encode(JoinRequest(peer_urls=node.peer_urls))
 
     def ask(self) -> None:
         """Send the request to every contact, every `ASK_INTERVAL_US`."""
@@ -42,7 +42,7 @@ class JoiningNode:
             self._fail("no member knows it")
             return
         for url in node.contacts:
-            self._world.peers.ask_to_join(node, url, (ANONYMOUS_HEADER, self._question))
+            self._world.peers.ask_to_join(node, url, (ANONYMOUS_HEADER, self._request))
         self._world.at(self._world.now_us + ASK_INTERVAL_US, self.ask)
 
     def receive(self, head: bytes, body: bytes) -> None:

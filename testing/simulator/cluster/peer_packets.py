@@ -71,7 +71,7 @@ class PeerTraffic:
         assert effect.to != sender, f"{process!r} sends itself a peer message"
         receiver = self._node_by_url.get(process.addresses.get(effect.to, ""))
         if receiver is None:
-            world.counts["frames_to_nobody"] += 1
+            world.counts["frames_to_unknown_address"] += 1
             return
         world.counts["frames"] += 1
         body = effect.body

@@ -20,7 +20,7 @@ from testing.simulator.runs.run_failures import SimulationFailed
 if TYPE_CHECKING:
     from testing.simulator.cluster.node import SimNode
 
-PATIENCE_TIMEOUTS: Final = 5
+WATCHDOG_ELECTION_TIMEOUTS: Final = 5
 """Election timeouts without the end of a turn after which the watchdog decides about an actor."""
 TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_S: Final = 0.5
@@ -88,8 +88,10 @@ class Watchdog:
         if duration_us > self._election_timeout_us and reason is not StallReason.LONG_ENTRY and process.name != "raft":
             world.at(world.now_us + self._election_timeout_us, self._report_stall, process)
             world.at(world.now_us + duration_us, self._report_progress, process)
-        if duration_us > PATIENCE_TIMEOUTS * self._election_timeout_us:
-            world.at(world.now_us + PATIENCE_TIMEOUTS * self._election_timeout_us, self._decide, process, reason)
+        if duration_us > WATCHDOG_ELECTION_TIMEOUTS * self._election_timeout_us:
+            world.at(
+                world.now_us + WATCHDOG_ELECTION_TIMEOUTS * self._election_timeout_us, self._decide, process, reason
+            )
 
     def long_turn(self, process: Process, disk_us: int, slow_entries_us: int) -> None:
         """Handle a turn that includes long disk waits or slow entries."""

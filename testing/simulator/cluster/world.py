@@ -105,7 +105,10 @@ class World:
     # --- time ------------------------------------------------------------------------------------
 
     def rng(self, name: str) -> random.Random:
-        """Return a random source that depends on the seed and `name` only."""
+        """Return a random source that depends on the seed and `name` only.
+
+        Never change a name: the seeds in tests and in docs/bugs-found.md would give other runs.
+        """
         return random.Random(f"{self.seed}/{name}")
 
     def at(self, at_us: int, run: Callable[..., None], *arguments: Any) -> None:

@@ -18,8 +18,8 @@ from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
 
 FAULT_ACTIVE_CHANCE: Final = 0.3
 """Probability that a fault kind is active in a run."""
-HOSTILE_VALUE_CHANCE: Final = 0.3
-"""Probability that a configuration value is hostile."""
+EXTREME_VALUE_CHANCE: Final = 0.3
+"""Probability that a configuration value is extreme."""
 REQUEST_BYTES_MAX: Final = 3000
 """Simulated requests are small, so that limits which must admit the largest request can be small, too."""
 
@@ -149,7 +149,7 @@ def draw_fault_plan(seed: int, election_timeout_ms: int, kinds: Collection[str] 
 
 # --- configuration ---------------------------------------------------------------------------------
 
-KNOBS: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
+SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "raft.heartbeat_interval_ms": (100, (10, 30, 500)),
     "raft.election_timeout_ms": (10, (5, 7)),
     "raft.commit_update_delay_ms": (5, (0, 100)),
@@ -167,12 +167,12 @@ KNOBS: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "limits.max_txn_ops": (128, (3,)),
     "storage.wal_segment_bytes": (65_536, (4096, 8192)),
 }
-"""By name: the default value and the hostile values. The election timeout is in heartbeat intervals."""
+"""By name: the default value and the extreme values. The election timeout is in heartbeat intervals."""
 
 
-def draw_config(seed: int, node_count: int, knobs: Collection[str] | None = None) -> ClusterConfig:
-    """Return the cluster configuration of a seed. With `knobs`, exactly these values are hostile."""
-    drawn = {name: _draw_knob(seed, name, knobs) for name in KNOBS}
+def draw_config(seed: int, node_count: int, extreme_settings: Collection[str] | None = None) -> ClusterConfig:
+    """Return the cluster configuration of a seed. With `extreme_settings`, exactly these values are extreme."""
+    drawn = {name: _draw_setting(seed, name, extreme_settings) for name in SETTING_VALUES}
     drawn["raft.election_timeout_ms"] *= drawn["raft.heartbeat_interval_ms"]
 
     def section(name: str) -> dict[str, int]:
@@ -186,17 +186,19 @@ def draw_config(seed: int, node_count: int, knobs: Collection[str] | None = None
     )
 
 
-def _draw_knob(seed: int, name: str, knobs: Collection[str] | None) -> int:
-    default, hostile = KNOBS[name]
+def _draw_setting(seed: int, name: str, extreme_settings: Collection[str] | None) -> int:
+    default, extreme = SETTING_VALUES[name]
     rng = random.Random(f"{seed}/knob:{name}")
-    coin = rng.random() < HOSTILE_VALUE_CHANCE
-    chosen = coin if knobs is None else name in knobs
-    return rng.choice(hostile) if chosen else default
+    coin = rng.random() < EXTREME_VALUE_CHANCE
+    chosen = coin if extreme_settings is None else name in extreme_settings
+    return rng.choice(extreme) if chosen else default
 
 
-def hostile_knobs(seed: int, knobs: Collection[str] | None = None) -> tuple[str, ...]:
-    """Return the names of the configuration values that are hostile in the run of `seed`."""
-    return tuple(name for name, (default, _) in KNOBS.items() if _draw_knob(seed, name, knobs) != default)
+def draw_extreme_settings(seed: int, extreme_settings: Collection[str] | None = None) -> tuple[str, ...]:
+    """Return the names of the configuration values that are extreme in the run of `seed`."""
+    return tuple(
+        name for name, (default, _) in SETTING_VALUES.items() if _draw_setting(seed, name, extreme_settings) != default
+    )
 
 
 def plain_config(node_count: int) -> ClusterConfig:

@@ -252,7 +252,7 @@ def run_auth_seed(seed: int, options: Options | None = None, *, show: Show | Non
     """Run one seed with authentication and return its report. A broken rule is in the report."""
     options = options or Options()
     node_count = options.nodes or random.Random(f"{seed}/setting").choice(NODE_COUNTS)
-    config = options.config or draw_config(seed, node_count, options.knobs)
+    config = options.config or draw_config(seed, node_count, options.extreme_settings)
     actor_factory = AuthActorFactory(config)
     world = World(seed, config, choose_faults(seed, config, options, EXCLUDED_FAULTS), actor_factory, show=show)
     report = new_report(world, options)

@@ -16,7 +16,7 @@ from testing.simulator.checks.log_replay import Replay, check_history
 from testing.simulator.clients.lease_clients import LeaseClient, ttl_s_min
 from testing.simulator.cluster.node_parts import ProductionActorFactory
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import draw_config, hostile_knobs
+from testing.simulator.faults.fault_plan import draw_config, draw_extreme_settings
 from testing.simulator.runs.run import (
     NODE_COUNTS,
     SLACK_US,
@@ -46,7 +46,7 @@ def run_lease_seed(seed: int, options: Options | None = None, *, show: Show | No
     """Run one seed with leases and return its report. A broken rule is in the report."""
     options = options or Options()
     ticks = TICKS if options.ticks == Options().ticks else options.ticks
-    options = replace(options, ticks=ticks, knobs=_knobs(seed, options.knobs))
+    options = replace(options, ticks=ticks, extreme_settings=_extreme_settings(seed, options.extreme_settings))
     config = options.config or _draw_config(seed, options)
     fault_plan = choose_faults(seed, config, options, EXCLUDED_FAULTS)
     world = World(seed, config, fault_plan, ProductionActorFactory(config), show=show)
@@ -69,17 +69,17 @@ def run_lease_seed(seed: int, options: Options | None = None, *, show: Show | No
 def _draw_config(seed: int, options: Options) -> ClusterConfig:
     """Return a drawn configuration with a drawn interval for lease checkpoints."""
     rng = random.Random(f"{seed}/setting")
-    config = draw_config(seed, options.nodes or rng.choice(NODE_COUNTS), options.knobs)
+    config = draw_config(seed, options.nodes or rng.choice(NODE_COUNTS), options.extreme_settings)
     interval = random.Random(f"{seed}/leases").choice((1000, 3000, 60_000))
     return config.model_copy(update={"leases": LeasesConfig(checkpoint_interval_ms=interval)})
 
 
-def _knobs(seed: int, knobs: frozenset[str] | None) -> frozenset[str]:
-    """Return the hostile values, without the heartbeat interval.
+def _extreme_settings(seed: int, extreme_settings: frozenset[str] | None) -> frozenset[str]:
+    """Return the extreme values, without the heartbeat interval.
 
     The shortest TTL is a whole second: with very short election timeouts a run ends before leases expire.
     """
-    return frozenset(hostile_knobs(seed, knobs)) - {"raft.heartbeat_interval_ms"}
+    return frozenset(draw_extreme_settings(seed, extreme_settings)) - {"raft.heartbeat_interval_ms"}
 
 
 def _wait_until_leases_expire(world: World) -> None:

@@ -100,7 +100,7 @@ def _draw_config(seed: int, options: Options) -> ClusterConfig:
     """Return a drawn configuration, with drawn values for `strict_reconfig_check` and `max_learners`."""
     rng = random.Random(f"{seed}/members")
     initial_members = rng.choice(FOUNDERS)
-    config = draw_config(seed, options.nodes or initial_members, options.knobs)
+    config = draw_config(seed, options.nodes or initial_members, options.extreme_settings)
     rules = {"strict_reconfig_check": rng.random() < 0.6, "max_learners": rng.choice((1, 1, 3))}
     return config.model_copy(update={"raft": config.raft.model_copy(update=rules)})
 
@@ -143,7 +143,7 @@ def _at_rest(world: World, end_us: int) -> bool:
             others = [voter for voter in known if voter != node.member]
             left = [voter for voter in others if voter in last.members]
             if node.member not in last.members and others and len(left) < majority(len(others)):
-                world.counts["removed_told_by_too_few"] += 1
+                world.counts["removal_confirmed_by_too_few"] += 1
                 node.decommission()
     return {node.member for node in world.nodes} == set(last.members)
 

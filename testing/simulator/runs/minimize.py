@@ -1,4 +1,4 @@
-"""Reduce a failing run: break the same rule with less time, fewer faults, hostile values, clients and nodes.
+"""Reduce a failing run: break the same rule with less time, fewer faults, extreme values, clients and nodes.
 
 This works because every fault kind and every configuration value has its own random source: leaving one out does not
 change the others. Invariant: the returned options were run and failed.
@@ -84,7 +84,7 @@ def pinned(options: Options, report: Report) -> Options:
         nodes=report.nodes,
         clients=report.clients,
         faults=frozenset(report.kinds),
-        knobs=frozenset(report.knobs),
+        extreme_settings=frozenset(report.extreme_settings),
     )
 
 
@@ -103,7 +103,7 @@ def minimize(
     while True:
         shrunk = search.shrink_ticks()
         shrunk = search.shrink_set("faults") or shrunk
-        shrunk = search.shrink_set("knobs") or shrunk
+        shrunk = search.shrink_set("extreme_settings") or shrunk
         shrunk = search.shrink_number("clients", (1, 2, 4)) or shrunk
         shrunk = search.shrink_number("nodes", (1, 3, 5)) or shrunk
         if not shrunk or search.runs >= RUNS_MAX:
@@ -111,5 +111,7 @@ def minimize(
 
 
 def _describe(options: Options) -> str:
-    faults, knobs = len(options.faults or ()), len(options.knobs or ())
-    return f"{options.ticks} ticks, {faults} faults, {knobs} knobs, {options.clients} clients, {options.nodes} nodes"
+    return (
+        f"{options.ticks} ticks, {len(options.faults or ())} faults, {len(options.extreme_settings or ())} extreme "
+        f"settings, {options.clients} clients, {options.nodes} nodes"
+    )

@@ -17,7 +17,13 @@ from testing.simulator.checks.log_replay import check_history
 from testing.simulator.clients.clients import PROBES, SimClient
 from testing.simulator.cluster.node_parts import ActorFactory, ProductionActorFactory
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import FaultPlan, describe_config, draw_config, draw_fault_plan, hostile_knobs
+from testing.simulator.faults.fault_plan import (
+    FaultPlan,
+    describe_config,
+    draw_config,
+    draw_extreme_settings,
+    draw_fault_plan,
+)
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import Show
 
@@ -37,8 +43,8 @@ class Options:
 
     core: bool = False
     """Run consensus without the other actors, with membership changes (`testing.simulator.raft_core.core_run`). Of the
-    other options only `wishes` applies then."""
-    wishes: bool = False
+    other options only `member_requests` applies then."""
+    member_requests: bool = False
     """With `core`: request the changes as clients do (`testing.simulator.raft_core.random_membership_changes`)."""
     leases: bool = False
     """Clients hold leases (`testing.simulator.runs.lease_run`). The default of `ticks` is then longer."""
@@ -58,8 +64,8 @@ class Options:
     """Maximum number of clients."""
     faults: frozenset[str] | None = None
     """The active fault kinds. Empty: no faults."""
-    knobs: frozenset[str] | None = None
-    """The configuration values that are hostile."""
+    extreme_settings: frozenset[str] | None = None
+    """The configuration values that are extreme."""
     fault_plan: FaultPlan | None = None
     """The faults, instead of those that the seed draws."""
     config: ClusterConfig | None = None
@@ -77,8 +83,8 @@ class Report:
     tick_us: int = 1
     kinds: list[str] = field(default_factory=list)
     """The fault kinds that were active."""
-    knobs: list[str] = field(default_factory=list)
-    """The configuration values that were hostile."""
+    extreme_settings: list[str] = field(default_factory=list)
+    """The configuration values that were extreme."""
     virtual_us: int = 0
     events: int = 0
     calls: int = 0
@@ -119,7 +125,7 @@ def run_seed(
     options = options or Options()
     rng = random.Random(f"{seed}/setting")
     node_count = options.nodes or rng.choice(NODE_COUNTS)
-    config = options.config or draw_config(seed, node_count, options.knobs)
+    config = options.config or draw_config(seed, node_count, options.extreme_settings)
     fault_plan = choose_faults(seed, config, options)
     actor_factory = actor_factory or ProductionActorFactory(config)
     world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients, show=show)
@@ -151,7 +157,9 @@ def new_report(world: World, options: Options) -> Report:
         clients=len(world.clients),
         tick_us=world.config.raft.election_timeout_ms * 100,
         kinds=list(world.fault_plan.kinds),
-        knobs=list(hostile_knobs(world.seed, options.knobs)) if options.config is None else [],
+        extreme_settings=list(draw_extreme_settings(world.seed, options.extreme_settings))
+        if options.config is None
+        else [],
         settings={**describe_config(world.config), **_describe_faults(world.fault_plan)},
     )
 

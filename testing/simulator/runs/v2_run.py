@@ -40,7 +40,7 @@ def run_v2_seed(seed: int, options: Options | None = None, *, show: Callable[[st
     """Run one seed with clients of both APIs and return its report. A broken rule is in the report."""
     options = options or Options()
     nodes = options.nodes or random.Random(f"{seed}/setting").choice(NODE_COUNTS)
-    config = options.config or draw_config(seed, nodes, options.knobs)
+    config = options.config or draw_config(seed, nodes, options.extreme_settings)
     waiting = StreamClients(V2WaitClient, WAIT_CLIENTS)
     world = World(
         seed,

@@ -9,7 +9,7 @@ from testing.simulator.checks.watch_guarantees import check_watches
 from testing.simulator.clients.clients import SimClient
 from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClients
 from testing.simulator.clients.watchers import WatchClient
-from testing.simulator.faults.fault_plan import draw_config, hostile_knobs
+from testing.simulator.faults.fault_plan import draw_config, draw_extreme_settings
 from testing.simulator.runs.run import NODE_COUNTS, Options, Report, run_seed
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import Show
@@ -25,11 +25,13 @@ def run_watch_seed(seed: int, options: Options | None = None, *, show: Show | No
     """Run one seed with watch clients and return its report. A broken rule is in the report."""
     options = options or Options()
     nodes = options.nodes or random.Random(f"{seed}/setting").choice(NODE_COUNTS)
-    config = options.config or draw_config(seed, nodes, options.knobs)
+    config = options.config or draw_config(seed, nodes, options.extreme_settings)
     watchers = StreamClients(WatchClient, WATCHERS)
     actor_factory = StreamActorFactory(config, watchers)
     report = run_seed(seed, replace(options, nodes=nodes, config=config), actor_factory=actor_factory, show=show)
-    report.knobs = list(hostile_knobs(seed, options.knobs)) if options.config is None else []
+    report.extreme_settings = (
+        list(draw_extreme_settings(seed, options.extreme_settings)) if options.config is None else []
+    )
     world = watchers.world
     if report.failure is not None or world is None:
         return report

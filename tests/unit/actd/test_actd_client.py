@@ -399,7 +399,7 @@ def test_failover_repeats_reads_and_reports_writes_as_unknown(
         assert client.status().member_id == second.member
 
 
-def test_a_draining_node_hands_its_clients_over_without_an_error(
+def test_clients_of_stopping_node_fail_over_without_error(
     pair: tuple[SingleNode, SingleNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No call fails when a node stops cleanly, and the order of calls is kept."""

@@ -205,7 +205,7 @@ def test_watch_with_expired_token_is_resumed_after_login() -> None:
     assert watcher.received == [denied]
 
 
-def test_a_streamed_range_goes_on_under_another_token() -> None:
+def test_streamed_range_continues_with_new_token() -> None:
     """It continues after the last received key. After `LOGINS_PER_CALL_MAX` logins the reader gets the error."""
     harness = LoginHarness()
     queue = RangeQueue(b"a", b"b", revision=9, limit=0, keys_only=False)

@@ -184,7 +184,7 @@ def test_bytes_of_reply_pieces_are_reported(harness: SessionHarness) -> None:
 
 
 @pytest.mark.parametrize("session", [1, 2])
-def test_what_was_taken_during_a_greeting_is_told_after_it(harness: SessionHarness, session: int) -> None:
+def test_bytes_received_during_hello_are_reported_after_it(harness: SessionHarness, session: int) -> None:
     """The server waits for this report. In a new session the count starts at 0."""
     (call_id,) = harness.begin(GET)
     harness.refuse("hello_first")

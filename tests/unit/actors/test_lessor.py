@@ -181,7 +181,7 @@ def test_keep_alive_waits_for_a_proposed_checkpoint(world: LeaseWorld) -> None:
     assert world.recorded_ms(7) == -1
 
 
-def test_a_refused_upkeep_is_proposed_again(world: LeaseWorld) -> None:
+def test_refused_upkeep_is_proposed_again(world: LeaseWorld) -> None:
     """Expiries, checkpoints and cleared checkpoints are all proposed again."""
     world.grant(7, 100)
     world.grant(8, 30)

@@ -163,7 +163,7 @@ def test_packets_of_an_older_incarnation_are_dropped(sender: Sender, raft: Local
     assert receive(raft) == [("gateway", [b"new 2"])]
 
 
-def test_who_is_told_of_a_successor_hears_nothing_more_of_the_predecessor(sender: Sender, raft: LocalLinks) -> None:
+def test_packets_of_old_incarnation_are_dropped_after_connect(sender: Sender, raft: LocalLinks) -> None:
     """After `connect` to a new incarnation, unread packets of the old one are dropped: both use the same numbers."""
     old, new = sender(4, "gateway"), sender(9, "gateway")
     old.stage("raft", b"unread")

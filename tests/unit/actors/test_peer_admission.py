@@ -111,7 +111,7 @@ def forged_for(driver: RaftDriver, name: str) -> Message:
     [(STRANGER, StoreId(5)), (STRANGER, NO_STORE), (N2, NO_STORE), (N2, StoreId(999)), (MemberId(7), StoreId(5))],
     ids=["unknown member", "no identity", "no store", "other store", "removed"],
 )
-def test_who_does_not_belong_changes_nothing(role: str, name: str, sender: MemberId, store: StoreId) -> None:
+def test_messages_of_unknown_senders_change_nothing(role: str, name: str, sender: MemberId, store: StoreId) -> None:
     """Unknown senders are ignored, and senders with a member's id but without its store id."""
     driver = ROLES[role]()
     before = protected_state(driver)

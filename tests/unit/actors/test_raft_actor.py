@@ -735,7 +735,7 @@ def test_gauges_show_leadership_and_commit(driver: RaftDriver) -> None:
 # --- pauses of the process -------------------------------------------------------------------------
 
 
-def test_a_follower_that_stood_still_hears_its_leader_out_before_it_stands(driver: RaftDriver) -> None:
+def test_paused_follower_waits_for_its_leader_before_it_campaigns(driver: RaftDriver) -> None:
     """After a pause of the process, the leader gets half an election timeout before the follower campaigns."""
     driver.follow()
     driver.forget()

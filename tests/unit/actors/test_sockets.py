@@ -307,7 +307,7 @@ def test_push_socket_does_not_connect_to_itself(sockets: SocketPoller) -> None:
     push_socket.close(drain=False)
 
 
-def test_a_door_that_hangs_up_at_once_is_not_stormed(sockets: SocketPoller) -> None:
+def test_push_socket_pauses_after_immediate_disconnect(sockets: SocketPoller) -> None:
     """A connection that is closed immediately is followed by the retry pause."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)

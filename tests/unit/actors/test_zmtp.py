@@ -58,7 +58,7 @@ def test_invalid_data_is_refused_as_early_as_possible(data: bytes, reason: str) 
         feed(parser, data, list(range(len(data))))
 
 
-def test_a_ping_is_answered_with_its_context() -> None:
+def test_ping_is_answered_with_its_context() -> None:
     """ZMTP 3.1 requires this. The message after the PING is returned."""
     parser = ZmtpParser(1000)
     ping = b"\x04PING" + b"\x00\x0a" + b"context"

@@ -63,9 +63,9 @@ class ServiceWorld:
 
     # --- clients -----------------------------------------------------------------------------------
 
-    def start(self, *requests: Message, patience_ms: int | None = None) -> int:
+    def start(self, *requests: Message, timeout_ms: int | None = None) -> int:
         """Start calls and run until nothing changes; return the id of the last one."""
-        deadline = None if patience_ms is None else Millis(self.now + patience_ms)
+        deadline = None if timeout_ms is None else Millis(self.now + timeout_ms)
         for request in requests:
             self._calls += 1
             path, form = FORMS[type(request)]

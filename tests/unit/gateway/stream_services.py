@@ -14,11 +14,11 @@ class Echo:
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
-        self.told: list[str] = []
+        self.notified: list[str] = []
 
     def on_message(self, body: bytes, now: Millis) -> None:
         """Send the message twice, or end."""
-        self.told.append(f"message {body[:20].decode()}")
+        self.notified.append(f"message {body[:20].decode()}")
         if body == END:
             self.stream.end()
         elif body == FAIL:
@@ -29,16 +29,16 @@ class Echo:
 
     def on_half_close(self, now: Millis) -> None:
         """End the stream."""
-        self.told.append("half_close")
+        self.notified.append("half_close")
         self.stream.end()
 
     def on_writable(self, now: Millis) -> None:
         """Record the call."""
-        self.told.append("room")
+        self.notified.append("room")
 
     def on_cancel(self) -> None:
         """Record the call."""
-        self.told.append("cancel")
+        self.notified.append("cancel")
 
 
 class Flood:

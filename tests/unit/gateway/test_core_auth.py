@@ -48,11 +48,11 @@ class FastPasswords:
 
 
 def changed(
-    gateway: GatewayCore, *news: tuple[str, str], enabled: bool = True, revision: int = 7, at: int = 5, now: int = 0
+    gateway: GatewayCore, *changes: tuple[str, str], enabled: bool = True, revision: int = 7, at: int = 5, now: int = 0
 ) -> None:
     """Report the state of the auth store."""
     message = AuthChanged(
-        applied=Index(at), enabled=enabled, revision=revision, root_users=("root",), token_changes=news
+        applied=Index(at), enabled=enabled, revision=revision, root_users=("root",), token_changes=changes
     )
     tell(gateway, "applier", message, now)
 

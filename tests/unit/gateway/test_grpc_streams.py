@@ -130,7 +130,7 @@ def test_client_cancel_reaches_service(gateway: EchoGateway, channel: grpc.Chann
     call.cancel()
     requests.close()
 
-    wait_for(lambda: bool(made) and "cancel" in made[0].told)  # type: ignore[attr-defined]
+    wait_for(lambda: bool(made) and "cancel" in made[0].notified)  # type: ignore[attr-defined]
     assert gateway.call(lambda: len(gateway.core.streams)) == 0
 
 
@@ -145,7 +145,7 @@ def test_lost_connection_cancels_its_streams(gateway: EchoGateway) -> None:
     channel.close()
     requests.close()
 
-    wait_for(lambda: "cancel" in made[0].told)  # type: ignore[attr-defined]
+    wait_for(lambda: "cancel" in made[0].notified)  # type: ignore[attr-defined]
 
 
 def test_stream_ends_at_its_deadline(gateway: EchoGateway, channel: grpc.Channel) -> None:

@@ -243,7 +243,7 @@ def test_stream_of_objects_gets_one_line_per_result(gateway: EchoGateway) -> Non
     # `Echo` returns the bytes of a request. Read as a response, they have a number where the header belongs.
     assert len(results) == 4
     assert all("result" in line for line in results)
-    assert [event.split()[0] for event in made[0].told] == ["message", "message", "half_close"]
+    assert [event.split()[0] for event in made[0].notified] == ["message", "message", "half_close"]
     entry = gateway.shared.methods[KEEP_ALIVE_STREAM.path]
     assert (entry.started, entry.received, entry.sent, entry.handled[0]) == (1, 2, 4, 1)
 

@@ -74,7 +74,7 @@ def test_cancelled_and_expired_locks_delete_their_keys(world: ServiceWorld) -> N
     """The next waiter gets the lock."""
     leases = [world.grant() for _ in range(4)]
     held = world.do(wants(leases[0]))
-    gone, late = world.start(wants(leases[1])), world.start(wants(leases[2]), patience_ms=300)
+    gone, late = world.start(wants(leases[1])), world.start(wants(leases[2]), timeout_ms=300)
     last = world.start(wants(leases[3]))
     world.cancel(gone)
     world.pass_time(299)

@@ -32,7 +32,7 @@ def test_stream_returns_responses_in_order_and_then_its_status() -> None:
 
     assert taken(table) == {1: ([b"ab", b"ab"], ErrorCode.OK)}
     assert len(table) == 0
-    assert echoes[0].told == ["message ab", "message end"]
+    assert echoes[0].notified == ["message ab", "message end"]
 
 
 def test_service_can_respond_after_half_close() -> None:
@@ -41,7 +41,7 @@ def test_service_can_respond_after_half_close() -> None:
     table.open(1, ECHO, PLAIN, NOW)
     table.half_close(1, NOW)
 
-    assert echoes[0].told == ["half_close"]
+    assert echoes[0].notified == ["half_close"]
     assert taken(table) == {1: ([], ErrorCode.OK)}
 
 
@@ -56,7 +56,7 @@ def test_cancelled_stream_sends_nothing() -> None:
 
     echoes[0].stream.send(b"late")
     assert taken(table) == {1: ([], ErrorCode.CANCELED)}
-    assert echoes[0].told == ["message x", "cancel"]
+    assert echoes[0].notified == ["message x", "cancel"]
     assert table.unsent_bytes == 0
 
 
@@ -85,7 +85,7 @@ def test_deadline_ends_the_stream() -> None:
     table.wake(Millis(50))
 
     assert taken(table) == {1: ([], ErrorCode.DEADLINE_EXCEEDED)}
-    assert echoes[0].told == ["cancel"]
+    assert echoes[0].notified == ["cancel"]
     assert table.deadline is None
 
 
@@ -116,7 +116,7 @@ def test_stream_that_requires_a_leader_ends_without_one() -> None:
     table.wake(Millis(4000))
 
     assert taken(table) == {2: ([], ErrorCode.NO_LEADER)}
-    assert echoes[0].told == ["cancel"]
+    assert echoes[0].notified == ["cancel"]
 
 
 def test_stream_that_requires_a_leader_survives_an_election() -> None:
@@ -172,7 +172,7 @@ def test_stream_of_a_client_that_sends_without_reading_is_aborted() -> None:
     _, outcome = table.take(table.dirty[0])
 
     assert outcome is ErrorCode.TOO_MANY_REQUESTS
-    assert echoes[0].told[-1] == "cancel"
+    assert echoes[0].notified[-1] == "cancel"
 
 
 def test_end_all_sends_queued_messages_first() -> None:

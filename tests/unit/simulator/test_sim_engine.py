@@ -15,7 +15,7 @@ def rows(engine: SimEngine) -> list[tuple[bytes, bytes]]:
     return list(engine.scan(b"", b"\xff"))
 
 
-def test_what_was_not_flushed_is_lost_at_a_crash() -> None:
+def test_crash_loses_unflushed_writes() -> None:
     """Writes are visible at once and durable only after a flush."""
     disk = SimDisk(random.Random(0))
     engine = SimEngine(disk, "store")
@@ -29,8 +29,8 @@ def test_what_was_not_flushed_is_lost_at_a_crash() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("operations", range(10))
-def test_a_power_cut_inside_a_flush_leaves_the_old_or_the_new_image(operations: int, seed: int) -> None:
-    """Never half of one, wherever the current goes."""
+def test_power_cut_during_flush_leaves_old_or_new_image(operations: int, seed: int) -> None:
+    """The image is complete, at whichever operation the power fails."""
     disk = SimDisk(random.Random(seed))
     faulty = FaultyDisk(disk, lambda: 0)
     engine = SimEngine(faulty, "store")
@@ -49,7 +49,7 @@ def test_a_power_cut_inside_a_flush_leaves_the_old_or_the_new_image(operations: 
     assert left == new or (not completed and left == [(b"a", b"1" * 2000)])
 
 
-def test_a_checkpoint_survives_a_crash_once_it_returned() -> None:
+def test_completed_checkpoint_survives_crash() -> None:
     """Its files, its directory and its name are durable."""
     disk = SimDisk(random.Random(1))
     engine = SimEngine(disk, "store")

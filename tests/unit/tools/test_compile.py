@@ -130,7 +130,7 @@ def test_code_with_other_semantics_after_compiling_is_detected(tmp_path: Path) -
     assert compiling.eager_generators(done.stdout + done.stderr) == [f"shelf.py:{line}"]
 
 
-def test_a_directory_in_use_is_not_unused(tmp_path: Path) -> None:
+def test_directory_is_in_use_while_child_process_lives(tmp_path: Path) -> None:
     """It is in use while a child process lives, also after it was renamed."""
     directory, renamed = tmp_path / "making", tmp_path / "made"
     directory.mkdir()
