@@ -32,6 +32,8 @@ Calls fail during a leader change. Tests that compare every answer must not have
 SHORT_TTL_S = 8
 """The shortest TTL that such clusters grant: 1.5 election timeouts, rounded up."""
 
+DEFAULT_LINKS: dict[str, object] = {}
+"""Section `links` of all clusters; the option `--link-sockets` sets it."""
 RUNNING_CLUSTERS: "list[Cluster]" = []
 """The clusters that are running."""
 
@@ -112,6 +114,7 @@ class Cluster:
         everything: dict[str, dict[str, object]] = {
             "raft": {"election_timeout_ms": 1000},
             "supervision": {"max_restarts": 1000, "max_backoff_ms": 1000},
+            "links": dict(DEFAULT_LINKS),
         }
         for section, values in sections.items():
             everything.setdefault(section, {}).update(values)

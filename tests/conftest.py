@@ -22,7 +22,7 @@ COMPILED = "ACTD_TESTS_COMPILED" in os.environ
 if COMPILED:
     assert import_compiled.use(), "python -m tools.compile first"
 
-from clusters import RUNNING_CLUSTERS, STABLE_LEADER, Cluster, running
+from clusters import DEFAULT_LINKS, RUNNING_CLUSTERS, STABLE_LEADER, Cluster, running
 
 # No deadline per example, because the time depends on the machine's load. Each test has a time limit.
 hypothesis.settings.register_profile("actd", deadline=None)
@@ -54,9 +54,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options for random requests to etcd."""
+    """Add the options for random requests to etcd, and for the sockets of clusters."""
     parser.addoption("--etcd-rounds", type=int, default=10, help="rounds of random requests to etcd and actd")
     parser.addoption("--etcd-first-round", type=int, default=0, help="the first round, to repeat a failure")
+    parser.addoption("--link-sockets", choices=("direct", "pyzmq"), help="links.sockets of the tests' cluster files")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Select the sockets between the processes of a node."""
+    if sockets := config.getoption("--link-sockets"):
+        DEFAULT_LINKS["sockets"] = f'"{sockets}"'
 
 
 @pytest.fixture(scope="session")

@@ -34,9 +34,11 @@ STATIC: Final[tuple[Part, ...]] = (
 )
 KUBERNETES: Final = "tests/interop/test_kubernetes.py"
 INTEGRATIONS: Final = "tests/interop/test_integrations.py"
+WITH_PROCESSES: Final = "processes and not chaos and not long"
 FULL: Final[tuple[Part, ...]] = (
     ("compile", ["tools.compile"]),
     ("tests", ["pytest", "-n", "auto", "-q"]),
+    ("pyzmq's sockets", ["pytest", "-n", "auto", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"]),
     ("chaos, every scenario", ["pytest", "-n", "auto", "-q", "-m", "chaos"]),
     ("long tests", ["pytest", "-m", "long", "-q", f"--ignore={KUBERNETES}", f"--ignore={INTEGRATIONS}"]),
     ("integrations", ["pytest", "-m", "long", "-q", INTEGRATIONS]),

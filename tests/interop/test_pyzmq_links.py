@@ -1,4 +1,4 @@
-"""A node whose processes exchange messages over pyzmq's sockets. Other tests with real nodes use the default."""
+"""A node whose processes exchange messages over pyzmq's sockets. `--link-sockets=pyzmq` does this in other tests."""
 
 from collections.abc import Iterator
 from pathlib import Path
