@@ -52,7 +52,12 @@ FULL: Final[tuple[Part, ...]] = (
     ("random requests, half an hour", ["tools.random_requests", "--minutes", "30"]),
     ("benchmark, one round", ["tools.bench.compare_servers", "--rounds", "1", "--quick"]),
 )
-TESTS_OF_ALL_FILES: Final = ("tests/test_docs.py", "tests/test_imports.py", "tests/test_tidy.py")
+TESTS_OF_ALL_FILES: Final = (
+    "tests/test_docs.py",
+    "tests/test_docstrings.py",
+    "tests/test_imports.py",
+    "tests/test_tidy.py",
+)
 QUICK_TESTS: Final = "not slow and not processes and not chaos and not long"
 TEST_FILES_MAX: Final = 40
 """Unchanged test files of one run: importing more would take too much of the time."""

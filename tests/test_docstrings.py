@@ -1,0 +1,99 @@
+"""The examples and the module names in docstrings agree with the code."""
+
+import doctest
+import importlib
+import json
+import re
+from pathlib import Path
+from types import ModuleType
+
+import msgpack
+import pytest
+
+from actd.requests import protobuf
+from actors.gateway.grpc import grpc_encoding
+from actors.gateway.http import json_encoding
+from actors.gateway.http2 import frames
+from actors.links import zmtp
+from config import auth_token_option
+from protocol import codec
+from protocol.log_entries import caller_identity, v2_command
+from protocol.log_entries.command_batch import CommandKind
+from protocol.messages.raft_applier import EntriesApplied
+from protocol.protobuf.rpc_pb2 import PutRequest
+from protocol.types import Index
+from storage.mvcc import record_format, response_bytes
+
+ROOT = Path(__file__).parent.parent
+PACKAGES = sorted(path.parent.name for path in ROOT.glob("*/__init__.py"))
+SOURCES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path.read_text()
+    for package in PACKAGES
+    for path in sorted((ROOT / package).rglob("*.py"))
+}
+"""The text of each module, by its name."""
+NOT_MODULES = {"config.auth", "actd.wait"}
+"""An attribute of a variable, and a key of ASGI's scope."""
+
+
+def shown_in(module: ModuleType) -> list[str]:
+    """Return what the example in a module's docstring has in backticks, without the bars between fields."""
+    example = (module.__doc__ or "").partition("Example:")[2]
+    return [code.replace(" | ", " ") for code in re.findall(r"`+([^`]+)`+", example)]
+
+
+def test_interactive_examples_give_their_output() -> None:
+    """They begin with `>>>`."""
+    results = [doctest.testmod(importlib.import_module(name)) for name, text in SOURCES.items() if ">>> " in text]
+    assert results
+    assert not any(result.failed for result in results)
+
+
+@pytest.mark.parametrize(
+    ("module", "data"),
+    [
+        (protobuf, protobuf.varint(300)),
+        (protobuf, protobuf.blob(1, b"k") + protobuf.blob(2, b"v")),
+        (grpc_encoding, grpc_encoding.frame_message(b"\x0a\x01")),
+        (frames, frames.SETTINGS_ACK),
+        (zmtp, zmtp.frame_head(2) + b"hi"),
+    ],
+)
+def test_bytes_in_example_are_those_of_the_encoder(module: ModuleType, data: bytes) -> None:
+    """They are written in hexadecimal."""
+    assert data.hex(" ") in shown_in(module)
+
+
+def test_values_in_examples_are_those_of_the_encoders() -> None:
+    """Messages, JSON, log entries and options."""
+    assert json.dumps(msgpack.unpackb(codec.encode(EntriesApplied(applied=Index(7))))) in shown_in(codec)
+    put = PutRequest(key=b"foo", lease=5)
+    assert json_encoding.json_codec(put.DESCRIPTOR).render(put) in shown_in(json_encoding)
+    with_user = caller_identity.encode_with_identity(caller_identity.Identity("alice", 9), CommandKind.PUT, b"")
+    assert json.dumps(msgpack.unpackb(with_user)[:-1]).replace("]", ", put]") in shown_in(caller_identity)
+    command = v2_command.V2Command(v2_command.V2Action(1), b"/message", b"Hello", now_ns=17 * 10**17)
+    fields = repr(msgpack.unpackb(v2_command.encode_v2_command(command)))
+    assert fields.replace("'", '"').replace("False", "false") in shown_in(v2_command)
+    assert auth_token_option.parse_token_options(shown_in(auth_token_option)[0]).ttl_s == 600
+    assert f"varint(300) == {response_bytes.varint(300)!r}".replace("'", '"') in shown_in(response_bytes)
+
+
+def test_record_in_example_is_read_as_described() -> None:
+    """`00..02` is a revision of eight bytes."""
+    (shown,) = [code for code in shown_in(record_format) if code.startswith("12 ")]
+    record = bytes.fromhex(shown.replace("..", "00" * 6))
+    assert (record_format.record_key(record), record_format.value_of(record)) == (b"a", b"x")
+    assert record_format.trailer(record) == (record_format.PUT, 2, 0, 0, 0)
+
+
+def test_modules_in_docstrings_and_comments_exist() -> None:
+    """A dotted name in backticks is a module, or a word in one. `raft.` and `storage.` also begin settings."""
+    missing = []
+    for module, text in SOURCES.items():
+        for name in re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.[a-z]\w*)+)(?:\.[A-Z][\w.]*)?`", text):
+            parent, _, last = name.rpartition(".")
+            places = [parent, *(["config.settings"] if parent in ("raft", "storage") else [])]
+            is_word = any(re.search(rf"\b{last}\b", SOURCES.get(place, "")) for place in places)
+            if name not in SOURCES and name not in NOT_MODULES and not is_word:
+                missing.append(f"{module}: {name}")
+    assert not missing, "\n".join(missing)
