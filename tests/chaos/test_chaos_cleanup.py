@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 from clusters import ROOT, wait_until
+from etcd_server import ETCD, need_etcd
 
 from testing.chaos.cluster.process_cleanup import processes_in
 from testing.chaos.cluster.shared_machine import cluster_slot
-from testing.chaos.cluster.targets import ActdTarget, await_leader
+from testing.chaos.cluster.targets import ActdTarget, EtcdTarget, await_leader
 from testing.chaos.run import Settings, run
 from testing.chaos.scenarios import SCENARIOS
 
@@ -62,3 +63,17 @@ def test_target_can_signal_kill_and_switch_each_node(tmp_path: Path) -> None:
         finally:
             target.close()
     assert not processes_in(tmp_path)
+
+
+def test_etcd_with_another_program_name_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`go build` names it `server`."""
+    need_etcd()
+    (tmp_path / "server").symlink_to(ETCD or "")
+    monkeypatch.setenv("ACTD_TEST_ETCD", str(tmp_path / "server"))
+    target = EtcdTarget(tmp_path / "run", 1, 1)
+    try:
+        target.launch("n1")
+        wait_until(lambda: target.processes("n1")["etcd"] in processes_in(tmp_path), 20, "the cleanup finds etcd")
+    finally:
+        target.kill("n1")
+        target.close()

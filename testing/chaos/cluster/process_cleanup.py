@@ -2,7 +2,7 @@
 
 The process waits for the end of its input, which comes even if the run is killed. It finds the processes of a run by
 their working directory, because their parents can be dead. It also unmounts file systems below the directory.
-Invariant: it kills only processes whose name or command line is one of actd's tests.
+Invariant: it kills only processes whose command line is one of actd's tests.
 """
 
 import contextlib
@@ -16,7 +16,8 @@ from typing import Final
 import psutil
 
 KILL_S: Final = 10.0
-_OURS: Final = ("actd: ", "tools.chaos.node", "testing.chaos.cluster.network_proxy")
+_OURS: Final = ("actd: ", "tools.chaos.node", "testing.chaos.cluster.network_proxy", "--initial-cluster-token")
+"""Parts of command lines. etcd is known by a flag, because its program can have any name."""
 
 
 def processes_in(directory: Path) -> list[psutil.Process]:
@@ -33,8 +34,7 @@ def processes_in(directory: Path) -> list[psutil.Process]:
 
 
 def _is_ours(process: psutil.Process) -> bool:
-    words = process.cmdline()
-    return process.name() == "etcd" or any(mark in word for word in words for mark in _OURS)
+    return any(mark in word for word in process.cmdline() for mark in _OURS)
 
 
 def kill_processes_and_unmount(directory: Path) -> list[str]:
