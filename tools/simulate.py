@@ -67,13 +67,9 @@ def main(
     faults: Annotated[
         str, typer.Option(help=f"Active kinds of faults, separated by commas, or none. {_FAULTS_HELP}")
     ] = "",
-    extreme_settings: Annotated[
-        str, typer.Option(help="Settings with extreme values, separated by commas, or none.")
-    ] = "",
+    extreme_settings: Annotated[str, typer.Option(help="Names of settings, separated by commas, or none.")] = "",
     core: Annotated[bool, typer.Option(help="Simulate only the raft core, with membership changes.")] = False,
-    member_requests: Annotated[
-        bool, typer.Option(help="With --core: request membership changes like clients.")
-    ] = False,
+    member_requests: Annotated[bool, typer.Option(help="As --core, with changes that clients request.")] = False,
     leases: Annotated[bool, typer.Option(help="Clients hold leases and a lock; all leases expire.")] = False,
     watches: Annotated[bool, typer.Option(help="Clients watch, disconnect, and resume at other nodes.")] = False,
     v2: Annotated[bool, typer.Option(help="Clients of the v2 and the v3 API use the same keys.")] = False,
