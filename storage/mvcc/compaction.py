@@ -63,7 +63,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> Com
             freed_revisions += 1
     if hashed is not None:
         changes[COMPACTED_CHANGES_KEY] = hashed.pack()
-    delete_events(engine, changes, cursor, min(next_cursor, target))
+    freed_bytes += delete_events(engine, changes, cursor, min(next_cursor, target))
     return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions)
 
 

@@ -95,7 +95,8 @@ class KeyWriter:
     def count_freed(self, freed_bytes: int) -> None:
         """Subtract bytes from `size_in_use`; they stay in `size` until `defragmented`."""
         self._size_peak = self.size
-        self.size_in_use -= freed_bytes
+        # Earlier builds did not count the rows of v2 when they wrote them.
+        self.size_in_use = max(0, self.size_in_use - freed_bytes)
 
     def defragmented(self) -> None:
         """Reduce `size` to `size_in_use`."""

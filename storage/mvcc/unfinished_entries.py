@@ -4,8 +4,8 @@ at all.
 A long entry writes its versions early, in several writes. Its last write has everything else, including the store's new
 revision (`storage.mvcc.mvcc_store`). After a crash before the last write, the log has versions above the store's
 revision. They are undone when the store opens, and raft sends the entry again.
-This reverses `KeyWriter.put` and `KeyWriter.delete`. The directories of the v2 API have no versions, so early writes
-keep the rows that they replace.
+This reverses `KeyWriter.put` and `KeyWriter.delete`. The directories and expiries of the v2 API have no versions, so
+early writes keep the rows that they replace.
 Invariants: versions are undone from the newest to the oldest, each with all its rows in one write, so this can itself
 be interrupted. The previous version is still in the log, because compaction deletes only versions superseded at or
 below the store's revision.
@@ -32,21 +32,22 @@ from storage.mvcc.record_format import (
     trailer,
 )
 from storage.mvcc.unwritten_changes import UnwrittenChanges
-from storage.v2.v2_records import DIRECTORY
+from storage.v2.v2_records import DIRECTORY, EXPIRY
 
 ROWS_PER_WRITE: Final = 1000
 BYTES_PER_WRITE: Final = 4 * 1024 * 1024
 """Limits for one write: undone versions, and bytes of the restored records."""
 
 
-_EARLY_TABLES: Final = KV + LOG + OLD + ATTACHMENT + DIRECTORY
+_TABLES_WITHOUT_VERSIONS: Final = DIRECTORY + EXPIRY
+_EARLY_TABLES: Final = KV + LOG + OLD + ATTACHMENT + _TABLES_WITHOUT_VERSIONS
 """The tables that `undo_unfinished_entry` can undo."""
 _NEW: Final = b"\0"
 _REPLACED: Final = b"\1"
 
 
 class EarlyWrites:
-    """Writes changes of an entry before its last write, and keeps the directories that they replace until then."""
+    """Writes changes of an entry before its last write, and keeps the rows of v2 that they replace until then."""
 
     def __init__(self, engine: Engine) -> None:
         self.has_replaced_rows = False
@@ -56,7 +57,7 @@ class EarlyWrites:
     def write(self, unwritten: UnwrittenChanges, applied: int) -> dict[bytes, bytes | None]:
         """Write the changes that can be undone, and return them. `applied`: the index of the entry before this one."""
         changes = unwritten.take(_EARLY_TABLES)
-        for key in [key for key in changes if key[:1] == DIRECTORY]:
+        for key in [key for key in changes if key[0] in _TABLES_WITHOUT_VERSIONS]:
             row_key = _replaced_row_key(applied) + key
             if self._engine.get(row_key) is None:  # otherwise an earlier write of this entry has replaced the row
                 old = self._engine.get(key)

@@ -1,8 +1,8 @@
 """Converts a store to the buckets of an etcd snapshot, and builds a store from them.
 
 `storage.snapshots.bbolt_file` reads and writes the file. Both directions keep the history from the compacted revision
-on, leases with their remaining time, users and roles. Members and alarms belong to the saved cluster and are omitted;
-only a store that continues the same cluster keeps its alarms.
+on, leases with their remaining time, users and roles, and the tables of v2. Members and alarms belong to the saved
+cluster and are omitted; only a store that continues the same cluster keeps its alarms.
 Invariant: a store that is exported and built again has the same revision, leases and users, and the same HashKV at
 every revision above the compacted one.
 """
@@ -61,6 +61,8 @@ from storage.mvcc.record_format import (
 from storage.mvcc.response_bytes import tombstone_frame, varint
 from storage.mvcc.unwritten_changes import UnwrittenChanges
 from storage.snapshots.bbolt_file import BoltFile
+from storage.v2.v2_records import row_bytes
+from storage.v2.v2_snapshot import V2_BUCKET, restored_row, v2_pairs
 
 ROWS_PER_WRITE: Final = 10_000
 """Number of changes per write while a store is built."""
@@ -92,6 +94,8 @@ def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
     yield b"members", iter(())
     yield b"members_removed", iter(())
     yield b"meta", iter(sorted(_meta(state).items()))
+    if next(v2_pairs(engine), None) is not None:
+        yield V2_BUCKET, v2_pairs(engine)
 
 
 def _revisions(engine: Engine, state: StoreState) -> Iterator[tuple[bytes, bytes]]:
@@ -187,6 +191,8 @@ class StoreBuilder:
                 self._add_revision(key, value)
             leases = sum(1 for _, value in file.pairs(b"lease") if self._add_lease(Lease.FromString(value)))
             users = self._add_auth(file)
+            for _, value in file.pairs(V2_BUCKET):
+                self._add_v2_row(value)
             if keep_alarms:
                 for key, _ in file.pairs(b"alarm"):
                     alarm = AlarmMember.FromString(key)
@@ -242,6 +248,14 @@ class StoreBuilder:
         self._bytes += LEASE_COST_BYTES
         self._write_some()
         return True
+
+    def _add_v2_row(self, data: bytes) -> None:
+        row = restored_row(self._unwritten, data)
+        if row is not None:
+            key, value = row
+            self._unwritten.changes[key] = value
+            self._bytes += row_bytes(key, value)
+            self._write_some()
 
     def _add_auth(self, file: BoltFile) -> int:
         changes = self._unwritten.changes

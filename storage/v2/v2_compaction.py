@@ -5,11 +5,11 @@ Invariant: the event of a version exists as long as the version, because it has 
 
 from storage.engine.engine import Engine
 from storage.mvcc.record_format import LOG, parse_log_key
-from storage.v2.v2_records import EVENT, EVENT_END, event_key, lease_expiry_key, unpack_event
+from storage.v2.v2_records import EVENT, EVENT_END, event_key, lease_expiry_key, row_bytes, unpack_event
 
 
-def delete_events(engine: Engine, changes: dict[bytes, bytes | None], begin: int, end: int) -> None:
-    """Add the deletions of events to the `changes` of a compaction slice.
+def delete_events(engine: Engine, changes: dict[bytes, bytes | None], begin: int, end: int) -> int:
+    """Add the deletions of events to the `changes` of a compaction slice; return their logical bytes.
 
     Args:
         engine: the store.
@@ -20,11 +20,13 @@ def delete_events(engine: Engine, changes: dict[bytes, bytes | None], begin: int
     for key in engine.scan_keys(lease_expiry_key(max(begin, 0)), lease_expiry_key(max(end, 0))):
         changes[key] = None
     if next(iter(engine.scan_keys(EVENT, EVENT_END)), None) is None:
-        return
-    for row_key in [key for key in changes if key[:1] == LOG]:
-        of_version = event_key(parse_log_key(row_key)[0])
-        if engine.get(of_version) is not None:
-            changes[of_version] = None
-    for key, data in engine.scan(event_key(max(begin, 0)), event_key(max(end, 0))):
-        if unpack_event(data).directory:
-            changes[key] = None
+        return 0
+    events = engine.scan(event_key(max(begin, 0)), event_key(max(end, 0)))
+    deleted = {key: data for key, data in events if unpack_event(data).directory}
+    for row_key in changes:
+        if row_key[:1] == LOG:
+            of_version = event_key(parse_log_key(row_key)[0])
+            if (data := engine.get(of_version)) is not None:
+                deleted[of_version] = data
+    changes.update(dict.fromkeys(deleted))
+    return sum(row_bytes(key, data) for key, data in deleted.items())

@@ -4,7 +4,7 @@
 * ``e`` main revision (8 bytes) -> `EventRecord`: what the versions of that revision do not say about a change by v2.
   The row of revision 0 has the last index that `RAISE_INDEX` has made.
 * ``t`` time of expiry (8), path -> empty: the nodes with a time to live. A row counts only if its node still has this
-  time, so a change by v3 need not delete it.
+  time, so a change by v3 need not delete it. Changes by v2 do.
 * ``x`` main revision (8) -> empty: a lease has expired, and this revision deleted its keys.
 
 The v2 index of a change is ``1000 * main revision + sub-revision``. So each change has its own index, changes by v3
@@ -98,6 +98,11 @@ def next_expiry(reader: Reader) -> int:
     for key in reader.scan_keys(EXPIRY, EXPIRY_END):
         return parse_expiry_key(key)[0]
     return 0
+
+
+def row_bytes(key: bytes, value: bytes | None) -> int:
+    """Return what a row of the tables `d`, `e` and `t` counts towards the quota; `value` is None if there is none."""
+    return 0 if value is None else len(key) + len(value)
 
 
 def pack_directory(record: DirectoryRecord) -> bytes:

@@ -3,6 +3,7 @@
 Invariants: a command that changes something makes one main revision, and one event. A directory with a row in the `d`
 table has rows for all directories above it; every write through v2 adds the missing ones, so these directories stay
 when they are empty. Directories that only v3 clients use have no rows, because those clients would never remove them.
+All rows count towards the size of the store.
 """
 
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.record_format import KV
 from storage.v2.v2_index import index_of
 from storage.v2.v2_json import Event
-from storage.v2.v2_nodes import Node, find_node, is_root, need_node, parent_of, path_error, path_in_space
+from storage.v2.v2_nodes import Node, file_node, find_node, is_root, need_node, parent_of, path_error, path_in_space
 from storage.v2.v2_records import (
     DIRECTORY,
     EXPIRY,
@@ -28,16 +29,16 @@ from storage.v2.v2_records import (
     pack_event,
     parse_expiry_key,
     range_below,
+    row_bytes,
+    unpack_directory,
 )
 
 EXPIRATION_NS_MIN: Final = 946_684_800_000_000_000
 """The year 2000: a new node with an earlier expiry never expires, as in etcd."""
 EXPIRED_NODES_MAX: Final = 500
 """Limit for one entry. The next entry removes the others."""
-
-
-DIRECTORY_BYTES: Final = 150
-"""Memory for the deletion of a directory, without its path, which two rows contain."""
+ROW_DELETION_BYTES: Final = 150
+"""Memory for the deletion of a directory or an expiry, without its path, which two rows contain."""
 
 
 class V2Writer:
@@ -74,7 +75,7 @@ class V2Writer:
         """
         for key in list(islice(self._reader.scan_keys(EXPIRY, expiry_key(now_ns + 1, b"")), EXPIRED_NODES_MAX)):
             expires_ns, path = parse_expiry_key(key)
-            self._reader.changes[key] = None
+            self._set_row(key, None)
             node = find_node(self._reader, path)
             if node is not None and node.expires_ns == expires_ns:
                 yield path
@@ -86,7 +87,7 @@ class V2Writer:
     def raise_index(self) -> int:
         """Store the index of the opened revision as the last one that another server can have given; return it."""
         index = index_of(self._writer.main, 0)
-        self._reader.changes[event_key(0)] = pack_event(EventRecord(V2Action.RAISE_INDEX, False, index, 0, 0, 0))
+        self._set_row(event_key(0), pack_event(EventRecord(V2Action.RAISE_INDEX, False, index, 0, 0, 0)))
         return index
 
     # --- create and change ------------------------------------------------------------------------
@@ -164,13 +165,12 @@ class V2Writer:
 
     def _write(self, command: V2Command, node: Node, previous: Node | None) -> Event:
         """Write a created or changed node with what its version does not say."""
-        changes = self._reader.changes
         if previous is not None and previous.expires_ns:
-            changes[expiry_key(previous.expires_ns, node.path)] = None
+            self._set_row(expiry_key(previous.expires_ns, node.path), None)
         if node.expires_ns:
-            changes[expiry_key(node.expires_ns, node.path)] = b""
+            self._set_row(expiry_key(node.expires_ns, node.path), b"")
         if node.value is None:
-            changes[directory_key(node.path)] = pack_directory(DirectoryRecord(node.created, node.expires_ns))
+            self._set_row(directory_key(node.path), pack_directory(DirectoryRecord(node.created, node.expires_ns)))
         else:
             self._writer.put(node.path, node.value, 0)
             if command.refresh:
@@ -196,7 +196,17 @@ class V2Writer:
             now_ns,
             node.path if node.is_directory else b"",
         )
-        self._reader.changes[event_key(self._writer.main)] = pack_event(record)
+        self._replace_row(event_key(self._writer.main), None, pack_event(record))
+
+    def _set_row(self, key: bytes, value: bytes | None) -> None:
+        """Write a row of a table of v2, or delete it if `value` is None."""
+        self._replace_row(key, self._reader.get(key), value)
+
+    def _replace_row(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
+        """As `_set_row`, for a row whose value `old` is known."""
+        self._reader.changes[key] = value
+        self._writer.count_freed(row_bytes(key, old))
+        self._writer.size_in_use += row_bytes(key, value)
 
     # --- delete -----------------------------------------------------------------------------------
 
@@ -225,23 +235,34 @@ class V2Writer:
         writer = self._writer
         self._keep_directories_above(path, is_new=False)
         if node.expires_ns:
-            self._reader.changes[expiry_key(node.expires_ns, path)] = None
+            self._set_row(expiry_key(node.expires_ns, path), None)
         record = writer.record(path)
         if record is not None:
             writer.delete(path, record)
         if node.is_directory:
-            # Each deletion can cause an early write, which replaces the dict `changes`.
-            self._reader.changes[directory_key(path)] = None
-            for key in self._reader.scan_keys(*range_below(DIRECTORY, path)):
-                self._reader.changes[key] = None
-                writer.count_pending(DIRECTORY_BYTES + 2 * len(key))
-            start, end = range_below(b"", path)
-            for row_key, below in writer.keys.live_pairs(self._reader, start, end):
-                writer.delete(row_key[1:], below)
+            self._set_row(directory_key(path), None)
+            self._remove_below(path)
         removed = Node(path, None, node.is_directory, index_of(writer.main, 0), node.created)
         event = Event(action, removed, node, now_ns)
         self._record(event)
         return event
+
+    def _remove_below(self, path: bytes) -> None:
+        """Remove all nodes below a directory. Each deletion can cause an early write."""
+        writer, reader = self._writer, self._reader
+        for key, data in reader.scan(*range_below(DIRECTORY, path)):
+            self._replace_row(key, data, None)
+            writer.count_pending(ROW_DELETION_BYTES + 2 * len(key))
+            self._remove_expiry(key[1:], unpack_directory(data).expires_ns)
+        start, end = range_below(b"", path)
+        for row_key, record in writer.keys.live_pairs(reader, start, end):
+            self._remove_expiry(row_key[1:], file_node(reader, row_key[1:], record).expires_ns)
+            writer.delete(row_key[1:], record)
+
+    def _remove_expiry(self, path: bytes, expires_ns: int) -> None:
+        if expires_ns:
+            self._set_row(expiry_key(expires_ns, path), None)
+            self._writer.count_pending(ROW_DELETION_BYTES + 2 * len(path))
 
     # --- directories ------------------------------------------------------------------------------
 
@@ -268,4 +289,4 @@ class V2Writer:
                 raise path_error(V2ErrorCode.NOT_A_DIRECTORY, file)
             return
         for node in missing:
-            self._reader.changes[directory_key(node.path)] = pack_directory(DirectoryRecord(node.created))
+            self._replace_row(directory_key(node.path), None, pack_directory(DirectoryRecord(node.created)))

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from test_etcd_file import restored, saved
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.command_batch import ReadKind
@@ -31,9 +32,10 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import Index, LeaseId
 from storage.engine.engine import Engine
+from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.reads.read_requests import ReadJob, advance_read, begin_read
 from storage.mvcc.reads.status_response import StatusFields
-from storage.mvcc.record_format import KV, log_key
+from storage.mvcc.record_format import KV, LOG, LOG_END, log_key
 from storage.v2 import v2_listing
 from storage.v2.v2_commands import unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
@@ -44,6 +46,8 @@ from storage.v2.v2_records import (
     DIRECTORY,
     EVENT,
     EVENT_END,
+    EXPIRY,
+    EXPIRY_END,
     LEASE_EXPIRY,
     directory_key,
     event_key,
@@ -310,6 +314,35 @@ def test_compaction_deletes_events_with_their_versions(driver: V2Driver) -> None
     assert [parse_event_key(key) for key in driver.store.engine.scan_keys(EVENT, EVENT_END)] == [3]
 
 
+@pytest.mark.parametrize("pending_bytes_max", [0, 1 << 20])
+def test_directories_and_times_to_live_count_towards_the_quota(pending_bytes_max: int) -> None:
+    """A recursive deletion and a compaction free all of it, long before the times to live end."""
+    driver = V2Driver(pending_bytes_max=pending_bytes_max)
+    name, later = "/" + "n" * 1000, NOW_NS + 10**8 * SECOND_NS
+    driver.change(SET, name * 10, directory=True, expires_ns=later)
+    assert driver.store.size_in_use > 1000 * sum(range(11))
+    driver.change(SET, name * 11, "1", expires_ns=later)
+    driver.change(DELETE, name, recursive=True)
+    driver.put(b"last")
+    driver.compact(driver.store.revision)
+    driver.finish_compaction()
+    assert driver.store.size_in_use < 100
+
+
+def test_restored_snapshot_has_directories_and_times_to_live(driver: V2Driver) -> None:
+    """Also with a path that is too long for a key of bbolt, and during a compaction."""
+    driver.change(SET, "/" + "n" * 40_000, directory=True)
+    for value in "12":
+        driver.change(SET, "/a", value, expires_ns=NOW_NS + SECOND_NS)
+    driver.compact(driver.store.revision)
+    copy, _ = restored(saved(driver.store.engine))
+    read = V2Read(b"/", recursive=True, now_ns=NOW_NS)
+    assert copy.v2_read(read).text == driver.v2_read(read).text
+    check_v2_tables(copy.store.engine)
+    copy.apply_v2(V2Command(V2Action.EXPIRE, now_ns=NOW_NS + SECOND_NS))
+    assert not copy.range(b"/a").response.kvs
+
+
 @pytest.mark.parametrize(
     "command",
     [
@@ -351,7 +384,7 @@ DELETIONS = st.builds(DeleteRangeRequest, key=NAMES.map(str.encode), range_end=s
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.one_of(V2_COMMANDS, V2_COMMANDS, V2_COMMANDS, EXPIRIES, PUTS, DELETIONS, st.none()), max_size=25))
 def test_any_mix_of_both_apis_keeps_the_tables_consistent(steps: list[Any]) -> None:
-    """The store is also compacted (None) and opened again. One that writes each deletion early has the same rows."""
+    """The store is also compacted (None), opened again and restored. One that writes early has the same rows."""
     driver, early = V2Driver(), V2Driver(pending_bytes_max=0)
     for step in steps:
         for each in (driver, early):
@@ -363,11 +396,23 @@ def test_any_mix_of_both_apis_keeps_the_tables_consistent(steps: list[Any]) -> N
             else:
                 each.one(step)
         check_v2_tables(driver.store.engine)
+        assert driver.store.size_in_use == logical_bytes(driver.store.engine)
         assert set(driver.listed("/")) <= set(driver.listed("/", recursive=True))
     assert [*early.store.engine.scan(b"", b"\xff")] == [*driver.store.engine.scan(b"", b"\xff")]
     before = driver.get("/", recursive=True)
     driver.restart()
     assert driver.get("/", recursive=True) == before
+    copy, _ = restored(saved(driver.store.engine))
+    assert json.loads(copy.v2_read(V2Read(b"/", recursive=True, now_ns=NOW_NS)).text) == before
+    check_v2_tables(copy.store.engine)
+    assert copy.store.size_in_use == logical_bytes(copy.store.engine)
+
+
+def logical_bytes(engine: Engine) -> int:
+    """Return what all versions and all rows of v2 count towards the quota."""
+    rows = [*engine.scan(DIRECTORY, EVENT_END), *engine.scan(EXPIRY, EXPIRY_END)]
+    versions = sum(LOG_KEY_BYTES + len(record) for _, record in engine.scan(LOG, LOG_END))
+    return versions + sum(len(key) + len(value) for key, value in rows)
 
 
 def check_v2_tables(engine: Engine) -> None:
