@@ -56,7 +56,7 @@ def measure_store(
         counters[f"etcd_mvcc_{name}_total"] = store.counters[name]
     counters["etcd_mvcc_delete_total"] += store.leases.counters["deletes"]
     counters["etcd_debugging_mvcc_db_compaction_keys_total"] = store.counters["compacted_revisions"]
-    counters.update(store.v2_counters)
+    counters.update(store.v2.counters)
     leases = store.leases
     for name, counter in (
         ("lease_granted", "granted"),

@@ -21,7 +21,7 @@ from protocol.v2_errors import V2Error, V2ErrorCode
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.range_read import SLICE_ROWS
 from storage.mvcc.record_format import log_key
-from storage.v2.v2_commands import V2Response, newest_index
+from storage.v2.v2_commands import V2Response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION, SUB_MAX
 from storage.v2.v2_json import Event, error_json, event_json
@@ -74,7 +74,7 @@ class V2Waits:
         return []
 
     def _begin(self, message: BeginV2Wait, store: MvccStore) -> Effect:
-        newest = newest_index(store.engine, store.revision)
+        newest = store.v2.newest_index(store.revision)
         first_index = message.first_index or newest + 1
         main, sub = divmod(first_index, INDEXES_PER_REVISION)
         # Some changes of this revision share the index before this one, and the client got only the first of them.
@@ -204,7 +204,7 @@ class V2Waits:
         wanted = main * INDEXES_PER_REVISION
         cause = b"the requested history has been cleared [%d/%d]" % (first, wanted)
         error = V2Error(V2ErrorCode.HISTORY_CLEARED, cause)
-        newest = newest_index(store.engine, store.revision)
+        newest = store.v2.newest_index(store.revision)
         text = error_json(error, newest)
         return _answer((number,), V2Response(error.http_status, newest, store.applied, store.term, text))
 
@@ -213,7 +213,7 @@ def _event_answer(numbers: tuple[int, ...], event: Event, store: MvccStore) -> E
     text = event_json(event)
     if len(text) > EVENT_BYTES_MAX:
         error = V2Error(V2ErrorCode.RAFT_INTERNAL_ERROR, b"the event is too large: read the node instead")
-        index = newest_index(store.engine, store.revision)
+        index = store.v2.newest_index(store.revision)
         return _answer(numbers, V2Response(error.http_status, index, 0, 0, error_json(error, index)))
     return _answer(numbers, V2Response(200, event.node.modified, store.applied, store.term, text))
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from protocol.errors import ClientError, Corruption, ErrorCode
+from protocol.msgpack_packer import pack
 
 V2_FORMAT_VERSION: Final = 1
 TIME_NS_MAX: Final = (1 << 63) - 1
@@ -69,7 +70,7 @@ class V2Command(NamedTuple):
 
 
 _FIELD_TYPES: Final = (int, bytes, bytes, bool, bool, bytes, int, int, bool, int)
-_ACTIONS: Final = frozenset(map(int, V2Action))
+_ACTIONS: Final = {int(action): action for action in V2Action}
 
 
 class V2Read(NamedTuple):
@@ -82,8 +83,7 @@ class V2Read(NamedTuple):
 
 def encode_v2_command(command: V2Command) -> bytes:
     """Return the body of a V2 command."""
-    packed: bytes = msgpack.packb((V2_FORMAT_VERSION, *command))
-    return packed
+    return pack((V2_FORMAT_VERSION, *command))
 
 
 def decode_v2_command(data: bytes) -> V2Command:
@@ -101,13 +101,12 @@ def decode_v2_command(data: bytes) -> V2Command:
         raise Corruption(f"v2 command of format {version!r:.20}, this build knows {V2_FORMAT_VERSION}")
     if tuple(map(type, fields)) != _FIELD_TYPES or fields[0] not in _ACTIONS:
         raise ClientError(ErrorCode.MALFORMED)
-    command = V2Command(V2Action(fields[0]), *fields[1:])
-    times = (command.expires_ns, command.now_ns)
+    command = V2Command(_ACTIONS[fields[0]], *fields[1:])
     in_order = command.action == V2Action.CREATE_IN_ORDER
     new_path = command.path.rstrip(b"/") + b"/0" if in_order else command.path
     if command.action == V2Action.RAISE_INDEX and not 0 <= command.previous_index <= RAISED_INDEX_MAX:
         raise ClientError(ErrorCode.MALFORMED)
-    if not (is_v2_path(new_path) and min(times) >= 0 and max(times) <= TIME_NS_MAX):
+    if not (is_v2_path(new_path) and 0 <= command.expires_ns <= TIME_NS_MAX and 0 <= command.now_ns <= TIME_NS_MAX):
         raise ClientError(ErrorCode.MALFORMED)
     return command
 
@@ -117,16 +116,18 @@ def is_v2_path(path: bytes) -> bool:
 
     The part before the first slash is the name of a key space.
     """
-    _, slash, names = path.partition(b"/")
-    if not slash or path.count(b"/") > PATH_PARTS_MAX:
+    slashes = path.count(b"/")
+    if not slashes or slashes > PATH_PARTS_MAX:
         return False
-    return not names or not any(name in (b"", b".", b"..") for name in names.split(b"/"))
+    if path.endswith(b"/"):
+        return slashes == 1
+    closed = path + b"/"
+    return b"//" not in closed and b"/./" not in closed and b"/../" not in closed
 
 
 def encode_v2_read(read: V2Read) -> bytes:
     """Return the body of a V2 read."""
-    packed: bytes = msgpack.packb(tuple(read))
-    return packed
+    return pack(read)
 
 
 def decode_v2_read(data: bytes) -> V2Read:

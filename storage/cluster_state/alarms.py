@@ -47,7 +47,7 @@ class AlarmStore:
 
     def has(self, kind: int) -> bool:
         """Return whether any member has an alarm of this kind."""
-        return any(raised == kind for raised, _ in self.raised)
+        return bool(self.raised) and any(raised == kind for raised, _ in self.raised)
 
     def concerns(self, kind: int, member: MemberId) -> bool:
         """Return whether this member has an alarm of this kind."""

@@ -59,6 +59,8 @@ Result = tuple[int, bytes]
 
 _NO_BODY: Final = b""
 _NONE: Final[dict[int, Callable[[bytes, bool], "Result"]]] = {}
+_NOSPACE: Final = int(AlarmType.NOSPACE)
+"""Each access to a member of a protobuf enum costs half a microsecond."""
 _OK: Final = int(ErrorCode.OK)
 _OK_WITHOUT_BODY: Final = (_OK, _NO_BODY)
 _TOO_LARGE: Final = (int(ErrorCode.RESPONSE_TOO_LARGE), _NO_BODY)
@@ -107,8 +109,7 @@ class CommandHandlers:
         self._prefix = header_prefix(cluster, member)
         self._set_term(state.term)
         self.leases = LeaseStore(writer)
-        self._v2_commands = V2Commands(writer)
-        self.v2_counters = self._v2_commands.counters
+        self.v2 = V2Commands(writer)
         self.auth = AuthStore(engine, writer.unwritten)
         self.permissions = PermissionChecks(self.auth)
         self.alarms = AlarmStore(engine)
@@ -303,10 +304,10 @@ class CommandHandlers:
 
     def _v2(self, body: bytes, encode: bool) -> Result:
         command = decode_v2_command(body)
-        if command.action not in V2_REMOVALS and self.alarms.has(AlarmType.NOSPACE):
+        if self.alarms.has(_NOSPACE) and command.action not in V2_REMOVALS:
             raise ClientError(ErrorCode.NO_SPACE)
         wants_answer = encode and self.answer_bytes_left > 0
-        self.revision, answer = self._v2_commands.apply(
+        self.revision, answer = self.v2.apply(
             command, self.revision, Index(self.applied + 1), self.term, encode=wants_answer
         )
         self.engine.on_progress()
@@ -360,7 +361,7 @@ class CommandHandlers:
         commands = self._commands
         commands.pop(CommandKind.COMPACT, None)
         commands.update(self._allowed)
-        if self.alarms.has(AlarmType.NOSPACE):
+        if self.alarms.has(_NOSPACE):
             commands[CommandKind.TXN] = self._txn_without_space
         for kind, code in self.alarms.refusals().items():
             commands[kind] = partial(_refuse, code)

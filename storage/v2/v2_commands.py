@@ -4,7 +4,6 @@ Invariant: a command makes one main revision if it changes something, and none i
 live makes one for each node, as every change needs its own index.
 """
 
-from collections import Counter
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -36,6 +35,10 @@ def read_metric(*, recursive: bool, failed: bool = False) -> str:
     return f'etcd_debugging_store_reads_{"failed_" if failed else ""}total{{action="{action}"}}'
 
 
+_WRITES: Final = {action: write_metric(action) for action in ACTION_NAMES}
+_READS: Final = read_metric(recursive=False)
+
+
 class V2Response(NamedTuple):
     """A response to a v2 request, between the store and the gateway."""
 
@@ -49,12 +52,18 @@ class V2Response(NamedTuple):
 
     def pack(self) -> bytes:
         """Return the response as bytes."""
-        return _HEAD.pack(*self[:4]) + self.text
+        return pack_v2_response(*self)
+
+
+def pack_v2_response(http_status: int, etcd_index: int, raft_index: int, raft_term: int, text: bytes) -> bytes:
+    """Return the fields of a `V2Response` as bytes."""
+    return _HEAD.pack(http_status, etcd_index, raft_index, raft_term) + text
 
 
 def unpack_v2_response(data: bytes) -> V2Response:
     """Return the response packed as `data`."""
-    return V2Response._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
+    http_status, etcd_index, raft_index, raft_term = _HEAD.unpack_from(data)
+    return V2Response(http_status, etcd_index, raft_index, raft_term, data[_HEAD.size :])
 
 
 def newest_index(reader: Reader, revision: int) -> int:
@@ -75,8 +84,23 @@ class V2Commands:
     def __init__(self, writer: KeyWriter) -> None:
         self._writer = writer
         self._v2_writer = V2Writer(writer)
-        self.counters: Counter[str] = Counter()
+        self.counters: dict[str, int] = {}
         """The requests since the start, by metric of etcd."""
+        self._indexed_revision = -1
+        self._newest_index = 0
+
+    def newest_index(self, revision: int) -> int:
+        """Return `newest_index` of the store, which is at `revision`. Its search costs more than a whole read."""
+        if revision != self._indexed_revision:
+            self._indexed_revision, self._newest_index = revision, newest_index(self._writer.unwritten, revision)
+        return self._newest_index
+
+    def count_read(self, *, recursive: bool, failed: bool) -> None:
+        """Count a read."""
+        self._count(read_metric(recursive=recursive, failed=failed) if recursive or failed else _READS)
+
+    def _count(self, metric: str) -> None:
+        self.counters[metric] = self.counters.get(metric, 0) + 1
 
     def apply(
         self, command: V2Command, revision: int, entry: Index, term: Term, *, encode: bool = True
@@ -97,21 +121,21 @@ class V2Commands:
         try:
             event = self._v2_writer.apply(command)
         except V2Error as error:
-            self.counters[write_metric(command.action, failed=True)] += 1
+            self._count(write_metric(command.action, failed=True))
             if not encode:
                 return revision, b""
-            index = newest_index(self._writer.unwritten, revision)
-            return revision, V2Response(error.http_status, index, entry, term, error_json(error, index)).pack()
-        self.counters[write_metric(command.action)] += 1
+            index = self.newest_index(revision)
+            return revision, pack_v2_response(error.http_status, index, entry, term, error_json(error, index))
+        self._count(_WRITES[command.action])
         if not encode:
             return revision + 1, b""
         status = 201 if event.created_node else 200
-        return revision + 1, V2Response(status, event.node.modified, entry, term, event_json(event)).pack()
+        return revision + 1, pack_v2_response(status, event.node.modified, entry, term, event_json(event))
 
     def _expire(self, command: V2Command, revision: int) -> int:
         for path in self._v2_writer.expired_paths(command.now_ns):
             revision += 1
             self._writer.begin(revision)
             self._v2_writer.expire(path, command.now_ns)
-            self.counters[EXPIRES_METRIC] += 1
+            self._count(EXPIRES_METRIC)
         return revision

@@ -1,9 +1,9 @@
 """JSON of v2 responses, with etcd's fields in etcd's order."""
 
 import codecs
-import json
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from json.encoder import encode_basestring
 from typing import Final, NamedTuple
 
 from protocol.log_entries.v2_command import V2Action
@@ -22,7 +22,6 @@ ACTION_NAMES: Final = {
 }
 _SECOND_NS: Final = 1_000_000_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_quoted: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
 class Event(NamedTuple):
@@ -68,8 +67,13 @@ def error_json(error: V2Error, index: int) -> bytes:
     return text.encode()
 
 
+def file_json(node: Node, now_ns: int) -> bytes:
+    """Return the response to a read of a file."""
+    return f'{{"action":"get","node":{_node(node, now_ns)}}}\n'.encode()
+
+
 def read_pieces(node: Node, below: list[Node], now_ns: int) -> Iterator[bytes]:
-    """Yield the response to a read of `node`, in one piece for each node.
+    """Yield the response to a read of the directory `node`, in one piece for each node.
 
     Args:
         node: the node that was asked for.
@@ -103,17 +107,20 @@ def _node(node: Node, now_ns: int) -> str:
 
 def _begin(node: Node, now_ns: int) -> str:
     """Return the fields before the list of nodes."""
-    fields = [f'"key":{_string(path_in_space(node.path))}'] if not is_root(node.path) else []
-    if node.value is not None:
-        fields.append(f'"value":{_string(node.value)}')
+    if is_root(node.path):
+        return '{"dir":true'
+    text = '{"key":' + _string(path_in_space(node.path))
+    value = node.value
+    if value is not None:
+        text += ',"value":' + _string(value)
     if node.is_directory:
-        fields.append('"dir":true')
+        text += ',"dir":true'
     if node.expires_ns:
-        fields.append(f'"expiration":"{_time(node.expires_ns)}"')
+        text += f',"expiration":"{_time(node.expires_ns)}"'
         ttl_s = _remaining_s(node.expires_ns, now_ns)
         if ttl_s:
-            fields.append(f'"ttl":{ttl_s}')
-    return "{" + ",".join(fields)
+            text += f',"ttl":{ttl_s}'
+    return text
 
 
 def _end(node: Node, has_nodes: bool) -> str:
@@ -135,4 +142,4 @@ def _time(time_ns: int) -> str:
 
 
 def _string(data: bytes) -> str:
-    return _quoted(data.decode("utf-8", "replace_each_byte"))
+    return encode_basestring(data.decode("utf-8", "replace_each_byte"))

@@ -6,7 +6,6 @@ Invariants: one level of a directory is listed without reading all keys of the l
 as of its first slice.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
@@ -17,8 +16,8 @@ from protocol.v2_errors import V2Error
 from storage.engine.engine import Engine
 from storage.mvcc.reads.range_read import SLICE_ROWS, Slices
 from storage.mvcc.record_format import KV
-from storage.v2.v2_commands import V2Response, newest_index, read_metric
-from storage.v2.v2_json import error_json, read_pieces
+from storage.v2.v2_commands import V2Commands, pack_v2_response
+from storage.v2.v2_json import error_json, file_json, read_pieces
 from storage.v2.v2_nodes import Node, directory_node, file_node, implied_directory, need_node, parent_of
 from storage.v2.v2_records import DIRECTORY, range_below
 
@@ -35,50 +34,51 @@ class StoreView(Protocol):
     term: Term
     revision: int
     max_response_bytes: int
-    v2_counters: Counter[str]
+    v2: V2Commands
 
 
 def v2_response_slices(store: StoreView, body: bytes) -> Slices:
     """Serve the body of a V2 read in slices; return a complete `V2Response`."""
-    engine, entry, term = store.engine, store.applied, store.term
-    index = newest_index(engine, store.revision)
+    engine, entry, term, v2 = store.engine, store.applied, store.term, store.v2
+    index = v2.newest_index(store.revision)
     read = decode_v2_read(body)
     try:
-        text = yield from _text_slices(engine, read, store.max_response_bytes)
+        node = need_node(engine, read.path)
     except V2Error as error:
-        store.v2_counters[read_metric(recursive=read.recursive, failed=True)] += 1
-        return V2Response(error.http_status, index, entry, term, error_json(error, index)).pack()
-    store.v2_counters[read_metric(recursive=read.recursive)] += 1
-    return V2Response(200, index, entry, term, text).pack()
+        v2.count_read(recursive=read.recursive, failed=True)
+        return pack_v2_response(error.http_status, index, entry, term, error_json(error, index))
+    if node.is_directory:
+        text = yield from _listing_slices(engine, node, read, store.max_response_bytes)
+    else:
+        text = file_json(node, read.now_ns)
+    v2.count_read(recursive=read.recursive, failed=False)
+    return pack_v2_response(200, index, entry, term, text)
 
 
-def _text_slices(engine: Engine, read: V2Read, response_bytes_max: int) -> Slices:
-    """Serve a read in slices; return the JSON text.
+def _listing_slices(engine: Engine, node: Node, read: V2Read, response_bytes_max: int) -> Slices:
+    """Serve a read of the directory `node` in slices; return the JSON text.
 
     Raises:
-        V2Error: the node does not exist.
         ClientError: the response exceeds `response_bytes_max`.
     """
-    node = need_node(engine, read.path)
     below: list[Node] = []
     size = 0
-    if node.is_directory:
-        found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
-        for rows, child in enumerate(found, start=1):
-            if child is not None:
-                below.append(child)
-                size += NODE_JSON_BYTES_MIN + len(child.path) + len(child.value or b"")
-            if size > response_bytes_max:
-                raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-            if rows % SLICE_ROWS == 0:
-                yield None
-        below.sort(key=_place_in_tree, reverse=True)
+    found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
+    for rows, child in enumerate(found, start=1):
+        if child is not None:
+            below.append(child)
+            size += NODE_JSON_BYTES_MIN + len(child.path) + len(child.value or b"")
+        if size > response_bytes_max:
+            raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
+        if rows % SLICE_ROWS == 0:
+            yield None
+    below.sort(key=_place_in_tree, reverse=True)
     pieces: list[bytes] = []
     size = 0
     for piece in read_pieces(node, below, read.now_ns):
         pieces.append(piece)
         size += len(piece)
-        if size > response_bytes_max and node.is_directory:
+        if size > response_bytes_max:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         if len(pieces) % SLICE_ROWS == 0:
             yield None
@@ -138,7 +138,7 @@ def _all_below(engine: Engine, path: bytes) -> Iterator[Node | None]:
     """Yield all visible nodes below a directory, in any order, and None for each row that adds none."""
     size = len(path.rstrip(b"/")) + 1
     # Both scans see the store as of now; other entries are applied between the slices of a read.
-    directory_rows, pairs = (engine.scan(*range_below(table, path)) for table in (DIRECTORY, KV))
+    directory_rows, pairs = engine.scan(*range_below(DIRECTORY, path)), engine.scan(*range_below(KV, path))
     directories = {path}
     files: set[bytes] = set()
     for key, data in directory_rows:
@@ -163,7 +163,8 @@ def _all_below(engine: Engine, path: bytes) -> Iterator[Node | None]:
             yield None  # Only its own path shows a key below a file.
             continue
         directories.update(implied)
-        yield from (implied_directory(directory, record) for directory in implied)
+        for directory in implied:
+            yield implied_directory(directory, record)
         if visible == child:
             files.add(child)
             yield file_node(engine, child, record)

@@ -226,8 +226,7 @@ class V2Writer:
         return self._remove(self._compared_node(command), command.action, command.now_ns)
 
     def _has_nodes(self, path: bytes) -> bool:
-        tables = (DIRECTORY, KV)
-        return any(True for table in tables for _ in self._reader.scan_keys(*range_below(table, path)))
+        return any(next(self._reader.scan_keys(*range_below(table, path)), None) for table in (DIRECTORY, KV))
 
     def _remove(self, node: Node, action: V2Action, now_ns: int) -> Event:
         """Remove a node and everything below it, in one revision with one event."""

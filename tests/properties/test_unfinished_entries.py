@@ -36,7 +36,7 @@ v2_commands = st.builds(
     directory=st.booleans(),
     recursive=st.just(True),
     previous_index=st.just(0),
-    expires_ns=st.sampled_from([0, 2]),
+    expires_ns=st.sampled_from([0, 1 << 62]),
     now_ns=st.just(1),
 )
 steps = st.lists(st.one_of(batches, v2_commands, v2_commands, ends_of_leases), min_size=1, max_size=6)
