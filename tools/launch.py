@@ -58,13 +58,11 @@ HTTP_MODULES: Final = (
     "actors.gateway.http.http_pages",
     "actors.gateway.http.json_gateway",
     "actors.gateway.http.process_metrics",
-    "actors.gateway.http.v2.v2_calls",
     "actors.gateway.http.v2.v2_routes",
+    "actors.gateway.http1.websocket_protocol",
     "prometheus_client.core",
     "uvicorn.lifespan.off",
-    "uvicorn.protocols.http.h11_impl",
-    "uvicorn.protocols.websockets.wsproto_impl",
-    "uvicorn.server",
+    "uvicorn.protocols.http.auto",
 )
 """The modules for the first plain HTTP request. Importing them at that time takes a second on a busy machine."""
 

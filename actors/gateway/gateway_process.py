@@ -15,11 +15,11 @@ from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.health_checks import NodeView, grpc_samples
-from actors.gateway.http.http1_connection import HttpStack
 from actors.gateway.http.http_access import (
     JSON_PAGES,
     METRICS_PAGES,
     V2_PAGES,
+    AccessRules,
     with_allowed_origins_and_hosts,
     with_only_pages,
     without_common_names,
@@ -27,6 +27,9 @@ from actors.gateway.http.http_access import (
 )
 from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.http.request_paths import with_clean_paths
+from actors.gateway.http.v2.v2_calls import V2Calls
+from actors.gateway.http.v2.v2_direct_api import V2DirectApi
+from actors.gateway.http1.http1_connection import HttpStack
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.file_descriptors import ZmqConnectionLimiter, descriptors_max
@@ -45,7 +48,7 @@ from protocol.urls import Address
 
 
 def _http_app(
-    context: ProcessContext, core: GatewayCore, view: NodeView, shared: GrpcServerState, *, only_metrics: bool
+    context: ProcessContext, core: GatewayCore, view: NodeView, v2_calls: V2Calls, *, only_metrics: bool
 ) -> AsgiApp:
     """Return the application for requests that are not gRPC: pages, and the JSON gateway if it is configured.
 
@@ -53,13 +56,11 @@ def _http_app(
     """
     from actors.gateway.http.http_pages import build_app
     from actors.gateway.http.json_gateway import JsonGateway
-    from actors.gateway.http.v2.v2_calls import V2Calls
     from actors.gateway.http.v2.v2_routes import v2_routes
 
     http = context.config.http
-    v2_calls = V2Calls(shared, lambda: core.access.must_authorize, http.v2_key_space)
     routes = v2_routes(v2_calls, context.identity.cluster, view)
-    app: AsgiApp = build_app(view, JsonGateway(shared), routes)
+    app: AsgiApp = build_app(view, JsonGateway(v2_calls.shared), routes)
     if only_metrics:
         app = with_only_pages(app, METRICS_PAGES)
     elif http.json_gateway:
@@ -69,6 +70,20 @@ def _http_app(
     if not http.v2_api:
         app = without_pages(app, V2_PAGES)
     return with_allowed_origins_and_hosts(with_clean_paths(app), http.allowed_origins, http.allowed_hosts)
+
+
+def _http_stacks(
+    context: ProcessContext, core: GatewayCore, view: NodeView, shared: GrpcServerState
+) -> tuple[HttpStack, HttpStack]:
+    """Return what serves HTTP on the client ports, and on the metrics ports."""
+    http, loop = context.config.http, shared.calls.loop
+    v2_calls = V2Calls(shared, lambda: core.access.must_authorize, http.v2_key_space)
+    rules = AccessRules(http.allowed_origins, http.allowed_hosts)
+    direct = V2DirectApi(v2_calls, context.identity.cluster, rules) if http.v2_api else None
+    return (
+        HttpStack(loop, lambda: _http_app(context, core, view, v2_calls, only_metrics=False), direct),
+        HttpStack(loop, lambda: _http_app(context, core, view, v2_calls, only_metrics=True)),
+    )
 
 
 class _Ports:
@@ -120,11 +135,7 @@ def run_gateway(context: ProcessContext) -> int:
 
     page = MetricsPage(core.metrics, samples)
     view = NodeView(gateway, core, context.identity, page, (ETCD_VERSION, STORAGE_VERSION))
-
-    def make_app(*, only_metrics: bool = False) -> AsgiApp:
-        return _http_app(context, core, view, shared, only_metrics=only_metrics)
-
-    http1 = HttpStack(loop, make_app)
+    http1, pages = _http_stacks(context, core, view, shared)
     limits = context.config.limits
     tls = open_tls(context.node, context.data_dir, core.metrics)
     memory = ClientMemory(limits.max_pending_bytes, core.metrics)
@@ -132,7 +143,6 @@ def run_gateway(context: ProcessContext) -> int:
     for addresses in addresses_by_socket(context.node.client_listeners):
         ports.open(addresses, shared, http1)
     if context.node.metrics_listeners:
-        pages = HttpStack(loop, lambda: make_app(only_metrics=True))
         no_calls = GrpcServerState(gateway, {}, limits, health)
         for address in context.node.metrics_listeners:
             ports.open((address,), no_calls, pages)

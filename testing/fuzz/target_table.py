@@ -3,6 +3,7 @@
 from typing import Final
 
 from testing.fuzz.config import CONFIG
+from testing.fuzz.http1 import HTTP1
 from testing.fuzz.http2 import HTTP2
 from testing.fuzz.json_gateway import JSON
 from testing.fuzz.protobuf import PROTOBUF
@@ -12,5 +13,5 @@ from testing.fuzz.wal_reader import WAL
 from testing.fuzz.zmq_endpoint import ZMQ
 
 TARGETS: Final[dict[str, FuzzTarget]] = {
-    target.name: target for target in (HTTP2, PROTOBUF, JSON, V2, ZMQ, WAL, CONFIG)
+    target.name: target for target in (HTTP1, HTTP2, PROTOBUF, JSON, V2, ZMQ, WAL, CONFIG)
 }

@@ -16,9 +16,10 @@ from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
 from actors.gateway.http.v2.v2_calls import V2Calls
-from actors.gateway.http.v2.v2_keys_api import V2_KEYS, V2KeysApi
+from actors.gateway.http.v2.v2_keys_api import V2KeysApi
 from actors.gateway.http.v2.v2_member_pages import serve_members
 from actors.gateway.http.v2.v2_pages import V2Page
+from actors.gateway.http.v2.v2_requests import V2_KEYS
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from config.settings import LimitsConfig
 from protocol.types import MemberId

@@ -35,6 +35,8 @@ COMPILED_MODULES: Final = {
         "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches serving_clients"
     ),
     "actors/gateway/grpc": "grpc_connection grpc_encoding grpc_streams method_counters",
+    "actors/gateway/http/v2": "v2_direct_api v2_key_calls v2_requests",
+    "actors/gateway/http1": "http1_messages http1_protocol http1_socket",
     "actors/gateway/http2": "connection control_frames flood_limits frames hpack responses send_queues",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service",
@@ -46,7 +48,7 @@ COMPILED_MODULES: Final = {
     "actors/runtime": "actor actor_loop actor_metrics base_actor_loop effects free_memory",
     "actors/wal": "wal_actor",
     "protocol": "codec msgpack_packer unchecked_messages",
-    "protocol/log_entries": "command_batch",
+    "protocol/log_entries": "command_batch v2_command",
     "raft": (
         "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "
         "leadership_transfer member_state proposals quorum read_index replication role_changes"
@@ -64,9 +66,10 @@ COMPILED_MODULES: Final = {
         "event_history guarded_put puts_and_deletions txn txn_compares unwritten_changes"
     ),
     "storage/mvcc/reads": "range_read range_stream_page read_requests",
+    "storage/v2": "v2_commands v2_index v2_json v2_listing v2_nodes v2_records v2_writes",
     "storage/wal": "wal_format write_ahead_log",
 }
-"""The modules on the path of puts, ranges, keep-alives and watch events.
+"""The modules on the path of puts, ranges, keep-alives, watch events and v2 requests.
 
 Other modules are fast enough, or cannot be compiled, such as pydantic models and asynchronous generators.
 """

@@ -1,1 +1,1 @@
-"""HTTP/1.1 and pages: health, metrics, version, and etcd's JSON gateway."""
+"""HTTP pages: health, metrics, version, and etcd's JSON gateway."""

@@ -269,16 +269,23 @@ class AsgiBridge:
 
 def _scope(head: RequestHead) -> dict[str, Any]:
     """Return the ASGI scope of a request."""
-    path, _, query = head.path.partition(b"?")
     fields = list(head.fields)
     if head.authority and head.field(b"host") is None:
         fields.insert(0, (b"host", head.authority))
+    return http_scope("2", head.method, head.scheme.decode("latin-1"), head.path, fields)
+
+
+def http_scope(
+    version: str, method: bytes, scheme: str, target: bytes, fields: list[tuple[bytes, bytes]]
+) -> dict[str, Any]:
+    """Return the ASGI scope of a request of any version of HTTP."""
+    path, _, query = target.partition(b"?")
     return {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.3"},
-        "http_version": "2",
-        "method": head.method.decode("latin-1"),
-        "scheme": head.scheme.decode("latin-1"),
+        "http_version": version,
+        "method": method.decode("latin-1"),
+        "scheme": scheme,
         "path": _unquoted(path),
         "raw_path": path,
         "query_string": query,

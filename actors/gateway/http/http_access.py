@@ -22,25 +22,47 @@ _NAME_IGNORED: Final = (
 )
 
 
+class AccessRules:
+    """The allowed origins and host names. An empty collection allows all."""
+
+    def __init__(self, origins: Collection[str], hosts: Collection[str]) -> None:
+        self._origins = origins
+        self._hosts = hosts
+        self._allows_all_hosts = _is_allowed(WILDCARD, hosts)
+        self._fields_for_all = _cors(WILDCARD.encode()) if WILDCARD in origins else []
+
+    def allows_host(self, field: bytes) -> bool:
+        """Return whether a request without TLS is allowed to have this Host field."""
+        return self._allows_all_hosts or _host_name(field) in self._hosts
+
+    def allows_origin(self, field: bytes) -> bool:
+        """Return whether a page of the origin in this field is allowed to read responses."""
+        return _is_allowed(field.decode("latin-1"), self._origins)
+
+    def cors_fields(self, origin: bytes) -> list[tuple[bytes, bytes]]:
+        """Return the CORS fields of the response to a request with this Origin field. Do not change the list."""
+        return self._fields_for_all or (_cors(origin) if origin and self.allows_origin(origin) else [])
+
+
 def with_allowed_origins_and_hosts(app: AsgiApp, origins: Collection[str], hosts: Collection[str]) -> AsgiApp:
     """Return `app` for pages of `origins` only, and over plain HTTP for the host names `hosts` only."""
+    rules = AccessRules(origins, hosts)
 
     async def guarded(scope: Any, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await app(scope, receive, send)
             return
         fields = dict(reversed(scope["headers"]))
-        host = fields.get(b"host", b"").decode("latin-1")
-        if scope.get("scheme") != "https" and not _is_allowed(_host_name(host), hosts):
+        host = fields.get(b"host", b"")
+        if scope.get("scheme") != "https" and not rules.allows_host(host):
             await _answer(send, 421, _misdirected(_host_name(host)), [])
             return
-        origin_field = fields.get(b"origin", b"").decode("latin-1")
-        if WEBSOCKET in scope and origin_field and not _is_allowed(origin_field, origins):
+        origin = fields.get(b"origin", b"")
+        if WEBSOCKET in scope and origin and not rules.allows_origin(origin):
             # Browsers protect other sites' HTTP responses from a page, but not the messages of a WebSocket.
             await _answer(send, 403, b"this origin is not allowed\n", [])
             return
-        origin = WILDCARD if WILDCARD in origins else origin_field
-        cors = _cors(origin) if origin and _is_allowed(origin, origins) else []
+        cors = rules.cors_fields(origin)
         if scope["method"] == "OPTIONS":
             await _answer(send, 200, b"", cors)
             return
@@ -92,17 +114,18 @@ def _is_allowed(value: str, allowed: Collection[str]) -> bool:
     return not allowed or WILDCARD in allowed or value in allowed
 
 
-def _host_name(host: str) -> str:
+def _host_name(field: bytes) -> str:
     """Return the value of a Host field without its port."""
+    host = field.decode("latin-1")
     if host.startswith("["):
         return host[1:].partition("]")[0]
     return host.rpartition(":")[0] if host.count(":") == 1 else host
 
 
-def _cors(origin: str) -> list[tuple[bytes, bytes]]:
+def _cors(origin: bytes) -> list[tuple[bytes, bytes]]:
     return [
         (b"access-control-allow-methods", METHODS_ALLOWED),
-        (b"access-control-allow-origin", origin.encode("latin-1")),
+        (b"access-control-allow-origin", origin),
         (b"access-control-allow-headers", HEADERS_ALLOWED),
     ]
 

@@ -1,7 +1,7 @@
 """The client port: gRPC and HTTP on one listening socket.
 
 The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.http2.connection`) or HTTP/1.1
-(`actors.gateway.http.http1_connection`). With TLS, `actors.tls.client_tls` does the handshake first.
+(`actors.gateway.http1.http1_connection`). With TLS, `actors.tls.client_tls` does the handshake first.
 This module owns the listening socket, the number of connections, their unsent output and the check for stalls.
 
 Invariants:
@@ -20,7 +20,7 @@ import structlog
 
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
-from actors.gateway.http.http1_socket import Http1Connection, ProtocolInspector
+from actors.gateway.http1.http1_socket import Http1Connection, ProtocolInspector
 from actors.gateway.http2.connection import Http2Connection
 from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
 from actors.gateway.http2.flood_limits import Http2Limits
@@ -237,9 +237,9 @@ class ClientPort:
         """Serve a connection with HTTP/1.1; `data` are its first bytes."""
         now, stall_ms_max = self.loop.now_ms(), self.http2_limits.stall_ms_max
         connection = Http1Connection(self.loop, transport, now, stall_ms_max, self.http1, self.remove)
-        transport.set_protocol(connection)
+        transport.set_protocol(cast("asyncio.Protocol", connection))
         self.add(connection)
-        self.http1.serve_connection(connection, common_name)
+        self.http1.serve_connection(cast("asyncio.Transport", connection), common_name)
         connection.data_received(data)
 
     def protocol_after_handshake(self, common_name: str) -> asyncio.Protocol:

@@ -20,8 +20,11 @@ from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.health_checks import NodeView, grpc_samples
-from actors.gateway.http.http1_connection import HttpStack
+from actors.gateway.http.http_access import AccessRules
 from actors.gateway.http.metrics_page import MetricsPage
+from actors.gateway.http.v2.v2_calls import V2Calls
+from actors.gateway.http.v2.v2_direct_api import V2DirectApi
+from actors.gateway.http1.http1_connection import HttpStack
 from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.listener.client_port import UNDETECTED_CONNECTIONS_MAX, ClientPort
 from actors.gateway.open_streams import StreamTable
@@ -154,7 +157,9 @@ class EchoGateway:
         self.shared = GrpcServerState(self.loop, all_methods(METHODS, STREAM_METHODS), self.limits, self.health)
         self.page = MetricsPage(self.core.metrics, lambda: [*self.view.samples(), *grpc_samples(self.shared)])
         self.view = NodeView(self.loop, self.core, IDENTITY, self.page, ("3.7.1", "3.7.0"))
-        stack = HttpStack(self.asyncio_loop, self._make_app)
+        self._v2_calls = V2Calls(self.shared, lambda: False)
+        direct = V2DirectApi(self._v2_calls, ClusterId(1), AccessRules((), ()))
+        stack = HttpStack(self.asyncio_loop, self._make_app, direct)
         secured = tls and ServerTls(tls, Path(tls.cert_file), Path(tls.key_file), self.core.metrics)
         self.client_port = ClientPort(
             self.loop,
@@ -173,10 +178,9 @@ class EchoGateway:
     def _make_app(self) -> AsgiApp:
         from actors.gateway.http.http_pages import build_app
         from actors.gateway.http.json_gateway import JsonGateway
-        from actors.gateway.http.v2.v2_calls import V2Calls
         from actors.gateway.http.v2.v2_routes import v2_routes
 
-        routes = v2_routes(V2Calls(self.shared, lambda: False), ClusterId(1), self.view)
+        routes = v2_routes(self._v2_calls, ClusterId(1), self.view)
         return build_app(self.view, JsonGateway(self.shared), routes)
 
     def run(self) -> None:

@@ -11,7 +11,7 @@ from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame
 
 from actors.gateway.grpc.grpc_connection import OPEN_REQUEST_BYTES
-from actors.gateway.http.http1_socket import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Connection
+from actors.gateway.http1.http1_socket import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Connection
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
@@ -136,8 +136,8 @@ class Socket:
         """Do nothing."""
 
 
-class UvicornProtocol(asyncio.Protocol):
-    """Replaces uvicorn's protocol."""
+class NextProtocol(asyncio.Protocol):
+    """Replaces the protocol of HTTP/1.1."""
 
     def __init__(self) -> None:
         self.received: list[bytes] = []
@@ -158,6 +158,8 @@ class UvicornProtocol(asyncio.Protocol):
 
 class Loop:
     """Processes one piece at each call of `process_piece`."""
+
+    overdue = False
 
     def __init__(self) -> None:
         self.waiting: list[Any] = []
@@ -185,17 +187,20 @@ class Stack:
         """Return 0."""
         return 0
 
+    def close_if_idle(self, protocol: object, now: int) -> None:
+        """Do nothing."""
 
-def http1_connection() -> tuple[Http1Connection, Socket, UvicornProtocol, Loop]:
+
+def http1_connection() -> tuple[Http1Connection, Socket, NextProtocol, Loop]:
     """Return a connection with its socket, protocol and loop."""
-    loop, raw, protocol = Loop(), Socket(), UvicornProtocol()
+    loop, raw, protocol = Loop(), Socket(), NextProtocol()
     connection = Http1Connection(loop, cast("asyncio.Transport", raw), 0, 1000, Stack(), lambda _connection: None)
     connection.set_protocol(protocol)
     return connection, raw, protocol, loop
 
 
 def test_http1_socket_is_not_read_until_received_data_is_passed_on() -> None:
-    """Uvicorn gets the data in pieces, and at most one read of the socket is buffered."""
+    """The next protocol gets the data in pieces, and at most one read of the socket is buffered."""
     connection, raw, protocol, loop = http1_connection()
 
     connection.data_received(bytes(2 * PIECE_BYTES + 1))

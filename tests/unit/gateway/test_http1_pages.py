@@ -183,6 +183,22 @@ def test_short_response_is_sent_in_one_piece(gateway: EchoGateway, path: str) ->
     assert body
 
 
+def test_v2_key_can_have_a_line_feed(gateway: EchoGateway) -> None:
+    """The page of the keys refuses the method, so the path has reached it."""
+    assert get(gateway, "/v2/keys/a%0Ab", "PATCH")[0] == 405
+
+
+@pytest.mark.parametrize("field", [b"host: \xff", b"host: xn--", b"host: a\r\nsec-websocket-protocol: \xff"])
+def test_undecodable_websocket_handshake_ends_only_its_connection(gateway: EchoGateway, field: bytes) -> None:
+    """The library raises a `UnicodeError` for it."""
+    upgrade = b"connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: AAAA"
+    with socket.create_connection(("127.0.0.1", gateway.client_port.port), timeout=20) as raw:
+        raw.sendall(b"GET /v3/watch HTTP/1.1\r\n%b\r\n%b\r\n\r\n" % (field, upgrade))
+        with contextlib.suppress(ConnectionResetError):
+            assert raw.recv(100) == b""
+    assert get(gateway, "/version")[0] == 200
+
+
 def test_absolute_url_is_served(gateway: EchoGateway) -> None:
     """Proxies send it."""
     for url in ("http://some.host:2379/version", "HTTPS://some.host/version"):

@@ -85,8 +85,7 @@ class V2Calls:
         """
         field = dict(reversed(scope["headers"])).get(b"authorization", b"")
         if not field:
-            name = scope.get(COMMON_NAME, "")
-            return Credentials(common_name=name) if name else NO_CREDENTIALS
+            return certificate_credentials(scope.get(COMMON_NAME, ""))
         name, password = _name_and_password(field)
         request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
         try:
@@ -112,6 +111,11 @@ class V2Calls:
     async def call_v3(self, path: str, request: Message, credentials: Credentials, receive: Receive) -> bytes:
         """Return the response of the v3 RPC with this gRPC path; raises as `call`."""
         return await self.call(METHODS[path.encode()], request.SerializeToString(), credentials, receive)
+
+
+def certificate_credentials(common_name: str) -> Credentials:
+    """Return the credentials of a request without a password; `common_name` is empty without a client certificate."""
+    return Credentials(common_name=common_name) if common_name else NO_CREDENTIALS
 
 
 def _name_and_password(field: bytes) -> tuple[str, str]:

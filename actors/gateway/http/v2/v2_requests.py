@@ -7,6 +7,9 @@ from urllib.parse import unquote_to_bytes
 from protocol.log_entries.v2_command import PATH_PARTS_MAX, V2Action, V2Command, V2Read
 from protocol.v2_errors import V2Error, V2ErrorCode
 
+V2_KEYS: Final = "/v2/keys"
+METHODS: Final = ("HEAD", "GET", "PUT", "POST", "DELETE")
+_FORM: Final = b"application/x-www-form-urlencoded"
 _TRUE: Final = (b"1", b"t", b"T", b"TRUE", b"true", b"True")
 _FALSE: Final = (b"0", b"f", b"F", b"FALSE", b"false", b"False")
 _SECOND_NS: Final = 1_000_000_000
@@ -40,6 +43,27 @@ class V2Request(NamedTuple):
     """The response to a write has only the action."""
 
 
+def clean_path(path: bytes) -> bytes:
+    """Return an absolute path without empty parts, `.` and `..`; a slash at its end remains."""
+    if b"//" not in path and b"/." not in path:
+        return path
+    parts: list[bytes] = []
+    for part in path.split(b"/"):
+        if part == b"..":
+            del parts[-1:]
+        elif part not in (b"", b"."):
+            parts.append(part)
+    end = b"/" if path.endswith(b"/") and parts else b""
+    return b"/" + b"/".join(parts) + end
+
+
+def form_of(content_type: bytes, body: bytes) -> bytes:
+    """Return the body of a request if it is a form, else nothing."""
+    if not body or content_type == _FORM:
+        return body
+    return body if content_type.partition(b";")[0].strip().lower() == _FORM else b""
+
+
 def parse_v2_request(
     method: str, path: bytes, query: bytes, body: bytes, now_ns: int, key_space: bytes = b""
 ) -> V2Request:
@@ -56,8 +80,9 @@ def parse_v2_request(
     Raises:
         V2Error: a parameter is invalid.
     """
-    form = parse_form(body if method in ("PUT", "POST") else b"")
-    form = parse_form(query) | form
+    form = parse_form(body) if method in ("PUT", "POST") else {}
+    if query:
+        form = parse_form(query) | form
     path = key_space + b"/" + path.strip(b"/")
     if path.count(b"/") + (method == "POST") > PATH_PARTS_MAX:
         raise V2Error(V2ErrorCode.INVALID_FIELD, b"the path has more than %d parts" % PATH_PARTS_MAX)
@@ -86,7 +111,7 @@ def parse_v2_request(
     if wait:
         return V2Request(V2Wait(path, recursive, wait_index, stream), linearizable=False, omit_nodes=False)
     if method in ("GET", "HEAD"):
-        return V2Request(V2Read(path, recursive, now_ns), linearizable, omit_nodes=False)
+        return V2Request(V2Read(path, recursive, now_ns), linearizable, False)
     has_condition = bool(previous_index or previous_value)
     command = V2Command(
         _action(method, has_condition=has_condition, must_exist=must_exist),
@@ -141,6 +166,8 @@ def parse_form(data: bytes) -> Form:
 
 
 def _unquoted(data: bytes) -> bytes:
+    if b"%" not in data:
+        return data.replace(b"+", b" ")
     bad = _BAD_ESCAPE.search(data)
     if bad is not None:
         raise V2Error(V2ErrorCode.INVALID_FORM, b'invalid URL escape "%b"' % bad.group())
@@ -148,14 +175,18 @@ def _unquoted(data: bytes) -> bytes:
 
 
 def _flag(form: Form, name: bytes, cause: bytes = b"") -> bool:
-    value = form.get(name, b"false")
+    value = form.get(name)
+    if value is None:
+        return False
     if value not in _TRUE and value not in _FALSE:
         raise V2Error(V2ErrorCode.INVALID_FIELD, cause or b'invalid value for "%b"' % name)
     return value in _TRUE
 
 
 def _number(form: Form, name: bytes, code: V2ErrorCode) -> int:
-    value = form.get(name, b"0")
+    value = form.get(name)
+    if value is None:
+        return 0
     digits = value.lstrip(b"0") or b"0"
     # `int` accepts more than etcd: signs, spaces and underscores.
     if not value.isdigit() or len(digits) > _U64_DIGITS or int(digits) > _U64_MAX:

@@ -1,9 +1,9 @@
-"""The socket of an HTTP/1.1 connection: limits what uvicorn reads and buffers for a client.
+"""The socket of an HTTP/1.1 connection: limits what is read and buffered for a client.
 
-It is the protocol of the socket and the transport of uvicorn's protocol.
+It is the protocol of the socket and the transport of the next protocol: that of HTTP/1.1 or of a WebSocket.
 
 Invariants:
-* uvicorn gets `PIECE_BYTES` at a time, and the loop serves other sockets in between;
+* the next protocol gets `PIECE_BYTES` at a time, and the loop serves other sockets in between;
 * output is written once per turn of the loop, because some clients expect a short response in one piece;
 * nothing is read from a client that does not read;
 * a client that reads nothing for `stall_ms_max`, or whose first request takes over `REQUEST_MS_MAX`, is disconnected.
@@ -27,6 +27,11 @@ REQUEST_MS_MAX: Final = 60_000
 class Loop(Protocol):
     """The part of `GatewayLoop` that this module uses."""
 
+    @property
+    def overdue(self) -> bool:
+        """See `GatewayLoop.overdue`."""
+        ...
+
     def receive_in_pieces(self, connection: Receiver) -> bool:
         """See `GatewayLoop.receive_in_pieces`."""
         ...
@@ -37,19 +42,23 @@ class Loop(Protocol):
 
 
 class ProtocolInspector(Protocol):
-    """Returns information about uvicorn's protocols."""
+    """Returns information about the next protocols."""
 
-    def has_request(self, protocol: asyncio.BaseProtocol) -> bool:
+    def has_request(self, protocol: object) -> bool:
         """Return whether the protocol has received a request."""
         ...
 
-    def buffered_message_bytes(self, protocol: asyncio.BaseProtocol) -> int:
+    def buffered_message_bytes(self, protocol: object) -> int:
         """Return the bytes of an incomplete message that the protocol buffers."""
         ...
 
+    def close_if_idle(self, protocol: object, now: int) -> None:
+        """Close the connection if it has been without a request for too long."""
+        ...
 
-class Http1Connection(asyncio.Protocol, asyncio.Transport):
-    """One connection."""
+
+class Http1Connection:
+    """One connection: an asyncio protocol and transport. It has no base classes, so that it can be compiled."""
 
     def __init__(
         self,
@@ -61,7 +70,6 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
         on_lost: Callable[["Http1Connection"], None],
     ) -> None:
         """`on_lost` is called when the socket is closed."""
-        super().__init__()
         self._loop = loop
         self._raw = raw
         self._progress_at = now
@@ -69,26 +77,30 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
         self._stall_ms_max = stall_ms_max
         self._inspector = inspector
         self._on_lost = on_lost
-        self._protocol: asyncio.Protocol
+        self._protocol = asyncio.Protocol()
         self._unread = b""
         self._queued = False
         """Whether the loop will call `receive_piece`."""
         self._reading_paused = False
-        """Whether uvicorn has paused reading."""
+        """Whether the next protocol has paused reading."""
         self._writing_paused = False
         """Whether the client does not read."""
         self._unsent = 0
-        self._output = bytearray()
+        self._output: list[bytes] = []
         """Output of this turn."""
+        self._output_bytes = 0
         self._flush_scheduled = False
         raw.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
 
     # --- from the socket --------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Pass data on to uvicorn in pieces."""
-        self._unread += data
-        self._deliver()
+        """Pass data on in pieces."""
+        if len(data) > PIECE_BYTES or self._unread or self._reading_paused or self._loop.overdue:
+            self._unread += data
+            self._deliver()
+        else:
+            self._protocol.data_received(data)
 
     def _deliver(self) -> None:
         if self._unread and not self._queued and not self._reading_paused:
@@ -108,7 +120,7 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
         return False
 
     def _update_reading(self) -> None:
-        """Read from the socket only if `_unread` is empty, uvicorn wants more and the client reads."""
+        """Read from the socket only if `_unread` is empty, the next protocol wants more and the client reads."""
         if self._raw.is_closing():
             return
         if self._unread or self._reading_paused or self._writing_paused:
@@ -117,7 +129,7 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
             self._raw.resume_reading()
 
     def eof_received(self) -> None:
-        """Notify uvicorn that the client sends nothing more."""
+        """Notify the next protocol that the client sends nothing more."""
         self._protocol.eof_received()
 
     def pause_writing(self) -> None:
@@ -133,7 +145,7 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
         self._update_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Notify uvicorn that the connection is closed."""
+        """Notify the next protocol that the connection is closed."""
         self._unread = b""
         self._on_lost(self)
         self._protocol.connection_lost(exc)
@@ -167,12 +179,14 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
         self._unsent = unsent
         if now - self._progress_at > (self._stall_ms_max if unsent else REQUEST_MS_MAX):
             self.abort()
+        elif self.has_sent_request:
+            self._inspector.close_if_idle(self._protocol, now)
 
     def evict(self) -> None:
         """Close the connection to make room for another."""
         self.abort()
 
-    # --- for uvicorn ------------------------------------------------------------------------------
+    # --- for the next protocol --------------------------------------------------------------------
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         """Replace the protocol that receives the data."""
@@ -204,10 +218,11 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
         """Return whether the connection is closed or closing."""
         return self._raw.is_closing()
 
-    def write(self, data: bytes | bytearray | memoryview) -> None:
+    def write(self, data: bytes) -> None:
         """Send data at the end of the turn, or now if there is much of it, so that a slow client pauses the writer."""
-        self._output += data
-        if len(self._output) >= WRITE_LOW_BYTES:
+        self._output.append(data)
+        self._output_bytes += len(data)
+        if self._output_bytes >= WRITE_LOW_BYTES:
             self._write_output()
         elif not self._flush_scheduled:
             self._flush_scheduled = True
@@ -219,9 +234,10 @@ class Http1Connection(asyncio.Protocol, asyncio.Transport):
         self._write_output()
 
     def _write_output(self) -> None:
-        output, self._output = self._output, bytearray()
+        output, self._output = self._output, []
+        self._output_bytes = 0
         if output and not self._raw.is_closing():
-            self._raw.write(bytes(output))
+            self._raw.write(b"".join(output))
 
     def close(self) -> None:
         """Close after the pending output."""

@@ -1,32 +1,29 @@
-"""HTTP/1.1 on the client port: connections are served by uvicorn.
+"""HTTP/1.1 on the client port: `Http1Protocol` serves the connections, and uvicorn those that become WebSockets.
 
 The same application serves HTTP/2 requests that are not gRPC. It is built on another thread at the first such request;
-`tools.launch` has already imported the libraries. h11 parses the requests, because it limits their size.
+`tools.launch` has already imported the libraries.
 
-Invariants: a connection is either in `pending` or in uvicorn's list, never in both; nothing is read from a pending one.
+Invariants: a connection is in `pending` or in the server's list, never in both; nothing is read from a pending one.
 """
 
 import asyncio
 import copy
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import structlog
 
 from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, AsgiApp, AsgiBridge, PageQueue, with_common_name
 from actors.gateway.http.request_paths import with_absolute_urls
 from actors.gateway.http.websockets import with_websockets
+from actors.gateway.http1.http1_protocol import DirectApi, Http1Protocol, Http1Server
 from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
 
 if TYPE_CHECKING:
     from uvicorn.config import Config
     from uvicorn.server import ServerState
-
-HEAD_BYTES_MAX: Final = 64 * 1024
-"""The size limit of the request line and header fields of one HTTP/1.1 request."""
-KEEP_ALIVE_S: Final = 75
-"""The time after which an idle HTTP/1.1 connection is closed; longer than usual scrape intervals."""
 
 
 class _PendingConnection(asyncio.Protocol):
@@ -47,10 +44,13 @@ class _PendingConnection(asyncio.Protocol):
 class HttpStack:
     """The HTTP libraries, loaded on demand, and their connections."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, make_app: Callable[[], AsgiApp]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, make_app: Callable[[], AsgiApp], direct: DirectApi | None = None
+    ) -> None:
         """`make_app` imports and builds the application; it is called once, on another thread."""
         self._loop = loop
         self._make_app = make_app
+        self._server = Http1Server(loop, direct)
         self._loading: asyncio.Future[tuple[Config, ServerState]] | None = None
         self._loaded: tuple[Config, ServerState] | None = None
         self._app: AsgiApp | None = None
@@ -61,16 +61,13 @@ class HttpStack:
     @property
     def connections(self) -> int:
         """The number of open connections."""
-        served = len(self._loaded[1].connections) if self._loaded is not None else 0
-        return len(self.pending) + served
+        return len(self.pending) + len(self._server.connections)
 
     # --- loading ----------------------------------------------------------------------------------
 
     def _load(self) -> "tuple[Config, ServerState]":
         """Import the libraries and build the application; runs on another thread."""
         from uvicorn.config import Config
-        from uvicorn.protocols.http.h11_impl import H11Protocol
-        from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
         from uvicorn.server import ServerState
 
         # Warnings are about invalid requests. Errors of the application are still logged.
@@ -78,8 +75,7 @@ class HttpStack:
         self._app = app = self._make_app()
         config = Config(
             with_absolute_urls(with_websockets(app)),
-            http=H11Protocol,
-            ws=WSProtocol,
+            ws="wsproto",
             ws_max_size=BODY_BYTES_MAX,
             ws_per_message_deflate=False,
             lifespan="off",
@@ -88,11 +84,11 @@ class HttpStack:
             access_log=False,
             proxy_headers=False,
             server_header=False,
-            timeout_keep_alive=KEEP_ALIVE_S,
-            h11_max_incomplete_event_size=HEAD_BYTES_MAX,
         )
         config.load()
-        return config, ServerState()
+        state = ServerState()
+        state.connections = self._server.connections
+        return config, state
 
     async def app(self) -> AsgiApp:
         """Return the application; load it first if necessary."""
@@ -130,25 +126,35 @@ class HttpStack:
             self._log.error("http_stack_failed", error=repr(error), exc_info=error)
 
     def _serve(self, pending: _PendingConnection, config: "Config", state: "ServerState") -> None:
-        from uvicorn.protocols.http.h11_impl import H11Protocol
+        from actors.gateway.http1.websocket_protocol import open_websocket
 
         self.pending.pop(pending, None)
         if pending.common_name:
             # A separate configuration, because a connection that becomes a WebSocket takes the application from it.
             config = copy.copy(config)
             config.loaded_app = with_common_name(config.loaded_app, pending.common_name)
-        protocol = H11Protocol(config, state, {}, self._loop)
-        pending.transport.set_protocol(protocol)
-        protocol.connection_made(pending.transport)
+        transport = pending.transport
+        upgrade = partial(open_websocket, config, state, transport)
+        protocol = Http1Protocol(self._server, transport, config.loaded_app, pending.common_name, upgrade)
+        transport.set_protocol(cast("asyncio.Protocol", protocol))
 
-    def has_request(self, protocol: asyncio.BaseProtocol) -> bool:
+    def has_request(self, protocol: object) -> bool:
         """Return whether the connection of a protocol has received an HTTP/1.1 request or is a WebSocket."""
-        return not isinstance(protocol, _PendingConnection) and getattr(protocol, "cycle", protocol) is not None
+        if isinstance(protocol, Http1Protocol):
+            return protocol.has_request
+        return not isinstance(protocol, _PendingConnection)
 
-    def buffered_message_bytes(self, protocol: asyncio.BaseProtocol) -> int:
-        """Return the bytes of an incomplete WebSocket message; other protocols buffer little."""
+    def buffered_message_bytes(self, protocol: object) -> int:
+        """Return the bytes of requests, or of an incomplete WebSocket message."""
+        if isinstance(protocol, Http1Protocol):
+            return protocol.buffered_bytes
         buffer = getattr(protocol, "buffer", None)
         return 0 if buffer is None else int(buffer.length)
+
+    def close_if_idle(self, protocol: object, now: int) -> None:
+        """Close a connection that has been without a request for too long; WebSockets have pings instead."""
+        if isinstance(protocol, Http1Protocol):
+            protocol.close_if_idle(now)
 
     # --- HTTP/2 -----------------------------------------------------------------------------------
 
@@ -177,4 +183,4 @@ class HttpStack:
             protocol.transport.close()
 
     def _protocols(self) -> list[Any]:
-        return list(self._loaded[1].connections) if self._loaded is not None else []
+        return list(self._server.connections)
