@@ -10,13 +10,14 @@ from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
 from clusters import Cluster, running
 from etcd_server import need_etcd, running_etcd
 
 from storage.v2.v2_index import INDEXES_PER_REVISION
-from testing.chaos.random_requests.v2_requests import V2HttpRequest, comparable_json, random_v2_request
+from testing.chaos.random_requests.v2_requests import V2HttpRequest, comparable_json, random_v2_request, random_v2_wait
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 REQUESTS = 500
@@ -51,6 +52,11 @@ class V2Server:
         fields = [response.headers[name] for name in FIELDS]
         return response.status, self._number_of(index) if index else 0, fields, text
 
+    def wait(self, request: V2HttpRequest, first_change: int) -> Answer:
+        """Return the response to a wait from a change on."""
+        index = {"waitIndex": str(self._first + first_change * self._step)}
+        return self.send(request._replace(parameters=request.parameters | index))
+
     def history(self, changes: int) -> list[Any]:
         """Return the events of the last `changes` changes, one request for each, as clients follow them.
 
@@ -60,8 +66,8 @@ class V2Server:
         events: list[Any] = []
         index = max(1, last - changes)
         while index <= last:
-            parameters = {"wait": "true", "recursive": "true", "waitIndex": str(self._first + index * self._step)}
-            event = self.send(V2HttpRequest("GET", "", parameters, None, in_query=True))[3]
+            everything = V2HttpRequest("GET", "", {"wait": "true", "recursive": "true"}, None, in_query=True)
+            event = self.wait(everything, index)[3]
             index = event["node"]["modifiedIndex"] + 1
             if "/_" not in event["node"]["key"]:
                 events.append(event)
@@ -89,8 +95,19 @@ def _compare(seed: int, first: V2Server, second: V2Server, requests: int) -> Non
         expected, found = first.send(request), second.send(request)
         assert found == expected, f"request {number} of seed {seed}: {request}"
         changes = max(changes, expected[1])
+        has_event = request.method not in ("GET", "HEAD") and expected[0] < 300 and "refresh" not in request.parameters
+        if has_event and request.method != "POST" and "/_" not in request.path and rng.random() < 0.5:
+            wait, since = random_v2_wait(rng, request.path), max(1, changes - rng.randint(0, HISTORY))
+            expected, found = first.wait(wait, since), second.wait(wait, since)
+            assert found == expected or _is_other_node(expected, wait), f"after request {number} of {seed}: {wait}"
     assert changes > requests // 10, "too few requests changed anything"
     assert second.history(HISTORY) == first.history(HISTORY), f"after seed {seed}"
+
+
+def _is_other_node(event: Answer, wait: V2HttpRequest) -> bool:
+    """Return whether etcd has ended a wait with an event that only its history has (docs/compatibility.md)."""
+    key, path = event[3]["node"]["key"], unquote(wait.path)
+    return "/_" in key or not (f"{key}/".startswith(f"{path}/") or path.startswith(f"{key}/"))
 
 
 @pytest.fixture(scope="module")
@@ -194,6 +211,39 @@ def watched(address: str) -> list[tuple[int, str]]:
     ]
     etcdctl(address, "rm", "/w")
     return outputs
+
+
+def test_streams_have_equal_events(tmp_path: Path, address: str) -> None:
+    """The stream is open before the changes. It gets no refresh and no hidden node, but the end of a time to live."""
+    need_etcd()
+    with running_etcd(tmp_path, "--enable-v2") as etcd:
+        expected, found = _streamed(etcd), _streamed(address)
+    assert found == expected
+    assert [action for action, *_ in found] == ["set", "compareAndSwap", "set", "delete", "set", "expire"]
+
+
+def _streamed(address: str) -> list[tuple[str, str, str | None]]:
+    """Return action, key and value of the events of some changes."""
+    changes = (
+        ("PUT", "/s/a", {"value": "1"}),
+        ("PUT", "/s/a", {"value": "2", "prevValue": "1"}),
+        ("PUT", "/s/a", {"refresh": "true", "ttl": "1000"}),
+        ("PUT", "/s/_hidden", {"value": "3"}),
+        ("PUT", "/s/d", {"dir": "true"}),
+        ("DELETE", "/s", {"recursive": "true"}),
+        ("PUT", "/s", {"dir": "true", "ttl": "1"}),
+    )
+    with closing(http.client.HTTPConnection(address, timeout=60)) as stream, closing(V2Server(address)) as server:
+        stream.request("GET", "/v2/keys/s?wait=true&recursive=true&stream=true")
+        response = stream.getresponse()
+        for method, path, parameters in changes:
+            server.send(V2HttpRequest(method, path, parameters, None, in_query=True))
+        lines = [response.readline()]
+        while b'"expire"' not in lines[-1] and lines[-1]:
+            lines.append(response.readline())
+    # Etcd sends the deletion of the stream's own directory twice.
+    events = map(json.loads, dict.fromkeys(lines))
+    return [(event["action"], event["node"]["key"], event["node"].get("value")) for event in events]
 
 
 def test_member_pages_have_etcds_fields(tmp_path: Path, address: str) -> None:

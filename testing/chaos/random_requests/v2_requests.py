@@ -13,7 +13,7 @@ from urllib.parse import quote_from_bytes, urlencode
 
 NAMES: Final = (b"a", b"b", b"a-", b"a.", b"_h", b"c d", b"\xc3\xbc", b"\xff<&")
 VALUES: Final = ("", "x", "y", "long " * 40, "\u2028<&>\n\x01", "ü")
-TTLS_S: Final = ("1000", "5000", "", "", "900000000")
+TTLS_S: Final = ("1000000", "5000000", "", "", "900000000")
 """None of them ends during a run."""
 INVALID: Final = ("", "-1", "1 ", "x", "0x1", "1_0", "tru", "18446744073709551616")
 _NUMBER: Final = re.compile(r"\b\d+\b")
@@ -67,7 +67,7 @@ def random_v2_request(rng: Random, changes: int) -> V2HttpRequest:
         maybe(0.1, "noValueOnSuccess", "true")
         if parameters.get("refresh") == "true" and rng.random() < 0.8:
             parameters.pop("value", None)
-            parameters["ttl"] = "1000"
+            parameters["ttl"] = TTLS_S[0]
     if method in ("PUT", "DELETE"):
         maybe(0.15, "prevValue", *VALUES[:3])
         if rng.random() < 0.15:
@@ -77,6 +77,14 @@ def random_v2_request(rng: Random, changes: int) -> V2HttpRequest:
         parameters[rng.choice(names)] = rng.choice(INVALID)
         parameters.pop("wait", None) if parameters.get("wait") in ("1", "true") else None
     return V2HttpRequest(method, path, parameters, index, in_query=rng.random() < 0.3)
+
+
+def random_v2_wait(rng: Random, changed_path: str) -> V2HttpRequest:
+    """Return a wait without its `waitIndex`, which a change of the node at `changed_path` ends."""
+    parts = changed_path.split("/")
+    recursive = rng.random() < 0.6
+    path = "/".join(parts[: rng.randint(1, len(parts))]) if recursive else changed_path
+    return V2HttpRequest("GET", path, {"wait": "true", "recursive": str(recursive)}, None, in_query=True)
 
 
 def comparable_json(text: bytes, number_of: Callable[[int], int]) -> Any:
@@ -99,7 +107,7 @@ def _comparable(value: Any, number_of: Callable[[int], int]) -> Any:
         if result.get(name):
             result[name] = number_of(result[name])
     if "ttl" in result:
-        result["ttl"] = round(result["ttl"], -2)
+        result["ttl"] = float(f"{result['ttl']:.1g}")
     for name in ("key", "cause"):
         if name in result:
             result[name] = _IN_ORDER.sub(lambda match: str(number_of(int(match.group()))), result[name])
