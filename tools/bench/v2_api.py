@@ -55,9 +55,8 @@ class Turn(NamedTuple):
 class EtcdWithV2(Etcd):
     """Three members of etcd that serve the v2 API."""
 
-    def spawn(self, command: list[str]) -> None:
-        """Start one member."""
-        super().spawn([*command, "--enable-v2"])
+    def _command(self, number: int) -> list[str]:
+        return [*super()._command(number), "--enable-v2"]
 
 
 app = typer.Typer(add_completion=False, help=__doc__)

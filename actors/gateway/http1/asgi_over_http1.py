@@ -79,7 +79,7 @@ class AsgiExchange:
         if event["type"] == "http.response.start":
             self._send_head(event["status"], list(event.get("headers", ())))
             return
-        body: bytes = event.get("body", b"")
+        body = bytes(event.get("body", b""))
         if body and self._has_body:
             self._transport.write(b"%x\r\n%b\r\n" % (len(body), body) if self._is_chunked else body)
         if not event.get("more_body", False):

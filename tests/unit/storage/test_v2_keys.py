@@ -4,21 +4,22 @@ import json
 from random import Random
 from typing import Any
 
+import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_etcd_file import restored, saved
 
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import ReadKind
+from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.lease_upkeep import GrantedLease
 from protocol.log_entries.v2_command import (
     PATH_PARTS_MAX,
+    V2_FORMAT_VERSION,
     V2Action,
     V2Command,
     V2Read,
     decode_v2_command,
-    encode_v2_command,
     encode_v2_read,
     is_v2_path,
 )
@@ -30,7 +31,7 @@ from protocol.protobuf.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from protocol.types import Index, LeaseId
+from protocol.types import EntryKind, Incarnation, Index, LeaseId
 from storage.engine.engine import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.reads.read_requests import ReadJob, advance_read, begin_read
@@ -58,7 +59,7 @@ from storage.v2.v2_records import (
 )
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import StoreDriver
+from testing.simulator.storage.store_driver import MEMBER, StoreDriver
 
 NOW_NS = 1_800_000_000_000_000_000
 SECOND_NS = 1_000_000_000
@@ -356,9 +357,11 @@ def test_restored_snapshot_has_directories_and_times_to_live(driver: V2Driver) -
 )
 def test_invalid_command_is_refused_without_a_halt(driver: V2Driver, command: V2Command) -> None:
     """A faulty member can forward one."""
+    body = msgpack.packb((V2_FORMAT_VERSION, *command))  # the compiled encoder refuses wrong types
     with pytest.raises(ClientError):
-        decode_v2_command(encode_v2_command(command))
-    assert driver.apply_v2(command) == (ErrorCode.MALFORMED, b"")
+        decode_v2_command(body)
+    batch = encode_batch(Origin(MEMBER, Incarnation(1), 1), [int(CommandKind.V2), body])
+    assert driver.apply(EntryKind.COMMANDS, batch).results[0] == (ErrorCode.MALFORMED, b"")
 
 
 NAMES = st.lists(st.sampled_from(["a", "b", "_h"]), min_size=1, max_size=3).map(lambda parts: "/" + "/".join(parts))
