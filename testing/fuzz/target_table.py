@@ -2,13 +2,13 @@
 
 from typing import Final
 
+from testing.fuzz.client_port.http1 import HTTP1
+from testing.fuzz.client_port.http2 import HTTP2
+from testing.fuzz.client_port.json_gateway import JSON
+from testing.fuzz.client_port.v2_api import V2
 from testing.fuzz.config import CONFIG
-from testing.fuzz.http1 import HTTP1
-from testing.fuzz.http2 import HTTP2
-from testing.fuzz.json_gateway import JSON
 from testing.fuzz.protobuf import PROTOBUF
 from testing.fuzz.target import FuzzTarget
-from testing.fuzz.v2_api import V2
 from testing.fuzz.wal_reader import WAL
 from testing.fuzz.zmq_endpoint import ZMQ
 
