@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from config.auth_token_option import TokenOptions, parse_token_options
 from config.dashboard_section import DashboardConfig
 from config.node_settings import NodeConfig
+from protocol.gateway_numbers import GATEWAYS_MAX
 from protocol.node_identity import InitialCluster, InitialMember, cluster_id_of, member_id_of
 from protocol.types import ClusterId, MemberId
 from protocol.urls import Address
@@ -81,9 +82,7 @@ class LimitsConfig(BaseModel):
     max_pending_requests: int = Field(
         20_000, ge=1, description="open requests of a gateway; above it: too many requests"
     )
-    max_pending_bytes: int = Field(
-        256 << 20, ge=1 << 20, description="bytes of open requests and responses of a gateway"
-    )
+    max_pending_bytes: int = Field(256 << 20, ge=1 << 20, description="bytes of open requests and responses of a node")
     max_connections: int = Field(10_000, ge=1, description="open client connections of one node")
     max_concurrent_streams: int = Field(10_000, ge=1, description="open HTTP/2 streams of one connection")
     max_open_streams: int = Field(100_000, ge=1, description="open streaming calls of one node, such as watch streams")
@@ -251,6 +250,9 @@ class ClusterConfig(BaseModel):
     )
     initial_cluster_state: Literal["new", "existing"] = Field(
         "new", description='"existing": a node without data joins a running cluster, to which it was added as a member'
+    )
+    gateways: int = Field(
+        1, ge=1, le=GATEWAYS_MAX, description="processes of each node that serve clients; each can use one core"
     )
     nodes: tuple[NodeConfig, ...] = Field(
         min_length=1,

@@ -12,6 +12,7 @@ does no harm.
 from dataclasses import dataclass
 
 from protocol.errors import ErrorCode
+from protocol.gateway_numbers import gateway_of
 from protocol.messages.peer import ForwardLeaseRequests, ForwardLeaseRequestsReply, PeerMessage
 from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.member_state import FAR_FUTURE, MemberState
@@ -123,9 +124,11 @@ class LeaseRequestQueue:
         self.pending = {}
         self.forwarded = set()
 
-    def forget_gateway(self) -> None:
-        """Drop the batches of the previous gateway process."""
-        self.pending, self.answered, self.refused = {}, [], []
+    def forget_gateway(self, gateway: int) -> None:
+        """Drop the batches of the previous process of a gateway."""
+        self.pending = {key: each for key, each in self.pending.items() if gateway_of(each.batch_number) != gateway}
+        self.answered = [answer for answer in self.answered if gateway_of(answer[0]) != gateway]
+        self.refused = [refusal for refusal in self.refused if gateway_of(refusal[0]) != gateway]
 
     # --- requests at the leader -------------------------------------------------------------------
 

@@ -29,6 +29,7 @@ PURE = ("raft", "storage", "actors", "testing.checker")
 AT_THE_EDGE = {
     "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/actor_loop.py",
     "actors/runtime/process_entry_points.py", "actors/runtime/logs.py", "actors/runtime/joining_node.py",
+    "actors/runtime/listening_sockets.py",
     "storage/engine/posix_disk.py", "storage/engine/rocksdb_engine.py",
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from actors.applier.store_metrics import progress_update
+from actors.applier.store_metrics import progress_updates
 from actors.runtime.effects import Effect, Send
 from config.settings import RaftConfig
 from protocol.messages.raft_applier import EntriesApplied
@@ -21,7 +21,8 @@ its limits, and one wake-up of raft per entry would be the largest cost of a sin
 class AppliedReports:
     """What was reported last, and when the next report is due."""
 
-    def __init__(self, raft: RaftConfig) -> None:
+    def __init__(self, raft: RaftConfig, gateways: tuple[str, ...]) -> None:
+        self._gateways = gateways
         # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
         self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
         self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
@@ -55,14 +56,14 @@ class AppliedReports:
             self.unreported_bytes = 0
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
         if applied != self._gateway_knows and now >= self._gateway_due:
-            effects.append(self.update_gateway(store, now))
+            effects += self.update_gateways(store, now)
 
-    def update_gateway(self, store: MvccStore, now: Millis) -> Effect:
-        """Return the store's progress for the gateway."""
+    def update_gateways(self, store: MvccStore, now: Millis) -> list[Effect]:
+        """Return the store's progress for the gateways."""
         self._gateway_knows = store.applied
         self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
         self._alarm_changes_reported = store.alarms.change_count
-        return progress_update(store)
+        return progress_updates(store, self._gateways)
 
     def has_new_alarms(self, store: MvccStore) -> bool:
         """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""

@@ -13,18 +13,20 @@ from typing import Final
 from actors.applier.applied_reports import AppliedReports
 from actors.applier.checkpoints import Checkpoints
 from actors.applier.defragmentation import Defragmentation
+from actors.applier.gateway_sessions import AllV2Waits, EventPublishers
 from actors.applier.hash_computation import HashChecks
 from actors.applier.lease_requests import LeaseRequests
 from actors.applier.read_queue import MESSAGE_ANSWERS_BYTES_MAX, ReadQueue
 from actors.applier.snapshot_exports import EXPORT_KINDS
-from actors.applier.store_metrics import auth_update, measure_store
-from actors.applier.v2_waits import V2_WAIT_KINDS, V2Waits
-from actors.applier.watch_events import WATCH_KINDS, EventPublisher
+from actors.applier.store_metrics import auth_updates, measure_store
+from actors.applier.v2_waits import V2_WAIT_KINDS
+from actors.applier.watch_events import WATCH_KINDS
 from actors.runtime.actor import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send
 from config.settings import ClusterConfig
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation
+from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.log_entries.command_batch import decode_batch
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
@@ -43,6 +45,7 @@ from protocol.messages.raft_applier import (
     StoreOpened,
     UpkeepRefused,
 )
+from protocol.messages.several_gateways import BarrierPassed, RequestBarrier
 from protocol.messages.snapshot_transfer import (
     DropSnapshot,
     InstallSnapshot,
@@ -70,6 +73,11 @@ BACKGROUND_KINDS: Final = ("StoreFlushed", "TableDefragmented")
 """Results of background jobs; other messages may wait for them."""
 
 
+def _without(gateway: str, held: deque[tuple[Message, Source]]) -> deque[tuple[Message, Source]]:
+    """Return the queued messages without those of a gateway's previous process."""
+    return deque([each for each in held if each[1].actor != gateway])
+
+
 class ApplierActor:
     """Applies entries and serves reads. Long reads and compactions run in `wake`, one slice at a time."""
 
@@ -85,6 +93,7 @@ class ApplierActor:
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
         self._identity = identity
+        self._gateways = identity.gateways
         self._disk = disk
         self._open_engine = open_engine
         self._config = config
@@ -93,23 +102,24 @@ class ApplierActor:
         self._leases = LeaseRequests(config)
         self._reads = ReadQueue()
         self._held_for_job: deque[tuple[Message, Source]] = deque()
-        self._reports = AppliedReports(config.raft)
+        self._reports = AppliedReports(config.raft, identity.gateways)
         self._stopped = False
         self._held_until_applied: deque[tuple[Message, Source]] = deque()
         """Gateway messages that follow an early reply whose entry is not applied yet."""
-        self._event_publisher = EventPublisher()
-        self._v2_waits = V2Waits()
+        self._event_publishers = EventPublishers(identity.gateways)
+        self._v2_waits = AllV2Waits()
         self._hash_checks = HashChecks()
         self._defragmentation = Defragmentation()
         self._checkpoints = Checkpoints(disk)
-        self._auth_known_to = Incarnation(0)
-        """The incarnation of the gateway that has received the authentication state."""
+        self._auth_known_to = [Incarnation(0) for _ in identity.gateways]
+        """For each gateway, the incarnation that has received the authentication state."""
         self._now = Millis(0)
         self._source = Source("none")
         self._handlers: dict[str, Callable[..., list[Effect]]] = {
             "ApplyEntries": self._on_apply_entries,
             "ServeReads": self._on_serve_reads,
             "AwaitEntry": self._on_await_entry,
+            "RequestBarrier": self._on_request_barrier,
             "PiecesConsumed": self._on_pieces_consumed,
             "OpenStore": self._on_open_store,
             "OwnLeadershipChanged": self._on_own_leadership_changed,
@@ -159,11 +169,11 @@ class ApplierActor:
         if handler is None:
             return [Log("warning", "message_ignored", {"kind": message.kind, "source": repr(source)})]
         if self._held_for_job and message.kind not in BACKGROUND_KINDS:
-            if isinstance(message, ActorStarted) and message.actor == "gateway":
-                self._held_for_job = deque([each for each in self._held_for_job if each[1].actor != "gateway"])
+            if isinstance(message, ActorStarted) and message.actor in GATEWAY_BY_NAME:
+                self._held_for_job = _without(message.actor, self._held_for_job)
             self._held_for_job.append((message, source))
             return []
-        if self._held_until_applied and source.actor == "gateway":
+        if self._held_until_applied and source.actor in GATEWAY_BY_NAME:
             self._held_until_applied.append((message, source))
             return []
         try:
@@ -201,9 +211,9 @@ class ApplierActor:
         if store is None or self._stopped:
             return []
         effects: list[Effect] = []
-        if self._event_publisher.active:
+        if self._event_publishers.active:
             try:
-                effects += [Send("gateway", message) for message in self._event_publisher.publish(store)]
+                effects += self._event_publishers.publish(store)
             except Corruption as error:
                 return self._halt_node(error)
         self._reports.end_turn(store, now, effects)
@@ -233,8 +243,8 @@ class ApplierActor:
         store = self._open()
         return [
             Send("raft", StoreOpened(applied=store.applied, revision=Revision(store.revision))),
-            self._reports.update_gateway(store, self._now),
-            auth_update(store),
+            *self._reports.update_gateways(store, self._now),
+            *auth_updates(store, self._gateways),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
         ]
 
@@ -248,7 +258,7 @@ class ApplierActor:
             max_response_bytes=self._config.limits.max_response_bytes,
         )
         self.store = store
-        self._event_publisher.store_opened(store)
+        self._event_publishers.store_opened(store)
         self._hash_checks.store_opened()
         self._reports.raft_knows = store.applied
         return store
@@ -269,8 +279,8 @@ class ApplierActor:
             raise Corruption(f"snapshot {message.stage} holds index {store.applied}, its offer said {message.index}")
         effects += [
             Send("raft", SnapshotInstalled(index=store.applied, revision=Revision(store.revision))),
-            self._reports.update_gateway(store, self._now),
-            auth_update(store),
+            *self._reports.update_gateways(store, self._now),
+            *auth_updates(store, self._gateways),
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
         return effects + self._handle_after_entry()
@@ -289,20 +299,23 @@ class ApplierActor:
             applied = store.apply(entry)
             self._on_progress()
             if store.auth.changed:
-                effects.append(auth_update(store))
+                effects += auth_updates(store, self._gateways)
             if reports.has_new_alarms(store):
-                effects.append(reports.update_gateway(store, self._now))
+                effects += reports.update_gateways(store, self._now)
             if leads:
                 self._update_lease_timers(store, entry, effects)
             if applied is None or not applied.results or entry.index == answered:
                 continue
             origin, results = applied
+            gateway = gateway_of(origin.batch_number)
+            if gateway >= len(self._gateways):
+                continue  # the node had more gateways before its restart
             if store.max_response_bytes - store.answer_bytes_left > MESSAGE_ANSWERS_BYTES_MAX:
                 pieces, results = self._reads.in_pieces((origin.incarnation, origin.batch_number), results)
                 effects += pieces
             effects.append(
                 Send(
-                    "gateway",
+                    self._gateways[gateway],
                     CommandsApplied.make(
                         incarnation=origin.incarnation,
                         batch_number=origin.batch_number,
@@ -340,22 +353,28 @@ class ApplierActor:
                 applied=Index(0),
                 revision=Revision(0),
             )
-            return [Send("gateway", nothing)]
+            return [Send(sender_of(message.batch_number), nothing)]
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
         effects = self._reads.serve(store, (origin.incarnation, message.batch_number), commands, self._status_fields())
-        if origin.incarnation != self._auth_known_to:
-            self._auth_known_to = origin.incarnation
-            effects.insert(0, auth_update(store))
+        gateway = gateway_of(message.batch_number)
+        if origin.incarnation != self._auth_known_to[gateway]:
+            self._auth_known_to[gateway] = origin.incarnation
+            effects = auth_updates(store, self._gateways) + effects
         if self._reads.deferred and not self._defragmentation.is_running:
             effects.append(self._defragment(store))
         return effects
+
+    def _on_request_barrier(self, message: RequestBarrier) -> list[Effect]:
+        applied, revision = (0, 0) if self.store is None else (self.store.applied, self.store.revision)
+        passed = BarrierPassed.make(number=message.number, applied=applied, revision=revision)
+        return [Send(sender_of(message.number), passed)]
 
     def _status_fields(self) -> StatusFields:
         return StatusFields(self._commit, self._config.storage.quota_bytes)
 
     def _on_pieces_consumed(self, message: PiecesConsumed) -> list[Effect]:
-        self._reads.acknowledged(message.size_bytes)
+        self._reads.acknowledged(message.size_bytes, self._source.actor)
         return []
 
     def _may_compact(self, store: MvccStore) -> bool:
@@ -370,7 +389,7 @@ class ApplierActor:
                 code=int(ErrorCode.OK),
                 body=wait.body,
             )
-            effects.append(Send("gateway", answer))
+            effects.append(Send(sender_of(answer.batch_number), answer))
         if not store.compacting:
             effects.append(Log("info", "compaction_finished", {"revision": store.finished}))
 
@@ -392,7 +411,7 @@ class ApplierActor:
         store.defragmented()
         # Report the new size before the answers: a client may write as soon as it has its answer.
         answers = self._reads.answer_deferred(store, ErrorCode.OK)
-        return [self._reports.update_gateway(store, self._now), *answers, *self._handle_after_background()]
+        return [*self._reports.update_gateways(store, self._now), *answers, *self._handle_after_background()]
 
     def _handle_after_background(self) -> list[Effect]:
         """Handle the messages that waited for a background job."""
@@ -408,12 +427,12 @@ class ApplierActor:
     # --- events ----------------------------------------------------------------------------------
 
     def _on_watch_message(self, message: Message) -> list[Effect]:
-        answers: list[Effect] = [Send("gateway", each) for each in self._event_publisher.handle(message, self.store)]
+        answers = self._event_publishers.handle(self._source.actor, message, self.store)
         is_new = isinstance(message, SubscribeEvents) and self.store is not None
-        return [auth_update(self._require_store()), *answers] if is_new else answers
+        return auth_updates(self._require_store(), self._gateways) + answers if is_new else answers
 
     def _on_v2_wait(self, message: Message) -> list[Effect]:
-        return self._v2_waits.handle(message, self.store)
+        return self._v2_waits.handle(self._source.actor, message, self.store)
 
     # --- leases ----------------------------------------------------------------------------------
 
@@ -451,16 +470,18 @@ class ApplierActor:
     # --- start, stop, metrics --------------------------------------------------------------------
 
     def _on_actor_started(self, message: ActorStarted) -> list[Effect]:
-        if message.actor != "gateway":
+        gateway = message.actor
+        if gateway not in self._gateways:
             return []
-        self._held_until_applied.clear()  # requests of the previous gateway
-        self._event_publisher.gateway_started(message.incarnation, self.store)
-        self._checkpoints.exports.gateway_started()
-        self._v2_waits.gateway_started()
+        self._held_until_applied = _without(gateway, self._held_until_applied)
+        self._event_publishers.gateway_started(gateway, message.incarnation, self.store)
+        self._checkpoints.exports.gateway_started(gateway)
+        self._v2_waits.gateway_started(gateway)
         if self.store is None:
             return []
-        self._reads.gateway_started()
-        return [self._reports.update_gateway(self.store, self._now), auth_update(self.store)]
+        self._reads.gateway_started(gateway)
+        updates = self._reports.update_gateways(self.store, self._now) + auth_updates(self.store, self._gateways)
+        return updates + self._handle_after_entry()
 
     def _on_stop_actor(self, message: StopActor) -> list[Effect]:
         if self._has_job:

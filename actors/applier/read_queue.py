@@ -2,7 +2,7 @@
 
 The applier calls `advance` between its other tasks.
 Invariants: at most `JOBS_MAX` reads are in progress, because each can hold a whole answer in memory; no read advances
-while the gateway has not acknowledged `UNACKNOWLEDGED_BYTES_MAX` bytes; every read is answered once.
+while the gateways have not acknowledged `UNACKNOWLEDGED_BYTES_MAX` bytes; every read is answered once.
 """
 
 from collections import deque
@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode
+from protocol.gateway_numbers import sender_of
 from protocol.messages.applier_gateway import AnswerPiece, ReadsServed
 from protocol.types import Incarnation, Revision
 from storage.engine.timings import RANGE, RANGE_REFUSED
@@ -25,7 +26,7 @@ JOBS_MAX: Final = 8
 MESSAGE_ANSWERS_BYTES_MAX: Final = 4 * 1024 * 1024
 """Limit of answers in one message. Further reads wait, or their answers are sent in pieces."""
 UNACKNOWLEDGED_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Limit of pieces that the gateway has not acknowledged."""
+"""Limit of pieces that the gateways have not acknowledged."""
 SMALL_BYTES_MAX: Final = 64 * 1024
 """Answers up to this size are not sent in pieces."""
 DISCARDED_READS_MAX: Final = 16
@@ -57,6 +58,7 @@ class ReadQueue:
         self._jobs: deque[_Job] = deque()
         self._waiting: deque[_Waiting] = deque()
         self._unacknowledged_bytes = 0
+        self._unacknowledged_by_gateway: dict[str, int] = {}
         self.deferred: list[tuple[Batch, int]] = []
         """Requests that the applier carries out itself (defragmentation): batch and position."""
 
@@ -169,13 +171,15 @@ class ReadQueue:
                 left.append((code, body))
         return effects, tuple(left)
 
-    def acknowledged(self, size: int) -> None:
-        """Note that the gateway has consumed `size` bytes of pieces."""
-        self._unacknowledged_bytes = max(0, self._unacknowledged_bytes - size)
+    def acknowledged(self, size: int, gateway: str = "gateway") -> None:
+        """Note that a gateway has consumed `size` bytes of pieces."""
+        before = self._unacknowledged_by_gateway.get(gateway, 0)
+        self._unacknowledged_by_gateway[gateway] = max(0, before - size)
+        self._unacknowledged_bytes -= min(before, size)
 
-    def gateway_started(self) -> None:
-        """Reset the flow control: the previous gateway acknowledges nothing any more."""
-        self._unacknowledged_bytes = 0
+    def gateway_started(self, gateway: str = "gateway") -> None:
+        """Reset the flow control of a gateway: its previous process acknowledges nothing any more."""
+        self._unacknowledged_bytes -= self._unacknowledged_by_gateway.pop(gateway, 0)
 
     def _begin(self, effects: list[Effect], batch: Batch, position: int, read: ReadJob, began: float) -> None:
         self._jobs.append(_Job(batch, position, read, began))
@@ -196,14 +200,16 @@ class ReadQueue:
     def _send_piece(self, effects: list[Effect], batch: Batch, position: int, piece: bytes) -> None:
         self._unacknowledged_bytes += len(piece)
         incarnation, batch_number = batch
+        gateway = sender_of(batch_number)
+        self._unacknowledged_by_gateway[gateway] = self._unacknowledged_by_gateway.get(gateway, 0) + len(piece)
         message = AnswerPiece.make(incarnation=incarnation, batch_number=batch_number, position=position, piece=piece)
-        effects.append(Send("gateway", message))
+        effects.append(Send(gateway, message))
 
 
 def _served(store: MvccStore, batch: Batch, results: list[tuple[int, int, bytes]]) -> Send:
     incarnation, batch_number = batch
     return Send(
-        "gateway",
+        sender_of(batch_number),
         ReadsServed.make(
             incarnation=incarnation,
             batch_number=batch_number,

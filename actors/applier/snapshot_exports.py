@@ -10,6 +10,7 @@ from typing import Final
 
 from actors.runtime.effects import Effect, Send, SpawnHelper
 from protocol.errors import DiskFailed
+from protocol.gateway_numbers import sender_of
 from protocol.messages.actor_lifecycle import HelperEnded
 from protocol.messages.maintenance import (
     DropExport,
@@ -19,7 +20,6 @@ from protocol.messages.maintenance import (
     ReadExport,
     SnapshotExported,
 )
-from protocol.types import Incarnation
 from storage.engine.disk import Disk
 from storage.snapshots.snapshot_directories import export_dir, export_path, snapshot_path
 
@@ -30,7 +30,7 @@ PREFIX: Final = "export-"
 
 
 class SnapshotExports:
-    """The exports of the running gateway. A name contains the gateway's incarnation and the export's number."""
+    """The exports of the running gateways. A name contains a gateway's incarnation and the export's number."""
 
     def __init__(self, disk: Disk, checkpoint: Callable[[str], list[Effect]]) -> None:
         """`checkpoint` starts a checkpoint with a name; its end is reported to `checkpointed`."""
@@ -41,12 +41,10 @@ class SnapshotExports:
         self._is_current_dropped = False
         """Whether the client of the current export has gone."""
         self._finished_exports: dict[int, str] = {}
-        self._gateway = Incarnation(0)
 
     def handle(self, message: object) -> list[Effect]:
         """Return the effects of one message of `EXPORT_KINDS`."""
         if isinstance(message, ExportSnapshot):
-            self._gateway = message.incarnation
             self._waiting.append((f"{PREFIX}{message.incarnation}-{message.export_number}", message.export_number))
             return self._begin()
         if isinstance(message, ReadExport):
@@ -75,13 +73,12 @@ class SnapshotExports:
         self._disk.make_dir(export_dir(name))
         return [SpawnHelper(HELPER, {"name": name})]
 
-    def gateway_started(self) -> None:
-        """Drop the exports of the previous gateway."""
-        self._waiting.clear()
-        self._is_current_dropped = self._current_export is not None
-        for name in self._finished_exports.values():
-            self._disk.remove_tree(export_dir(name))
-        self._finished_exports.clear()
+    def gateway_started(self, gateway: str) -> None:
+        """Drop the exports of the previous process of a gateway."""
+        current = [] if self._current_export is None else [self._current_export[1]]
+        for export_number in [*current, *(number for _, number in self._waiting), *self._finished_exports]:
+            if sender_of(export_number) == gateway:
+                self._drop(export_number)
 
     def _begin(self) -> list[Effect]:
         if self._current_export is not None or not self._waiting:
@@ -101,20 +98,22 @@ class SnapshotExports:
         else:
             self._finished_exports[export_number] = name
         if not self._is_current_dropped:
-            effects.append(Send("gateway", SnapshotExported(export_number=export_number, size=size, failure=failure)))
+            exported = SnapshotExported(export_number=export_number, size=size, failure=failure)
+            effects.append(Send(sender_of(export_number), exported))
         return effects + self._begin()
 
     def _read(self, message: ReadExport) -> list[Effect]:
         name = self._finished_exports.get(message.export_number)
         if name is None:
             return []
+        gateway = sender_of(message.export_number)
         try:
             file = self._disk.open(export_path(name))
             data = file.read_at(message.offset, message.size)
             file.close()
         except DiskFailed as error:
-            return [Send("gateway", SnapshotExported(export_number=message.export_number, size=0, failure=str(error)))]
-        return [Send("gateway", ExportPiece(export_number=message.export_number, offset=message.offset, data=data))]
+            return [Send(gateway, SnapshotExported(export_number=message.export_number, size=0, failure=str(error)))]
+        return [Send(gateway, ExportPiece(export_number=message.export_number, offset=message.offset, data=data))]
 
     def _drop(self, export_number: int) -> list[Effect]:
         if self._current_export is not None and self._current_export[1] == export_number:

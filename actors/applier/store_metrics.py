@@ -21,8 +21,8 @@ SLOW_APPLY_S: Final = 0.1
 _ALARM: Final = "etcd_debugging_server_alarms{"
 
 
-def progress_update(store: MvccStore) -> Effect:
-    """Return the message that gives the gateway the store's revisions, size and alarms."""
+def progress_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
+    """Return the messages that give the gateways the store's revisions, size and alarms."""
     progressed = StoreProgressed(
         applied=store.applied,
         revision=Revision(store.revision),
@@ -31,11 +31,11 @@ def progress_update(store: MvccStore) -> Effect:
         alarms=tuple(store.alarms.raised),
         v2_expiry_ns=next_expiry(store.engine),
     )
-    return Send("gateway", progressed)
+    return [Send(name, progressed) for name in gateways]
 
 
-def auth_update(store: MvccStore) -> Effect:
-    """Return the message that gives the gateway the authentication state. Send it before answers that depend on it."""
+def auth_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
+    """Return the messages that give the gateways the authentication state. They precede answers that depend on it."""
     auth = store.auth
     changed = AuthChanged(
         applied=store.applied,
@@ -44,7 +44,7 @@ def auth_update(store: MvccStore) -> Effect:
         root_users=auth.root_users,
         token_changes=tuple((change.user, change.token) for change in auth.take_token_changes()),
     )
-    return Send("gateway", changed)
+    return [Send(name, changed) for name in gateways]
 
 
 def measure_store(

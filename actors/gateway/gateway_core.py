@@ -48,6 +48,8 @@ from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
 from actors.gateway.serving_clients import ServingClients
+from actors.gateway.siblings.barriers import Barriers
+from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
 from actors.gateway.watch.event_delivery import WatchHub
 from actors.gateway.watch.watch_service import FRAGMENT_OVERHEAD_BYTES, WatchService
@@ -56,6 +58,7 @@ from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Send
 from config.settings import ClusterConfig
 from protocol.errors import ErrorCode, InvariantViolation
+from protocol.gateway_numbers import GATEWAY_BY_NAME, number_base
 from protocol.log_entries.caller_identity import NO_IDENTITY, encode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.message import LocalMessage, Message
@@ -67,7 +70,7 @@ from storage.mvcc.reads.status_response import complete_status
 from storage.mvcc.response_bytes import header_bytes, plain_put
 
 CONSUMED_REPORT_BYTES: Final = 4 * 1024 * 1024
-"""The gateway acknowledges the pieces of large answers to the applier in steps of this size."""
+"""The gateways of a node together acknowledge the pieces of large answers to the applier in steps of this size."""
 SLOW_READ_MS: Final = 500
 """A linearizable read that waits longer for its index counts as slow."""
 _PENDING: Final = (int(ErrorCode.PENDING), b"")
@@ -76,12 +79,11 @@ _PENDING: Final = (int(ErrorCode.PENDING), b"")
 class GatewayCore:
     """The actor "gateway": `submit` takes requests, `answers` has the results for `GatewayLoop`."""
 
-    name = "gateway"
-
     def __init__(
         self, identity: NodeIdentity, config: ClusterConfig, authenticator: Authenticator | None = None
     ) -> None:
         """`authenticator` makes tokens and checks passwords; by default the one that `config.auth` describes."""
+        self.name = identity.gateways[identity.gateway]
         self.identity = identity
         self.config = config
         self.metrics = ActorMetrics()
@@ -106,7 +108,7 @@ class GatewayCore:
         self._early_replies = EarlyReplies(identity, self._commands, self._on_commands_applied)
         self._proposed = ProposedBatches(self, identity, self._commands, self._calls.is_open)
         self._response_steps: dict[int, ResponseStep] = {}
-        self._last_batch_number = 0
+        self._last_batch_number = number_base(identity.gateway)
         self._consumed_bytes = 0
         self._stopped = False
         self._restricted = False
@@ -114,7 +116,8 @@ class GatewayCore:
         self._large_txns = LargeTxns(self, self._calls, config.limits.max_txn_ops, self._timeout_ms)
         self._internal_requests = InternalRequests(self)
         authenticator = authenticator or Authenticator.of(config.auth)
-        self.access = Authorization(authenticator.tokens)
+        self._shared_tokens = SharedTokens(authenticator.tokens, identity)
+        self.access = Authorization(self._shared_tokens.tokens)
         self._authentication = Authentication(self, authenticator, self._internal_requests, self._commands, self._reads)
         self.streams = StreamTable(config.limits.max_open_streams, config.raft.election_timeout_ms)
         self.watches = WatchHub(identity.incarnation, lambda: self.revision, config.watch.max_watchers)
@@ -125,27 +128,26 @@ class GatewayCore:
             config.limits.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             self._authentication.permit_watch,
         )
-        self.streams.serve(WATCH, self._watch_service.open)
+        self._barriers = Barriers(self, self._calls, self._publish)
+        self.streams.serve(WATCH, self._barriers.before_messages(self._watch_service.open))
         self._grants = LeaseGrants(identity, config.raft)
         self.unix_ns: Callable[[], int] = lambda: 0
         """The time of day in nanoseconds; set by the process."""
-        self._periodic_tasks = PeriodicTasks(
-            identity.member, config, self._propose, self.answer, lambda: self.unix_ns()
-        )
+        self._periodic_tasks = PeriodicTasks(identity, config, self._propose, self.answer, lambda: self.unix_ns())
         self._quota = self._periodic_tasks.quota
         self.streams.serve(KEEP_ALIVE_STREAM, KeepAlives(self._internal_requests.submit).open)
         self.service_sessions = ServiceSessions(self._internal_requests.submit, self.watches, lambda: self.now)
         self._multi_step_calls = serve_services(self.streams, self.service_sessions, self._internal_requests.submit)
-        self._snapshots = SnapshotService(identity.incarnation)
+        self._snapshots = SnapshotService(identity)
         self.streams.serve(SNAPSHOT, root_only(self._snapshots.open, self._authentication.permit_root))
-        self._raft_traces = RaftTraceService()
+        self._raft_traces = RaftTraceService(self.name)
         self.streams.serve(RAFT_TRACE, root_only(self._raft_traces.open, self._authentication.permit_root))
-        self.client_list = ClientListService(self.watches)
+        self.client_list = ClientListService(self.watches, identity.gateway)
         self.streams.serve(LIST_CLIENTS, root_only(self.client_list.open, self._authentication.permit_root))
         self._v2_waits = V2WaitService()
         self.streams.serve(V2_WAIT, self._v2_waits.open)
         self.catch_up = CatchUp(self, self._internal_requests, self._reads, self._response_steps)
-        self._handlers = self._make_handlers()
+        self.handlers = self._make_handlers()
 
     def _make_handlers(self) -> dict[str, Callable[[Any, Millis], None]]:
         return {
@@ -165,6 +167,8 @@ class GatewayCore:
             "CommandAnswered": self._proposed.on_command_answered,
             "AnswerPiece": self._on_answer_piece,
             "ActorStarted": self._on_actor_started,
+            "BarrierPassed": self._barriers.on_passed,
+            "TokensUsed": self._shared_tokens.on_used,
             "RaftTraced": self._raft_traces.on_traced,
             "AuthChanged": self.access.on_changed,
             "PasswordHashFinished": lambda message, _now: self._authentication.on_password_hash_finished(message),
@@ -206,10 +210,8 @@ class GatewayCore:
                 batcher = self._commands
             elif route is Route.LINEARIZABLE:
                 batcher = self._reads
-            elif route is Route.LOCAL:
+            elif route is Route.LOCAL and kind != ReadKind.STATUS:
                 batcher, timeout_ms = self._local_reads, LONG_TIMEOUTS_MS.get(kind, timeout_ms)
-                if kind == ReadKind.STATUS:
-                    self._response_steps[call_id] = ResponseStep.COMPLETE_STATUS
             elif route is Route.GRANT:
                 batcher, body = self._commands, self._grants.complete(body)
             elif route is Route.AUTHENTICATION and not self._restricted:
@@ -218,6 +220,8 @@ class GatewayCore:
             elif route is Route.MULTI_STEP or route is Route.LARGE_TXN:
                 steps = self._multi_step_calls if route is Route.MULTI_STEP else self._large_txns
                 steps.open(call_id, method, body, now, deadline, credentials)
+                return
+            elif route is not Route.LESSOR and self._barriers.defers(call_id, method, body, now, deadline, credentials):
                 return
             else:
                 if (wanted := self._choose_batcher(call_id, route, kind)) is None:
@@ -254,10 +258,13 @@ class GatewayCore:
         return ErrorCode.OK
 
     def _choose_batcher(self, call_id: int, route: Route, kind: int) -> tuple[RequestBatcher, int] | None:
-        """Return the batcher and kind for a lease or membership request; None if it is already answered."""
+        """Return the batcher and kind for Status, a lease or a membership request; None if it is already answered."""
         if route is Route.LESSOR:
             self._response_steps[call_id] = ResponseStep.ADD_HEADER
             return self._lease_requests, kind
+        if route is Route.LOCAL:
+            self._response_steps[call_id] = ResponseStep.COMPLETE_STATUS
+            return self._local_reads, kind
         answer, batcher = self.members.route(route, kind, self._reads, is_caught_up=self.catch_up.done)
         if answer is not None:
             self.finish(call_id, *answer)
@@ -316,6 +323,8 @@ class GatewayCore:
             self._periodic_tasks,
             self._serving_clients,
             self._large_txns,
+            self._barriers,
+            self._shared_tokens,
         ):
             if service.deadline is not None and (due is None or service.deadline < due):
                 due = service.deadline
@@ -335,7 +344,7 @@ class GatewayCore:
         self.now = now
         if isinstance(message, actor_lifecycle.StopActor):
             return self._stop()
-        handler = self._handlers.get(message.kind)
+        handler = self.handlers.get(message.kind)
         if handler is not None:
             handler(message, now)
         return []
@@ -352,7 +361,9 @@ class GatewayCore:
         self._watch_service.wake(now)
         for batcher in self._batchers:
             batcher.wake(now, self._calls)
-        return self._periodic_tasks.wake(now, is_leader=self.leader == self.identity.member)
+        self._barriers.wake(now)
+        is_leader = self.leader == self.identity.member
+        return self._periodic_tasks.wake(now, is_leader=is_leader) + self._shared_tokens.wake(now)
 
     def end_turn(self, now: Millis) -> list[Effect]:
         """Return the batches and other messages that this turn has gathered."""
@@ -387,11 +398,13 @@ class GatewayCore:
             effects += self._raft_traces.take()
         if self._authentication.workers.waiting:
             effects += self._authentication.workers.start()
-        if self._consumed_bytes >= CONSUMED_REPORT_BYTES:
+        if self._consumed_bytes and self._consumed_bytes * len(self.identity.gateways) >= CONSUMED_REPORT_BYTES:
             effects.append(Send("applier", applier_gateway.PiecesConsumed(size_bytes=self._consumed_bytes)))
             self._consumed_bytes = 0
         if self.streams.dirty_unary:
             self.answers += self._multi_step_calls.collect()
+        if self._barriers.are_needed:
+            return self._barriers.end_turn(effects, is_caught_up=self.catch_up.done)
         return self._early_replies.wait_for_replied_entry(effects) if effects else effects
 
     def check_invariants(self) -> None:
@@ -399,7 +412,7 @@ class GatewayCore:
         self._calls.check()
         self.streams.check()
         self.watches.check()
-        in_steps = *self._authentication.workers.calls(), *self._large_txns.waiting()
+        in_steps = *self._authentication.workers.calls(), *self._large_txns.waiting(), *self._barriers.deferred
         held = *self._quota.waiting, *self._proposed.deferred_calls(), *in_steps
         check_no_call_is_lost(self._calls.all(), self._batchers, held)
         self._internal_requests.check(self._calls.all())
@@ -541,7 +554,10 @@ class GatewayCore:
         self._periodic_tasks.progressed(message)
 
     def _on_actor_started(self, message: actor_lifecycle.ActorStarted, now: Millis) -> None:
+        if message.actor in GATEWAY_BY_NAME:
+            return
         self.catch_up.restart()
+        self._barriers.actor_started(message.actor)
         if message.actor == "raft":
             self.leader = NO_MEMBER
             self.streams.on_leader_changed(NO_MEMBER, now)

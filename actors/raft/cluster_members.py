@@ -12,6 +12,7 @@ from actors.raft.actor_effects import ActorEffects
 from actors.runtime.effects import Halt, Send, SendPeer, UpdatePeers
 from protocol import codec
 from protocol.errors import ErrorCode
+from protocol.gateway_numbers import sender_of
 from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer, raft_wal
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView, connect_url
@@ -174,7 +175,7 @@ class MembershipRequests:
 
     def _answer(self, batch_number: int, code: int, members: tuple[membership.MemberView, ...]) -> None:
         answered = gateway_raft.MembersAnswered(batch_number=batch_number, code=code, members=members)
-        self._actor.emit(Send("gateway", answered))
+        self._actor.emit(Send(sender_of(batch_number), answered))
 
     def send_answers(self, core: Raft, now: Millis) -> None:
         """Send the answers of the core to the gateway."""
@@ -197,13 +198,6 @@ class MembershipRequests:
             self._describe_at = Millis(now + core.config.election_timeout_ms)
         elif now >= self._describe_at:
             self._describe(core, now)
-
-    def gateway_started(self, core: Raft) -> None:
-        """Drop all unanswered requests; this node's own request is repeated."""
-        core.changes.forget_gateway()
-        if self._publishing:
-            self._publishing = False
-            self._publish_at = core.now
 
     def publish(self, core: Raft, now: Millis) -> None:
         """Request a change of the member table if this node's name or client URLs differ from it."""

@@ -8,7 +8,7 @@ import random
 import resource
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -19,6 +19,7 @@ from actors.links.links import LocalLinks, PeerLinks, PeerListener
 from actors.links.pull_socket import SocketPoller
 from actors.runtime.actor import Actor
 from actors.runtime.actor_loop import ActorLoop, now_ms
+from actors.runtime.listening_sockets import SharedListeners
 from actors.supervisor.supervisor_link import SupervisorLink
 from actors.tls.peer_tls import PeerTls
 from config.node_settings import NodeConfig
@@ -54,6 +55,8 @@ class ProcessContext:
     """For files that other users need. The umask of this process allows access only to its own user."""
     start_directory: Path
     """The working directory in which the node was started. The socket files in peer URLs are relative to it."""
+    shared_listeners: SharedListeners = field(default_factory=SharedListeners)
+    """The listening sockets for clients if the node has several gateways; otherwise it has none."""
 
     def peer_addresses(self) -> dict[MemberId, str]:
         """Return the addresses of the initial members, and of the member that a helper sends to."""
@@ -150,7 +153,8 @@ def run_actor_loop(
         )
         for more in listeners[1:]:
             peer_listener.listen(more)
-    halt = ActorLoop(actor, context.supervisor_link, links, peer_links, peer_listener, context.clock()).run()
+    gateways = context.identity.gateways
+    halt = ActorLoop(actor, context.supervisor_link, links, peer_links, peer_listener, context.clock(), gateways).run()
     zmq_context.term()
     sockets.close()
     return 1 if halt.failed else 0

@@ -37,6 +37,16 @@ def open_tls(node: NodeConfig, data_dir: Path, metrics: ActorMetrics) -> ServerT
     return ServerTls(config, cert_file, key_file, metrics)
 
 
+def make_client_certificate(node: NodeConfig, data_dir: Path) -> bytes:
+    """Create the self-signed certificate of the client port; return nothing.
+
+    Raises:
+        ConfigError: the existing files cannot be used.
+    """
+    self_signed(data_dir / SELF_SIGNED_DIR, _hosts(node.client_listeners), node.client_transport_security)
+    return b""
+
+
 def make_peer_certificate(node: NodeConfig, data_dir: Path) -> bytes:
     """Create the self-signed certificate for connections between members; return nothing.
 

@@ -112,6 +112,7 @@ FLAG_OF_KEY: Final = {
     "nodes.0.advertise_client_urls": "advertise-client-urls",
     "nodes.0.advertise_peer_urls": "initial-advertise-peer-urls",
     "token": "initial-cluster-token",
+    "gateways": "gateways",
 }
 """The flag that sets each key of the configuration."""
 
@@ -155,6 +156,7 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
     table: dict[str, Any] = {
         "token": settings.text("initial-cluster-token"),
         "initial_cluster_state": settings.text("initial-cluster-state"),
+        "gateways": settings.number("gateways"),
         "nodes": [_node_table(settings)],
         "raft": _raft_table(settings),
         "compaction": _compaction_table(settings),

@@ -1,4 +1,4 @@
-"""Recognises batches that were already applied, with a bounded, replicated window per proposing member.
+"""Recognises batches that were already applied, with a bounded, replicated window per proposing gateway.
 
 A forwarded proposal can be duplicated by the network or by a retry. Its (member, incarnation, batch number) identifies
 it, and a duplicate has no effect.
@@ -9,6 +9,7 @@ from struct import Struct
 from typing import Final
 
 from protocol.errors import Corruption
+from protocol.gateway_numbers import gateway_of
 from protocol.log_entries.command_batch import Origin
 from protocol.types import MemberId
 from storage.mvcc.record_format import WINDOW_PREFIX
@@ -22,7 +23,7 @@ _MASK: Final = (1 << WINDOW_BITS) - 1
 
 
 class BatchWindow:
-    """The applied batches of one member's gateway. Bit n of `bitmap` is batch number `highest - n`."""
+    """The applied batches of one gateway. Bit n of `bitmap` is batch number `highest - n`."""
 
     __slots__ = ("bitmap", "highest", "incarnation")
 
@@ -69,26 +70,29 @@ class BatchWindow:
 
 
 class AppliedBatches:
-    """The windows of all members."""
+    """The windows of all gateways of all members."""
 
     def __init__(self) -> None:
-        self._windows: dict[MemberId, BatchWindow] = {}
+        self._windows: dict[bytes, BatchWindow] = {}
+        """By their key in the store."""
 
     def load(self, key: bytes, data: bytes) -> None:
         """Load one stored window."""
-        self._windows[MemberId(int.from_bytes(key[len(WINDOW_PREFIX) :], "big"))] = BatchWindow.unpack(data)
+        self._windows[key] = BatchWindow.unpack(data)
 
     def admit(self, origin: Origin, changes: dict[bytes, bytes | None]) -> bool:
         """Record the batch in `changes` and return True, or return False if it must not be applied."""
-        window = self._windows.get(origin.member)
+        key = window_key(origin.member, gateway_of(origin.batch_number))
+        window = self._windows.get(key)
         if window is None:
-            window = self._windows[origin.member] = BatchWindow()
+            window = self._windows[key] = BatchWindow()
         if not window.admit(origin.incarnation, origin.batch_number):
             return False
-        changes[window_key(origin.member)] = window.pack()
+        changes[key] = window.pack()
         return True
 
 
-def window_key(member: MemberId) -> bytes:
-    """Return the key of a member's window."""
-    return WINDOW_PREFIX + member.to_bytes(8, "big")
+def window_key(member: MemberId, gateway: int = 0) -> bytes:
+    """Return the key of the window of a member's gateway."""
+    key = WINDOW_PREFIX + member.to_bytes(8, "big")
+    return key + bytes((gateway,)) if gateway else key

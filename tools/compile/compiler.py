@@ -29,7 +29,8 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors/applier": (
-        "applied_reports applier_actor hash_computation lease_requests lease_timers read_queue watch_events"
+        "applied_reports applier_actor gateway_sessions hash_computation lease_requests lease_timers read_queue "
+        "watch_events"
     ),
     "actors/gateway": (
         "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches serving_clients"
@@ -47,7 +48,7 @@ COMPILED_MODULES: Final = {
     "actors/raft": "actor_effects cluster_members fitness_to_lead raft_actor snapshot_steps",
     "actors/runtime": "actor actor_loop actor_metrics base_actor_loop effects free_memory",
     "actors/wal": "wal_actor",
-    "protocol": "codec msgpack_packer unchecked_messages",
+    "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
     "protocol/log_entries": "command_batch v2_command",
     "raft": (
         "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "

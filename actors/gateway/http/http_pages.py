@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from actors.gateway.http.health_checks import NodeView
+from actors.gateway.http.health_checks import CheckFailed, NodeView
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX
 
@@ -87,7 +87,10 @@ def build_app(view: NodeView, json_gateway: JsonGateway, v2_routes: list[Route])
         return _json(body, 200 if result.healthy else 503, "text/plain; charset=utf-8")
 
     async def metrics(_request: Request) -> Response:
-        return Response(await shared_metrics.get(), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
+        try:
+            return Response(await shared_metrics.get(), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
+        except CheckFailed as failed:
+            return PlainTextResponse(f"{failed}\n", 503, headers=_PLAIN)
 
     async def variables(_request: Request) -> Response:
         return _json(await shared_variables.get(), content_type="application/json; charset=utf-8")

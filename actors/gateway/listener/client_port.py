@@ -16,8 +16,6 @@ import socket
 from collections.abc import Callable, Iterator
 from typing import Final, Protocol, cast
 
-import structlog
-
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
 from actors.gateway.http1.http1_socket import Http1Connection, ProtocolInspector
@@ -27,8 +25,15 @@ from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.frames import PREFACE
 from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
 from actors.gateway.listener.file_descriptors import descriptors_max
-from actors.gateway.listener.listening_sockets import listen, remove_socket_file
+from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection
+from actors.runtime.listening_sockets import (
+    BACKLOG_CONNECTIONS,
+    SharedListener,
+    listen,
+    log_free_port,
+    remove_socket_file,
+)
 from actors.tls.client_tls import Handshakes, TlsConnection
 from actors.tls.tls_context import ServerTls
 from config.settings import LimitsConfig
@@ -50,7 +55,6 @@ SILENT_SWEEPS_MAX: Final = 12
 WRITE_HIGH_BYTES: Final = 1024 * 1024
 """With more unsent bytes in a socket, we neither write to it nor read from it; output waits in the stream queues."""
 WRITE_LOW_BYTES: Final = 128 * 1024
-BACKLOG_CONNECTIONS: Final = 1024
 UNDETECTED_CONNECTIONS_MAX: Final = 2000
 """Connections that have not shown their protocol. One more evicts the oldest of them."""
 LOCAL_CONNECTIONS_RESERVED: Final = 32
@@ -99,8 +103,12 @@ class ClientPort:
         undetected_connections_max: int = UNDETECTED_CONNECTIONS_MAX,
         *,
         tls_is_optional: bool = False,
+        inherited: tuple[SharedListener, int] | None = None,
     ) -> None:
-        """With `tls`, plain-text connections are refused, unless `tls_is_optional`."""
+        """With `tls`, plain-text connections are refused, unless `tls_is_optional`.
+
+        `inherited` is the socket that several gateways share, and the number of this one. None: the port opens its own.
+        """
         self.loop = loop
         self.shared = shared
         self.http1 = http1
@@ -117,25 +125,28 @@ class ClientPort:
         self._address = address
         self._limits = limits
         self._connections_max = min(limits.max_connections, descriptors_max() // 2)
-        self._server: asyncio.Server | None = None
+        self._server: asyncio.Server | SharedPort | None = None
+        self._inherited = inherited
         self._draining = False
         self._sweeper: asyncio.TimerHandle | None = None
         self.port = 0
-        """The port in use after `start`; 0 for a socket file."""
+        """The port in use after `start`; 0 for a socket file or an inherited socket."""
 
     def start(self) -> None:
         """Start to listen."""
+        self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
+        if self._inherited is not None:
+            self._server = SharedPort(self.loop.loop, *self._inherited, self._protocol_factory, self.connections)
+            return
         listener = listen(self._address, self._limits)
         name = listener.getsockname()
         self.port = name[1] if isinstance(name, tuple) else 0
-        if self._address.endswith(":0"):
-            structlog.get_logger().info("listening_on_free_port", actor="gateway", address=f"{name[0]}:{self.port}")
+        log_free_port(self._address, listener)
         create = (
             self.loop.loop.create_unix_server if listener.family is socket.AF_UNIX else self.loop.loop.create_server
         )
         server = create(self._protocol_factory, sock=listener, backlog=BACKLOG_CONNECTIONS)
         self._server = self.loop.loop.run_until_complete(server)
-        self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
 
     def drain(self) -> None:
         """Stop listening; close each connection after its last response."""
@@ -161,7 +172,8 @@ class ClientPort:
             self._sweeper.cancel()
         if self._server is not None:
             self._server.close()
-            remove_socket_file(self._address)
+            if self._inherited is None:
+                remove_socket_file(self._address)
         for connection in list(self.connections):
             connection.close()
         self.http1.stop()
@@ -225,6 +237,8 @@ class ClientPort:
         """Register a connection, also when a new protocol object takes over its socket."""
         self.connections[connection] = self.loop.now_ms()
         self.idle_connections[connection] = None
+        if isinstance(self._server, SharedPort):
+            self._server.update_count()
 
     def remove(self, connection: "Connection") -> None:
         """Remove a connection from the count."""
@@ -232,6 +246,8 @@ class ClientPort:
         self.idle_connections.pop(connection, None)
         if isinstance(connection, ProtocolDetector | TlsConnection):
             self.undetected_connections.pop(connection, None)
+        if isinstance(self._server, SharedPort):
+            self._server.update_count()
 
     def serve_http1(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
         """Serve a connection with HTTP/1.1; `data` are its first bytes."""

@@ -1,12 +1,12 @@
 """Periodic tasks of a gateway: it compacts history, starts hash checks of the stores, and removes expired v2 nodes.
 
-All are commands that are proposed like those of clients.
+All are commands that are proposed like those of clients. Only the first gateway of a node runs them.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from actors.gateway.maintenance.auto_compaction import auto_compaction
+from actors.gateway.maintenance.auto_compaction import NoCompaction, auto_compaction
 from actors.gateway.maintenance.corrupt_member_detection import HashComparison
 from actors.gateway.maintenance.quota_alarm import Propose, QuotaAlarm, raise_alarm
 from actors.gateway.maintenance.v2_expiry import V2Expiry
@@ -18,6 +18,7 @@ from protocol.log_entries.hash_check import MemberHash, encode_hash_check, encod
 from protocol.messages.applier_gateway import StoreProgressed
 from protocol.messages.maintenance import HashComputed, MemberHashLogged
 from protocol.messages.membership import MemberView
+from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import MemberId, Millis
 
@@ -35,21 +36,22 @@ class PeriodicTasks:
 
     def __init__(
         self,
-        member: MemberId,
+        identity: NodeIdentity,
         config: ClusterConfig,
         propose: Propose,
         answer: Callable[[int, int, bytes], None],
         unix_ns: Callable[[], int],
     ) -> None:
-        self._member = member
+        self._member = identity.member
+        self._is_first_gateway = identity.gateway == 0
         self._propose = propose
         self._now = Millis(0)
         self._revision = 0
         self.alarms: tuple[tuple[int, MemberId], ...] = ()
         """The alarms in the last `StoreProgressed`."""
-        self.quota = QuotaAlarm(member, config.storage.quota_bytes, propose, answer)
-        self._compaction = auto_compaction(config.compaction)
-        self._check_every_ms = config.storage.hash_check_interval_ms
+        self.quota = QuotaAlarm(identity.member, config.storage.quota_bytes, propose, answer)
+        self._compaction = auto_compaction(config.compaction) if self._is_first_gateway else NoCompaction()
+        self._check_every_ms = config.storage.hash_check_interval_ms if self._is_first_gateway else 0
         self._check_due: Millis | None = None
         self._hash_comparison = HashComparison()
         self._v2_expiry = V2Expiry(propose, unix_ns)
@@ -90,7 +92,8 @@ class PeriodicTasks:
         self.alarms = message.alarms
         self.quota.progressed(message)
         self._revision = message.revision
-        self._v2_expiry.progressed(message.v2_expiry_ns)
+        if self._is_first_gateway:
+            self._v2_expiry.progressed(message.v2_expiry_ns)
         self._update_deadline()
 
     def start(self, now: Millis) -> None:

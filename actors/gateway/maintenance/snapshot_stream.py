@@ -11,10 +11,12 @@ from typing import Final
 from actors.gateway.open_streams import Stream, StreamHandler
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode
+from protocol.gateway_numbers import number_base
 from protocol.message import LocalMessage
 from protocol.messages import maintenance
+from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Incarnation, Millis
+from protocol.types import Millis
 
 STREAMS_MAX: Final = 4
 """Limit of snapshots at the same time, because each is a copy of the store on disk."""
@@ -27,20 +29,21 @@ STORAGE_VERSION: Final = "3.7.0"
 class SnapshotService:
     """The snapshot streams of one gateway."""
 
-    def __init__(self, incarnation: Incarnation) -> None:
+    def __init__(self, identity: NodeIdentity) -> None:
         self.effects: list[Effect] = []
         """Messages to the applier, which the core sends at the end of the turn."""
-        self._incarnation = incarnation
+        self._incarnation = identity.incarnation
+        self._streams_max = max(1, STREAMS_MAX // len(identity.gateways))
         self._streams: dict[int, _SnapshotStream] = {}
-        self._last = 0
+        self._last = number_base(identity.gateway)
 
     def open(self, stream: Stream, _now: Millis) -> StreamHandler:
         """Serve one stream."""
         return _SnapshotStream(self, stream)
 
     def begin(self, stream: "_SnapshotStream") -> int:
-        """Request an export; return its number, or 0 if there are `STREAMS_MAX` already."""
-        if len(self._streams) >= STREAMS_MAX:
+        """Request an export; return its number, or 0 if this gateway has its share of `STREAMS_MAX`."""
+        if len(self._streams) >= self._streams_max:
             return 0
         self._last += 1
         self._streams[self._last] = stream

@@ -16,6 +16,7 @@ from actors.gateway.services.cluster_service_messages import MembershipMessages,
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from protocol.errors import WIRE_ERRORS, ErrorCode
+from protocol.gateway_numbers import number_base
 from protocol.log_entries.command_batch import ReadKind
 from protocol.messages import gateway_raft
 from protocol.messages.membership import MemberView
@@ -65,7 +66,7 @@ class MembershipCalls:
         self.views: tuple[MemberView, ...] = ()
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
         self.is_learner = False
-        self._last_batch_number = FIRST_BATCH_NUMBER
+        self._last_batch_number = FIRST_BATCH_NUMBER + number_base(core.identity.gateway)
 
     def update_members(self, views: tuple[MemberView, ...], *, is_caught_up: bool) -> bool:
         """Use a new member table; return whether this member is a learner, which refuses streams.

@@ -20,7 +20,8 @@ UNSENT_BYTES_MAX: Final = 256 * 1024
 class RaftTraceService:
     """The trace streams of one gateway."""
 
-    def __init__(self) -> None:
+    def __init__(self, gateway: str = "gateway") -> None:
+        self._gateway = gateway
         self.effects: list[Effect] = []
         """Messages to raft, which the core sends at the end of the turn."""
         self._streams: dict[int, Stream] = {}
@@ -56,7 +57,7 @@ class RaftTraceService:
             self._enable(enabled=True)
 
     def _enable(self, *, enabled: bool) -> None:
-        self.effects.append(Send("raft", TraceRaft(enabled=enabled)))
+        self.effects.append(Send("raft", TraceRaft(enabled=enabled, gateway=self._gateway)))
 
 
 class _TraceStream:

@@ -177,9 +177,11 @@ def test_reads_stop_until_the_gateway_acknowledges(reader: Reader) -> None:
 
 
 def test_new_gateway_resets_the_flow_control(reader: Reader) -> None:
-    """The previous gateway acknowledges nothing any more."""
+    """The previous gateway acknowledges nothing any more. Another gateway does not acknowledge for it."""
     reader.send_requests(*[ALL] * 40)
     reader.work()
+    reader.queue.gateway_started("gateway2")
+    reader.queue.acknowledged(1 << 30, "gateway2")
     assert not reader.queue.has_work
     reader.queue.gateway_started()
     assert reader.queue.has_work
