@@ -117,7 +117,9 @@ def run(settings: Settings, directory: Path, print_line: Callable[[str], None] =
     """
     with cluster_slot(), HostPauseMonitor() as watch:
         scenario = settings.scenario
-        target = make_target(settings.target, directory, scenario.nodes, settings.seed, scenario.settings)
+        target = make_target(
+            settings.target, directory, scenario.nodes, settings.seed, scenario.settings, scenario.gateways
+        )
         try:
             if scenario.small_disks:
                 target.mount_small_disks()

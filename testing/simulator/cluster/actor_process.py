@@ -191,10 +191,13 @@ class Process:
         world, node, actor, mailbox = self.world, self.node, self.actor, self._mailbox
         now = node.now_ms()
         effects: list[Effect] = []
+        if len(world.gateways) > 1 and self.name in world.gateways and self._rng.random() < 0.5:
+            # A loop can read its clients before its links, so a call overtakes what another gateway has already shown.
+            mailbox = self._mailbox = deque(sorted(mailbox, key=lambda item: item.call is None))
         for _ in range(len(mailbox)):
             item = mailbox.popleft()
             if item.call is not None:
-                node.submit(item.call, now)
+                world.actor_factory.submit(actor, item.call, now)
                 continue
             source = item.source
             message = self._decode(item)
@@ -269,7 +272,7 @@ class Process:
             self._perform(effects, self._busy_until_us)
             if not self.alive:
                 return
-        if self.name == "gateway":
+        if self.name in self.world.gateways:
             node.drain_answers(self, self._busy_until_us)
         self.schedule_wake()
 

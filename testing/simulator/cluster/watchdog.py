@@ -110,16 +110,16 @@ class Watchdog:
             text = f"{self._node.name} transfers leadership because of {actor}, which makes progress"
             raise SimulationFailed("leadership transfer has a cause", text)
 
-    def gateway_started(self) -> None:
-        """Report to raft that the new gateway is not stalled."""
-        self._send_to_raft("gateway", stalled=False)
+    def gateway_started(self, name: str) -> None:
+        """Report to raft that a new gateway is not stalled."""
+        self._send_to_raft(name, stalled=False)
 
     def group_started(self) -> None:
-        """Report a stalled gateway to the new raft actor."""
-        gateway_stalled = "gateway" in self._stalled
+        """Report stalled gateways to the new raft actor."""
+        stalled_gateways = [name for name in self._node.world.gateways if name in self._stalled]
         self._stalled.clear()
-        if gateway_stalled:
-            self._send_to_raft("gateway", stalled=True)
+        for name in stalled_gateways:
+            self._send_to_raft(name, stalled=True)
 
     def _report_stall(self, process: Process) -> None:
         if process.alive:
@@ -140,8 +140,8 @@ class Watchdog:
         if not killed:
             return
         node.world.counts["killed_by_watchdog"] += 1
-        if process.name == "gateway":
-            node.kill_gateway("hangs")
+        if process.name in node.world.gateways:
+            node.kill_gateway(process.name, "hangs")
         else:
             node.kill_group("hangs")
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.runtime.actor import Source
 from actors.runtime.effects import Log
 from config.settings import ClusterConfig
+from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.raft_applier import ApplyEntries, StoreOpened
@@ -55,6 +56,9 @@ class World:
     ) -> None:
         self.seed = seed
         self.config = config
+        self.gateways = GATEWAY_NAMES[: config.gateways]
+        """The names of the gateways of each node."""
+        self._gateway_rng = self.rng("gateways")
         self.fault_plan = fault_plan
         self.actor_factory = actor_factory
         self.now_us = 0
@@ -88,6 +92,8 @@ class World:
         self.logs = Checkers({node.name: node.member for node in self.nodes}, founding)
         self.states = SameState()
         self.shown = ShownRevisions()
+        self.on_next_answer: list[Callable[[SimNode], None]] = []
+        """Called once, with the node whose response next reaches a client."""
         self.listeners: list[Callable[[Process, Message], None]] = []
         """Called with each local message that is sent."""
         self.peers = PeerTraffic(self, self.rng("peers"))
@@ -136,6 +142,10 @@ class World:
         """The nodes that clients send requests to."""
         return self.known_nodes or self.nodes
 
+    def random_gateway(self) -> str:
+        """Return the name of a gateway. Clients use another connection for each call, so they move between gateways."""
+        return self._gateway_rng.choice(self.gateways)
+
     def next_link(self) -> int:
         """Return a new number for a machine's end of the network links."""
         self._links += 1
@@ -170,7 +180,7 @@ class World:
 
     def on_node_down(self, node: SimNode) -> None:
         """Record that a machine has lost power or has stopped."""
-        self.on_gateway_down(node)
+        self.on_gateway_down(node, None)
         if not node.ended:
             self.faults.on_node_down(node)
         elif node not in self.ended:
@@ -178,10 +188,10 @@ class World:
             self.nodes = [each for each in self.nodes if each is not node]
             self.ended.append(node)
 
-    def on_gateway_down(self, node: SimNode) -> None:
-        """Reset the connections of a gateway that has ended."""
+    def on_gateway_down(self, node: SimNode, incarnation: int | None) -> None:
+        """Reset the connections of a gateway that has ended; None: those of all gateways of the node."""
         for client in list(self.calls_open.values()):
-            client.on_gateway_lost(node.name)
+            client.on_gateway_lost(node.name, incarnation)
 
     def on_answer(self, process: Process, call_id: int, code: int, body: bytes) -> None:
         """Deliver a response of a gateway to its client."""

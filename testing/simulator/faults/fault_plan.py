@@ -166,6 +166,7 @@ SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "limits.max_pending_requests": (20_000, (1, 3)),
     "limits.max_txn_ops": (128, (3,)),
     "storage.wal_segment_bytes": (65_536, (4096, 8192)),
+    "gateways": (1, (2, 3)),
 }
 """By name: the default value and the extreme values. The election timeout is in heartbeat intervals."""
 
@@ -179,6 +180,7 @@ def draw_config(seed: int, node_count: int, extreme_settings: Collection[str] | 
         return {key.partition(".")[2]: value for key, value in drawn.items() if key.startswith(f"{name}.")}
 
     return ClusterConfig(
+        gateways=drawn["gateways"],
         nodes=_nodes(node_count),
         raft=RaftConfig(**section("raft")),
         limits=LimitsConfig(max_request_bytes=REQUEST_BYTES_MAX, **section("limits")),
@@ -219,7 +221,8 @@ def describe_config(config: ClusterConfig) -> dict[str, Any]:
     """Return the values of a configuration that are not the defaults, by dotted name."""
     plain: dict[str, BaseModel] = {"raft": RaftConfig(), "limits": LimitsConfig(), "storage": StorageConfig()}
     drawn: dict[str, BaseModel] = {"raft": config.raft, "limits": config.limits, "storage": config.storage}
-    return {
+    several_gateways = {"gateways": config.gateways} if config.gateways > 1 else {}
+    return several_gateways | {
         f"{section}.{key}": value
         for section, model in drawn.items()
         for key, value in model.model_dump().items()
