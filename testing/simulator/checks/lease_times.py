@@ -141,6 +141,7 @@ class LeaseChecker:
             if each.actor == "applier"
             and each.until_us - each.from_us > 2 * election_timeout_us
             and each.until_us <= at_us
+            and (each.process.alive or each.process.died_us >= each.until_us)  # the next applier knows of no stall
         ]
         until_us, from_us = max(stalls, default=(0, 0))
         return from_us, until_us + election_timeout_us * 9 // 10

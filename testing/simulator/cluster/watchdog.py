@@ -42,6 +42,7 @@ class Stall(NamedTuple):
     from_us: int
     until_us: int
     reason: StallReason
+    process: Process
 
 
 class _SimulatedWatchdog(ProductionWatchdog):
@@ -84,7 +85,7 @@ class Watchdog:
     def on_stall(self, process: Process, duration_us: int, reason: StallReason) -> None:
         """Handle an actor that ends no turn for `duration_us` from now on."""
         world = self._node.world
-        self.stalls.append(Stall(process.name, world.now_us, world.now_us + duration_us, reason))
+        self.stalls.append(Stall(process.name, world.now_us, world.now_us + duration_us, reason, process))
         if duration_us > self._election_timeout_us and reason is not StallReason.LONG_ENTRY and process.name != "raft":
             world.at(world.now_us + self._election_timeout_us, self._report_stall, process)
             world.at(world.now_us + duration_us, self._report_progress, process)
