@@ -1,21 +1,23 @@
 """Counts the live keys of a range without scanning it, from counts per block of neighbouring keys.
 
-The counts are in memory: some tens of bytes per several hundred keys. Invariants: boundaries ascend, the first is the
-empty key, and each count is the number of keys in the `k` table from its boundary to the next.
+The counts are in memory: some tens of bytes per several hundred keys. Neighbouring blocks form a section, which has a
+total and is saved as one row. So neither a count nor a save visits all blocks: 10^8 keys have 390,000.
+Invariants: boundaries ascend, the first is the empty key, and each count is the number of keys in the `k` table from
+its boundary to the next. A section starts at a boundary.
 
 Example: with boundaries ``"", "m"`` and counts ``3, 2``, the count of ``[a, z)`` scans the part of the first block from
 ``a`` on and the part of the second block before ``z``. Blocks between them are not scanned.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
 import msgpack
 
 from protocol.errors import Corruption
-from storage.mvcc.record_format import KV, KV_END, kv_bounds
+from storage.mvcc.record_format import COUNTS_KEY, KV, KV_END, kv_bounds
 from storage.mvcc.unwritten_changes import Reader
 
 BLOCK_KEYS_MAX: Final = 1024
@@ -24,12 +26,25 @@ BLOCK_KEYS_SPLIT: Final = 256
 """Size of the blocks after a split. It is a quarter of the maximum, so a split costs less than two scanned keys per
 insert.
 """
+SECTION_BLOCKS_MAX: Final = 1024
+"""Larger sections are split into halves of this size when they are saved."""
+
+
+class _Section:
+    """The number of live keys in neighbouring blocks."""
+
+    def __init__(self, total: int, *, is_saved: bool) -> None:
+        self.total = total
+        self.is_saved = is_saved
 
 
 class KeyCount:
     """Counts of live keys per block."""
 
-    def __init__(self) -> None:
+    def __init__(self, section_blocks_max: int = SECTION_BLOCKS_MAX) -> None:
+        self._section_blocks_max = section_blocks_max
+        self._section_starts: list[bytes] = [b""]
+        self._sections = [_Section(0, is_saved=False)]
         self._boundaries: list[bytes] = [b""]
         self._counts: list[int] = [0]
         self._large_blocks: dict[bytes, None] = {}
@@ -40,7 +55,7 @@ class KeyCount:
         index = bisect_right(self._boundaries, key) - 1
         counts = self._counts
         counts[index] += 1
-        self.total += 1
+        self._change_totals(key, 1)
         if counts[index] > BLOCK_KEYS_MAX:
             self._large_blocks[self._boundaries[index]] = None
 
@@ -49,7 +64,31 @@ class KeyCount:
         index = bisect_right(self._boundaries, key) - 1
         assert self._counts[index] > 0, "a block lost more keys than it had"
         self._counts[index] -= 1
-        self.total -= 1
+        self._change_totals(key, -1)
+
+    def _change_totals(self, key: bytes, change: int) -> None:
+        section = self._sections[bisect_right(self._section_starts, key) - 1]
+        section.total += change
+        section.is_saved = False
+        self.total += change
+
+    def _blocks_of(self, section: int) -> tuple[int, int]:
+        """Return the index of a section's first block, and the index after its last one."""
+        first = bisect_left(self._boundaries, self._section_starts[section])
+        if section + 1 == len(self._sections):
+            return first, len(self._boundaries)
+        return first, bisect_left(self._boundaries, self._section_starts[section + 1])
+
+    def _keys_in(self, first: int, end: int) -> int:
+        """Return the number of keys in the blocks from index `first` to before `end`, which is a block too."""
+        if end - first <= self._section_blocks_max:
+            return sum(self._counts[first:end])
+        return self._keys_before(end) - self._keys_before(first)
+
+    def _keys_before(self, block: int) -> int:
+        section = bisect_right(self._section_starts, self._boundaries[block]) - 1
+        first, _ = self._blocks_of(section)
+        return sum([each.total for each in self._sections[:section]]) + sum(self._counts[first:block])
 
     def count(self, reader: Reader, start: bytes, end: bytes | None) -> int:
         """Return the number of live keys in `[start, end)`, without upper bound if `end` is None; scans at most two
@@ -62,10 +101,10 @@ class KeyCount:
         last = len(self._boundaries) if end is None else bisect_left(self._boundaries, end)
         # Blocks between the first and last one are not scanned; `last` is the first block at or after `end`.
         if self._boundaries[first] == start:
-            whole = sum(self._counts[first : last - 1])
+            whole = self._keys_in(first, last - 1)
             head = 0
         else:
-            whole = sum(self._counts[first + 1 : last - 1])
+            whole = self._keys_in(first + 1, last - 1)
             if first == last - 1:
                 return _walk(reader, start, end)
             head = _walk(reader, start, self._boundaries[first + 1])
@@ -122,23 +161,59 @@ class KeyCount:
                 counts.append(0)
             counts[-1] += 1
         self._boundaries, self._counts, self.total = boundaries, counts, sum(counts)
+        self._section_starts, self._sections = [b""], [_Section(self.total, is_saved=False)]
         self._large_blocks.clear()
 
-    def pack(self, revision: int) -> bytes:
-        """Return the stored form of the counts at `revision`."""
-        self._join()
-        packed: bytes = msgpack.packb((revision, self._boundaries, self._counts))
-        return packed
+    def rows_to_save(self, revision: int) -> dict[bytes, bytes | None]:
+        """Return the changes of the rows since the last call, for one atomic write. None deletes a row.
 
-    def unpack(self, data: bytes) -> int:
-        """Load saved counts and return their revision."""
-        try:
-            revision, boundaries, counts = msgpack.unpackb(data)
-        except ValueError as error:
-            raise Corruption("undecodable key counts") from error
-        self._boundaries, self._counts, self.total = boundaries, counts, sum(counts)
-        self._large_blocks.clear()
-        return int(revision)
+        The key of a row is `COUNTS_KEY` and the start of its section. The first row is always written: its revision
+        applies to all rows.
+        """
+        rows: dict[bytes, bytes | None] = {}
+        for index in range(len(self._sections) - 1, -1, -1):
+            section = self._sections[index]
+            if index and section.is_saved:
+                continue
+            if index and section.total <= BLOCK_KEYS_SPLIT:
+                rows[COUNTS_KEY + self._section_starts[index]] = None
+                previous = self._sections[index - 1]
+                self._sections[index - 1] = _Section(previous.total + section.total, is_saved=False)
+                del self._section_starts[index], self._sections[index]
+            else:
+                self._save_section(index, revision, rows)
+        return rows
+
+    def _save_section(self, index: int, revision: int, rows: dict[bytes, bytes | None]) -> None:
+        """Add the row of a section to `rows`. A large section is replaced by several."""
+        first, end = self._blocks_of(index)
+        boundaries, counts = _joined(self._boundaries[first:end], self._counts[first:end])
+        self._boundaries[first:end], self._counts[first:end] = boundaries, counts
+        size = len(counts) if len(counts) <= self._section_blocks_max else self._section_blocks_max // 2
+        sections = []
+        for at in range(0, len(counts), size):
+            part = counts[at : at + size]
+            rows[COUNTS_KEY + boundaries[at]] = msgpack.packb((revision, boundaries[at : at + size], part))
+            sections.append(_Section(sum(part), is_saved=True))
+        self._section_starts[index : index + 1] = boundaries[::size]
+        self._sections[index : index + 1] = sections
+
+    def load(self, rows: Iterable[tuple[bytes, bytes]]) -> int:
+        """Load the saved rows, in the order of their keys. There must be some. Return their revision."""
+        revisions = []
+        self._boundaries, self._counts, self._section_starts, self._sections = [], [], [], []
+        for _, data in rows:
+            try:
+                revision, boundaries, counts = msgpack.unpackb(data)
+            except ValueError as error:
+                raise Corruption("undecodable key counts") from error
+            revisions.append(revision)
+            self._boundaries += boundaries
+            self._counts += counts
+            self._section_starts.append(boundaries[0])
+            self._sections.append(_Section(sum(counts), is_saved=True))
+        self.total = sum(self._counts)
+        return int(revisions[0])
 
     def check(self, reader: Reader) -> None:
         """Assert that every count is right; scans all keys, so only for tests."""
@@ -149,17 +224,10 @@ class KeyCount:
             walked = _walk(reader, self._boundaries[index], end)
             assert walked == count, f"block {index} has {walked} keys, not {count}"
         assert self.total == sum(self._counts), "the total is the sum"
-
-    def _join(self) -> None:
-        """Join small neighbouring blocks; otherwise, blocks of deleted keys would remain."""
-        boundaries, counts = self._boundaries[:1], self._counts[:1]
-        for boundary, count in zip(self._boundaries[1:], self._counts[1:], strict=True):
-            if counts[-1] + count <= BLOCK_KEYS_SPLIT:
-                counts[-1] += count
-            else:
-                boundaries.append(boundary)
-                counts.append(count)
-        self._boundaries, self._counts = boundaries, counts
+        for index, section in enumerate(self._sections):
+            first, after = self._blocks_of(index)
+            assert self._boundaries[first] == self._section_starts[index], "a section starts at a boundary"
+            assert section.total == sum(self._counts[first:after]), "the total of a section is the sum of its blocks"
 
     def _split(self, reader: Reader, index: int) -> None:
         end = self._boundaries[index + 1] if index + 1 < len(self._boundaries) else None
@@ -172,6 +240,18 @@ class KeyCount:
         assert 0 < counts[-1] <= BLOCK_KEYS_SPLIT, f"a split left {counts[-1]} keys: counts and keys disagree"
         self._boundaries[index : index + 1] = boundaries
         self._counts[index : index + 1] = counts
+
+
+def _joined(boundaries: list[bytes], counts: list[int]) -> tuple[list[bytes], list[int]]:
+    """Return the blocks with small neighbours joined; otherwise, blocks of deleted keys would remain."""
+    joined_boundaries, joined_counts = boundaries[:1], counts[:1]
+    for boundary, count in zip(boundaries[1:], counts[1:], strict=True):
+        if joined_counts[-1] + count <= BLOCK_KEYS_SPLIT:
+            joined_counts[-1] += count
+        else:
+            joined_boundaries.append(boundary)
+            joined_counts.append(count)
+    return joined_boundaries, joined_counts
 
 
 def _walk(reader: Reader, start: bytes, end: bytes | None) -> int:

@@ -22,6 +22,7 @@ from storage.mvcc.compaction import compaction_slice
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.key_writer import PENDING_BYTES_MAX, KeyWriter
 from storage.mvcc.record_format import (
+    COUNTS_END,
     COUNTS_KEY,
     LOG_END,
     PUT,
@@ -173,7 +174,7 @@ class MvccStore(CommandHandlers):
         unwritten = writer.unwritten
         unwritten.changes[STATE_KEY] = pack_state(self.state())
         if self.revision - self._counts_revision >= COUNTS_SAVED_EVERY_REVISIONS:
-            unwritten.changes[COUNTS_KEY] = self._pack_counts()
+            unwritten.changes.update(self._rows_of_counts())
         made = self.clock()
         self.engine.write(unwritten.changes.items())
         if self._early_writes.has_replaced_rows:
@@ -227,7 +228,7 @@ class MvccStore(CommandHandlers):
             self.cursor = max(self.compacted, 0)
         if self._counts_revision < self.compacted:
             # The log now has gaps up to here, so older counts could not be updated from it.
-            step.changes[COUNTS_KEY] = self._pack_counts()
+            step.changes.update(self._rows_of_counts())
         step.changes[STATE_KEY] = pack_state(self.state())
         self.engine.write(step.changes.items())
         ended_at = self.clock()
@@ -246,20 +247,19 @@ class MvccStore(CommandHandlers):
     def save_counts(self) -> None:
         """Write the key counts, so that the store opens faster."""
         if self._counts_revision != self.revision:
-            self.engine.write([(COUNTS_KEY, self._pack_counts())])
+            self.engine.write(self._rows_of_counts().items())
 
-    def _pack_counts(self) -> bytes:
+    def _rows_of_counts(self) -> dict[bytes, bytes | None]:
         self._counts_revision = self.revision
-        return self._writer.keys.pack(self.revision)
+        return self._writer.keys.rows_to_save(self.revision)
 
     def _load_counts(self) -> int:
         """Read the saved key counts and update them from the log, or count all keys."""
         keys = self._writer.keys
-        saved = self.engine.get(COUNTS_KEY)
-        if saved is None:
+        if self.engine.get(COUNTS_KEY) is None:
             keys.rebuild(self.engine)
             return 0
-        revision = keys.unpack(saved)
+        revision = keys.load(self.engine.scan(COUNTS_KEY, COUNTS_END))
         for _, record in self.engine.scan(log_key(revision + 1, 0), LOG_END):
             version = trailer(record)
             if version.kind != PUT:

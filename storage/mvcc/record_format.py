@@ -55,6 +55,7 @@ REPLACED_ROW_END: Final = b"z"
 
 STATE_KEY: Final = META + b"state"
 COUNTS_KEY: Final = META + b"counts"
+COUNTS_END: Final = META + b"countt"
 AUTH_KEY: Final = META + b"auth"
 WINDOW_PREFIX: Final = META + b"window/"
 WINDOW_END: Final = META + b"window0"

@@ -19,6 +19,7 @@ from storage.engine.engine import Engine
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import (
     ATTACHMENT,
+    COUNTS_END,
     COUNTS_KEY,
     KV,
     LEASE,
@@ -107,7 +108,7 @@ def summary(engine: Engine) -> Table:
     rows.pop(META, None)
     for prefix, count in sorted(rows.items()):
         table.add_row(f"unknown table {prefix!r}", str(count))
-    table.add_row("saved key counts", f"{len(engine.get(COUNTS_KEY) or b'')} bytes")
+    table.add_row("saved key counts", f"{sum(len(row) for _, row in engine.scan(COUNTS_KEY, COUNTS_END))} bytes")
     for key, data in engine.scan(WINDOW_PREFIX, WINDOW_END):
         window = BatchWindow.unpack(data)
         member = key[len(WINDOW_PREFIX) :].hex()

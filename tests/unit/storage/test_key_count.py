@@ -10,7 +10,7 @@ from config.settings import StorageConfig
 from protocol.errors import Corruption
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount
-from storage.mvcc.record_format import COUNTS_KEY
+from storage.mvcc.record_format import COUNTS_END, COUNTS_KEY
 from testing.simulator.storage.store_driver import StoreDriver
 
 
@@ -125,9 +125,53 @@ def test_saved_counts_have_no_blocks_of_deleted_keys(engine: RocksEngine) -> Non
         engine.write([(b"k" + key, None) for key in keys])
         for key in keys:
             counts.discard(key)
-        counts.pack(generation)
+        counts.rows_to_save(generation)
         counts.check(engine)
-    assert len(counts.pack(10)) < 20
+    assert len(counts.rows_to_save(10)[COUNTS_KEY]) < 20
+
+
+def test_save_writes_only_the_first_section_and_changed_ones(engine: RocksEngine) -> None:
+    """One row for all blocks had 7 MB in a store with 10^8 keys, and was written at every flush."""
+    counts = KeyCount(section_blocks_max=4)
+    insert(engine, counts, [b"%05d" % number for number in range(20_000)])
+    assert len(counts.rows_to_save(1)) > 30
+    assert list(counts.rows_to_save(2)) == [COUNTS_KEY]
+    insert(engine, counts, [b"10000+"])
+    assert len(counts.rows_to_save(3)) == 2
+
+
+def test_counts_in_sections_are_right_after_changes_saves_and_loads(engine: RocksEngine) -> None:
+    """Sections are split while they grow, and their rows are deleted with their keys."""
+    rng = random.Random(7)
+    counts = KeyCount(section_blocks_max=4)
+    live: set[bytes] = set()
+    rows_max = 0
+    for revision in range(40):
+        first = rng.randrange(20_000)
+        keys = {b"%05d" % number for number in range(first, first + rng.choice((10, 1500, 6000)))}
+        if revision % 3 < 2:
+            insert(engine, counts, sorted(keys - live))
+            live |= keys
+        else:
+            engine.write([(b"k" + key, None) for key in keys & live])
+            for key in keys & live:
+                counts.discard(key)
+            live -= keys
+        engine.write(counts.rows_to_save(revision).items())
+        rows = list(engine.scan(COUNTS_KEY, COUNTS_END))
+        rows_max = max(rows_max, len(rows))
+        if revision % 2:
+            counts = KeyCount(section_blocks_max=4)
+            assert counts.load(rows) == revision
+        counts.check(engine)
+        if revision % 8 == 0:
+            check_ranges(engine, counts, sorted(live), rng)
+    engine.write([(b"k" + key, None) for key in live])
+    for key in live:
+        counts.discard(key)
+    engine.write(counts.rows_to_save(40).items())
+    assert rows_max > 10
+    assert [key for key, _ in engine.scan(COUNTS_KEY, COUNTS_END)] == [COUNTS_KEY]
 
 
 def test_rebuild_counts_all_keys(engine: RocksEngine) -> None:
@@ -144,10 +188,10 @@ def test_saved_counts_are_loaded_with_their_revision() -> None:
     counts = KeyCount()
     counts.add(b"a")
     again = KeyCount()
-    assert again.unpack(counts.pack(17)) == 17
+    assert again.load(counts.rows_to_save(17).items()) == 17
     assert again.total == 1
     with pytest.raises(Corruption):
-        again.unpack(b"\xc1")
+        again.load([(COUNTS_KEY, b"\xc1")])
 
 
 @pytest.mark.parametrize("saved", ["never", "early", "before a compaction", "on close"])
