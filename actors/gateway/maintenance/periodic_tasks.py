@@ -8,6 +8,7 @@ from typing import Final
 
 from actors.gateway.maintenance.auto_compaction import NoCompaction, auto_compaction
 from actors.gateway.maintenance.corrupt_member_detection import HashComparison
+from actors.gateway.maintenance.hash_check_size import HashCheckSize
 from actors.gateway.maintenance.quota_alarm import Propose, QuotaAlarm, raise_alarm
 from actors.gateway.maintenance.v2_expiry import V2Expiry
 from actors.runtime.effects import Effect, Log
@@ -22,8 +23,6 @@ from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import MemberId, Millis
 
-REVISIONS_PER_CHECK: Final = 50_000
-"""Each hash check covers the next part of the history, of this size."""
 _COMPACTED: Final = (int(ErrorCode.OK), int(ErrorCode.COMPACTED))
 
 
@@ -53,6 +52,7 @@ class PeriodicTasks:
         self._compaction = auto_compaction(config.compaction) if self._is_first_gateway else NoCompaction()
         self._check_every_ms = config.storage.hash_check_interval_ms if self._is_first_gateway else 0
         self._check_due: Millis | None = None
+        self._check_size = HashCheckSize()
         self._hash_comparison = HashComparison()
         self._v2_expiry = V2Expiry(propose, unix_ns)
         self._logs: list[Effect] = []
@@ -64,6 +64,7 @@ class PeriodicTasks:
     def on_local(self, message: object, now: Millis, members: Sequence[MemberView]) -> None:
         """Handle a hash of this member's store, or one of any member from the log."""
         if isinstance(message, HashComputed):
+            self._check_size.ended(now)
             finding = encode_member_hash(MemberHash(message.number, self._member, message.crc))
             self._propose(CommandKind.MEMBER_HASH, finding, now, _ignore)
         elif isinstance(message, MemberHashLogged):
@@ -79,7 +80,7 @@ class PeriodicTasks:
             return
         self._check_due = Millis(now + self._check_every_ms)
         if is_leader:
-            self._propose(CommandKind.HASH_CHECK, encode_hash_check(REVISIONS_PER_CHECK), now, _ignore)
+            self._propose(CommandKind.HASH_CHECK, encode_hash_check(self._check_size.begin(now)), now, _ignore)
 
     # --- timers ------------------------------------------------------------------------------------
 

@@ -1,5 +1,6 @@
 """Hash checks of the members' stores, and how corrupt members are found."""
 
+import pytest
 from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress, tell, turn
 from hypothesis import given
 from hypothesis import strategies as st
@@ -100,6 +101,22 @@ def test_leader_starts_hash_checks_and_each_member_proposes_its_hash() -> None:
     tell(gateway, "applier", HashComputed(number=Index(4), crc=77), 2 * MINUTE_MS)
     ((kind, body),) = proposed(only_turn(gateway, 2 * MINUTE_MS + 100))
     assert (kind, decode_member_hash(body)) == (CommandKind.MEMBER_HASH, MemberHash(Index(4), ME, 77))
+
+
+@pytest.mark.parametrize(("revision_ms", "expected"), [(0.001, 50_000), (1, 500), (100, 5), (5000, 1)])
+def test_hash_checks_take_half_a_second_whatever_a_revision_costs(revision_ms: float, expected: int) -> None:
+    """50,000 large txns took longer than the interval: no check ended, and compaction waited for them."""
+    gateway = make_core()
+    gateway.start(0)  # type: ignore[arg-type]
+    lead(gateway, 1)
+    for minute in range(1, 6):
+        ((_, body),) = proposed(only_turn(gateway, minute * MINUTE_MS))
+        took_ms = int(decode_hash_check(body) * revision_ms)
+        if took_ms < MINUTE_MS:
+            tell(gateway, "applier", HashComputed(number=Index(minute), crc=7), minute * MINUTE_MS + took_ms)
+            turn(gateway, minute * MINUTE_MS + took_ms)
+        turn(gateway, (minute + 1) * MINUTE_MS - 1)
+    assert decode_hash_check(body) == expected
 
 
 def test_alarm_is_raised_once_for_a_corrupt_member() -> None:
