@@ -35,6 +35,8 @@ from storage.mvcc.record_format import record_key
 
 JOB_WATCHERS_MAX: Final = 512
 """Limit of watchers in one job."""
+JOB_SKIPPED_MAX: Final = 4096
+"""Limit of queued watchers that do not fit into a job, after which the search for more ends."""
 JOB_RANGE_BYTES_MAX: Final = 256 * 1024
 """Limit of the keys' bytes in a request for a slice, for more than one watcher."""
 CONSUMED_STEP_BYTES: Final = 1024 * 1024
@@ -148,6 +150,8 @@ class WatchHub:
         """Streams whose requests wait for the applier's confirmation."""
         self._pending: dict[Owner, None] = {}
         """Streams to call with `on_progress`."""
+        self._slow: set[Watcher] = set()
+        """The watchers that are not synced, so that a request for metrics does not look at all watchers."""
         self._queue: deque[Watcher] = deque()
         self._job: _Job | None = None
         self._last_read_number = 0
@@ -163,8 +167,8 @@ class WatchHub:
 
     @property
     def slow(self) -> int:
-        """The number of watchers that are not synced; each read counts all of them."""
-        return sum(watcher.state is not WatcherState.SYNCED for watcher in self.all_watchers())
+        """The number of watchers that are not synced."""
+        return len(self._slow)
 
     def all_watchers(self) -> Iterator[Watcher]:
         """Yield all watchers."""
@@ -215,6 +219,7 @@ class WatchHub:
         """Remove a watcher; it gets no more events."""
         assert watcher.state is not WatcherState.GONE, "a watcher is removed once"
         watcher.state = WatcherState.GONE
+        self._slow.discard(watcher)
         watcher.owner.behind.pop(watcher, None)
         del watcher.group[watcher]
         if not watcher.group:
@@ -380,6 +385,7 @@ class WatchHub:
                 watcher.next = max(watcher.next, chunk.first)
                 watcher.state = WatcherState.BEHIND
                 owner.behind[watcher] = None
+                self._slow.add(watcher)
                 return False
             owner.send_events(watcher, chunk)
             self.delivered += len(chunk.fields)
@@ -387,7 +393,12 @@ class WatchHub:
 
     # --- the log -----------------------------------------------------------------------------------
 
+    def _set_synced(self, watcher: Watcher) -> None:
+        watcher.state = WatcherState.SYNCED
+        self._slow.discard(watcher)
+
     def _enqueue(self, watcher: Watcher) -> None:
+        self._slow.add(watcher)
         if watcher.owner.stream.can_send():
             watcher.state = WatcherState.QUEUED
             self._queue.append(watcher)
@@ -404,25 +415,26 @@ class WatchHub:
 
     def _begin_job(self) -> None:
         """Start a job for the first watcher in the queue, and others with the same or a later cursor."""
-        queue, self._queue = self._queue, deque()
+        queue = self._queue
         batch: list[Watcher] = []
+        skipped: list[Watcher] = []
         size = 0
-        while queue:
+        # A million watchers are queued after a reconnect, so a job must not look at all of them.
+        while queue and len(batch) < JOB_WATCHERS_MAX and len(skipped) < JOB_SKIPPED_MAX:
             watcher = queue.popleft()
             if watcher.state is not WatcherState.QUEUED:
                 continue
             if watcher.next > self.live:
-                watcher.state = WatcherState.SYNCED
+                self._set_synced(watcher)
                 continue
             size_with = size + len(watcher.key) + len(watcher.end or b"")
-            if batch and (
-                watcher.next < batch[0].next or len(batch) >= JOB_WATCHERS_MAX or size_with > JOB_RANGE_BYTES_MAX
-            ):
-                self._queue.append(watcher)
+            if batch and (watcher.next < batch[0].next or size_with > JOB_RANGE_BYTES_MAX):
+                skipped.append(watcher)
                 continue
             watcher.state = WatcherState.READING
             batch.append(watcher)
             size = size_with
+        queue.extendleft(reversed(skipped))
         if batch:
             self._read(batch, batch[0].next, 0, [])
 
@@ -474,7 +486,7 @@ class WatchHub:
             if message.next_sub:
                 unfinished.append(watcher)
             elif watcher.next > self.live:
-                watcher.state = WatcherState.SYNCED
+                self._set_synced(watcher)
             else:
                 self._enqueue(watcher)
         if unfinished:
@@ -490,6 +502,7 @@ class WatchHub:
                 waits = watcher in watcher.owner.behind
                 assert waits == (watcher.state is WatcherState.BEHIND), "a stream lists its watchers that are behind"
         assert sum(counts.values()) == self.watchers, "the number of watchers is wrong"
+        assert self.slow == self.watchers - counts[WatcherState.SYNCED], "the number of slow watchers is wrong"
         queued = sum(watcher.state is WatcherState.QUEUED for watcher in self._queue)
         assert queued == counts[WatcherState.QUEUED], "a queued watcher is in the queue once"
         reading = len(self._job.watchers) if self._job else 0

@@ -1,5 +1,7 @@
 """Regressions for bugs of etcd's watches, with the numbers of etcd's issues."""
 
+from collections import deque
+
 import pytest
 from watch_world import ALL, WatchClient, WatchWorld
 
@@ -179,6 +181,33 @@ def test_watchers_that_resume_together_share_reads_of_the_log(
 
     assert world.hub._last_read_number <= 4 * (1000 // event_delivery.JOB_WATCHERS_MAX + 1)
     assert all(len(mains(client, watch_id)) in (3, 4) for watch_id in range(1000))
+
+
+@pytest.mark.parametrize("others_start", [2, 1], ids=["job is full", "others start earlier"])
+def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
+    world: WatchWorld, monkeypatch: pytest.MonkeyPatch, others_start: int
+) -> None:
+    """A million watchers need 2,000 jobs, and each job looked at all watchers that still waited."""
+    monkeypatch.setattr(event_delivery, "JOB_WATCHERS_MAX", 10)
+    monkeypatch.setattr(event_delivery, "JOB_SKIPPED_MAX", 10)
+    taken = []
+
+    class CountingQueue(deque[event_delivery.Watcher]):
+        def popleft(self) -> event_delivery.Watcher:
+            taken.append(super().popleft())
+            return taken[-1]
+
+    world.put(b"k")
+    client = world.connect()
+    for number in range(300):
+        world.watch(client, b"k", start_revision=others_start if number else 2)
+    monkeypatch.setattr(event_delivery, "deque", CountingQueue)
+    world.hub._queue = CountingQueue(world.hub._queue)
+    world.settle()
+
+    assert 300 <= len(taken) <= 400
+    assert all(mains(client, watch_id) == [2] for watch_id in range(300))
+    assert world.hub.slow == 0
 
 
 def test_event_of_many_watchers_is_encoded_once(world: WatchWorld) -> None:
