@@ -8,6 +8,7 @@ rocksdict holds the GIL in write, get, iteration and checkpoint, and releases it
 """
 
 import os
+import resource
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from time import perf_counter
@@ -33,8 +34,15 @@ from storage.engine.posix_disk import DISK_HINTS
 from storage.engine.progress_reports import PROGRESS_ROWS, ProgressCallback, no_report
 from storage.engine.timings import SNAPSHOT, Timings
 
-_BACKGROUND_JOBS_MAX: Final = 2
-_OPEN_FILES_MAX: Final = 256
+_BACKGROUND_JOBS_MAX: Final = 3
+"""One flush and two compactions. RocksDB starts the second compaction only when it falls behind."""
+_COMPACTION_FILES_MAX: Final = 6
+"""While a compaction runs, level 0 fills, and at 20 files RocksDB slows down writes. Its default allows 25 files.
+
+A file with the end of the `k` table and a new row of the `r` table overlaps all older rows, so it reaches the limit.
+"""
+_OPEN_FILES_MAX: Final = 16_384
+"""Enough for 1 TB. RocksDB divides this number among 64 shards, and a read of a closed file loads its index again."""
 _BLOCK_BYTES: Final = 8 << 10
 _METADATA_BLOCK_BYTES: Final = 4 << 10
 _BLOOM_BITS_PER_KEY: Final = 10
@@ -55,7 +63,7 @@ def rocks_options(config: StorageConfig) -> Options:
     options.set_max_write_buffer_number(_WRITE_BUFFERS_MAX)
     options.set_max_background_jobs(_BACKGROUND_JOBS_MAX)
     options.set_max_subcompactions(1)
-    options.set_max_open_files(_OPEN_FILES_MAX)
+    options.set_max_open_files(min(_OPEN_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2))
     options.set_max_file_opening_threads(1)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(_INFO_LOG_BYTES_MAX)
@@ -64,6 +72,7 @@ def rocks_options(config: StorageConfig) -> Options:
     options.set_stats_persist_period_sec(0)
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_target_file_size_base(_FILE_BYTES)
+    options.set_max_compaction_bytes(_COMPACTION_FILES_MAX * _FILE_BYTES)
     options.set_bytes_per_sync(_SYNC_EVERY_BYTES)
     options.set_allow_concurrent_memtable_write(False)  # there is one writer, for which this is faster
     options.set_paranoid_checks(True)
