@@ -20,9 +20,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, TextIO, cast
 
-import structlog
-
-from actors.runtime.logs import configure_logs, ignore_failed_output, open_log
+from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
 from actors.supervisor.data_directory import IDENTITY_FILE
 from actors.supervisor.force_new_cluster import force_new_cluster
 from actors.supervisor.previous_process import wait_for_previous_process
@@ -169,7 +167,7 @@ def open_outputs(log: LogPlan) -> list[TextIO]:
 
 def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
     """Run the node until it is stopped or fails. Return the exit status."""
-    log = structlog.get_logger()
+    log = get_logger()
     for event, fields in settings.warnings:
         log.warning(event, **fields)
     preload()

@@ -83,7 +83,6 @@ def preload() -> None:
     """
     for module in (*ACTOR_MODULES, *HTTP_MODULES):
         importlib.import_module(module)
-    gc.collect()
     gc.freeze()
 
 

@@ -11,8 +11,15 @@ from collections.abc import MutableMapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TextIO, cast
 
-import structlog
+# structlog imports rich and pygments if it can, for tracebacks that a node does not use: 4 MiB in every node.
+_hides_rich = sys.modules.setdefault("rich", cast("Any", None)) is None
+import structlog  # noqa: E402
 
+if _hides_rich:
+    del sys.modules["rich"]
+
+get_logger: Final = structlog.get_logger
+"""For a command that starts a node: its own import of structlog would come before the one above."""
 LEVELS: Final = ("debug", "info", "warning", "error")
 _STDOUT: Final = 1
 _STDERR: Final = 2

@@ -7,8 +7,6 @@ Go, or texts as for flags.
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-import yaml
-
 from config.flags.flag import Flag, Kind
 from config.flags.go_values import UINT64_MAX
 from protocol.errors import ConfigError
@@ -61,6 +59,8 @@ def read_config_file(path: str, text: str, table: Mapping[str, Flag]) -> FileSet
     """
     if text.count("[") + text.count("{") > BRACKETS_MAX:
         raise ConfigError(f"{path}: more than {BRACKETS_MAX} opening brackets")
+    import yaml  # most nodes have no such file, and would keep the module in memory
+
     try:
         content = yaml.safe_load(text)
         if isinstance(content, dict):

@@ -69,6 +69,13 @@ def test_preload_imports_modules_of_all_actors() -> None:
     assert wanted <= set(done.stdout.split())
 
 
+def test_node_does_not_import_libraries_that_it_does_not_use() -> None:
+    """They took 5 MiB in every node. Other commands in the same process can still import them."""
+    script = "import sys, tools.actd; tools.actd.preload(); print(*sys.modules); import rich.console"
+    done = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True)
+    assert {"rich", "pygments", "yaml", "jwt", "cryptography"} & set(done.stdout.split()) == set()
+
+
 def test_first_http_requests_import_nothing() -> None:
     """An import takes a second on a busy machine, which is too long for health checks."""
     parts = Path(__file__).parent.parent / "gateway"
