@@ -1,0 +1,112 @@
+"""A cluster of one member of actd or etcd. Both take the same flags, and keep their data between runs."""
+
+import contextlib
+import functools
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+from typing import Final
+
+import grpc
+import psutil
+
+from actors.supervisor.child_process import die_with_parent
+from actors.supervisor.stop_and_continue import state_of
+from protocol.protobuf import rpc_pb2 as rpc
+from testing.chaos.cluster.shared_machine import free_ports
+from tools.bench.grpc_load import BenchFailed, unary
+from tools.bench.loads import RANGE_PATH
+from tools.bench.targets import cpu_seconds
+
+START_TIMEOUT_S: Final = 600.0
+POLL_S: Final = 0.01
+MIB: Final = 1 << 20
+
+
+def memory_mib(process: psutil.Process, kind: str) -> float:
+    """Return one line of the kernel's `smaps_rollup`; 0 if the process has ended."""
+    try:
+        lines = Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()
+    except OSError:
+        return 0.0
+    return sum(int(line.split()[1]) for line in lines if line.startswith(f"{kind}:")) / 1024
+
+
+class LoneMember:
+    """One server as a context manager. The end of the block kills it with SIGKILL, so the next start has to recover."""
+
+    def __init__(self, command: list[str], directory: Path, quota_bytes: int) -> None:
+        client, peer = free_ports(2)
+        self.address = f"127.0.0.1:{client}"
+        self.start_s = 0.0
+        """Time from the start of the process to the first response to a linearizable read."""
+        self._directory = directory
+        self._command = [
+            *command,
+            *("--data-dir", str(directory / "data"), "--quota-backend-bytes", str(quota_bytes)),
+            *("--listen-client-urls", f"http://{self.address}", "--advertise-client-urls", f"http://{self.address}"),
+            *("--listen-peer-urls", f"http://127.0.0.1:{peer}", "--log-level", "warn"),
+        ]
+
+    def __enter__(self) -> "LoneMember":
+        self._directory.mkdir(parents=True, exist_ok=True)
+        began = time.monotonic()
+        follow = functools.partial(die_with_parent, os.getpid(), signal.SIGKILL)
+        with (self._directory / "log").open("ab") as log:
+            self._process = subprocess.Popen(self._command, stdout=log, stderr=log, preexec_fn=follow)
+        while not self._serves():
+            if self._process.poll() is not None or time.monotonic() > began + START_TIMEOUT_S:
+                self._process.kill()
+                raise BenchFailed(f"the server did not start; see {self._directory / 'log'}")
+            time.sleep(POLL_S)
+        self.start_s = time.monotonic() - began
+        self.channel = grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)])
+        """For large messages: `grpc_load` has no flow control."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.channel.close()
+        processes = self.processes()
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        self._process.wait()
+        # The store stays locked until the last of them has closed its files.
+        while any(state_of(process.pid) not in ("", "Z") for process in processes):
+            time.sleep(POLL_S)
+
+    def _serves(self) -> bool:
+        try:
+            self.read(rpc.RangeRequest(key=b"\0"))
+        except (OSError, BenchFailed):
+            return False
+        return True
+
+    def read(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
+        """Return the response to one read."""
+        return rpc.RangeResponse.FromString(unary(self.address, RANGE_PATH, request.SerializeToString(), 120.0))
+
+    def processes(self) -> list[psutil.Process]:
+        """Return all processes of the server."""
+        main = psutil.Process(self._process.pid)
+        return [main, *main.children(recursive=True)]
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of the server, with that of helper processes that have ended."""
+        main = psutil.Process(self._process.pid).cpu_times()
+        return float(cpu_seconds([each.pid for each in self.processes()]) + main.children_user + main.children_system)
+
+    def memory_mib(self, kind: str = "Pss_Anon") -> float:
+        """Return the memory of all processes; shared pages count once.
+
+        The default omits mapped files. etcd maps its database and actd reads its files, but both use the page cache.
+        """
+        return sum(memory_mib(process, kind) for process in self.processes())
+
+    def disk_mib(self) -> float:
+        """Return the space that the data directory uses."""
+        # Unlike a walk in Python, `du` continues if a file is deleted meanwhile.
+        done = subprocess.run(["du", "-sk", self._directory / "data"], capture_output=True, check=False)
+        return int(done.stdout.split()[0]) / 1024
