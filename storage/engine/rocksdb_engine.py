@@ -105,8 +105,11 @@ class RocksEngine:
         self.on_progress: ProgressCallback = no_report
         self.timings = Timings(perf_counter)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
+        options = rocks_options(config)
         try:
-            self._db = Rdict(str(root / path), rocks_options(config), access_type=access)
+            # Without options for the column family, rocksdict takes those in the files of an existing store, with a
+            # cache of 8 MiB and without bloom filters.
+            self._db = Rdict(str(root / path), options, {"default": options}, access_type=access)
         except Exception as error:
             raise _failure(f"{root / path}: cannot be opened", error) from error
         self._write_options = WriteOptions()

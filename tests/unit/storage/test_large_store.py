@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import psutil
+import pytest
 
 from config.settings import StorageConfig
 from storage.engine.rocksdb_engine import RocksEngine
@@ -33,3 +34,19 @@ def test_compactions_are_short_and_leave_a_thread_for_level_0(tmp_path: Path) ->
     level_0_bytes = int(options["level0_slowdown_writes_trigger"]) * int(options["write_buffer_size"])
     assert int(options["max_compaction_bytes"]) < level_0_bytes / 2
     assert int(options["max_background_jobs"]) >= 3, "one of them is for flushes"
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+def test_reopened_store_has_bloom_filters_and_the_configured_sizes(tmp_path: Path, *, read_only: bool) -> None:
+    """After its first restart a store had a cache of 8 MiB, neither wrote nor used filters, and ignored settings."""
+    RocksEngine(tmp_path, "store", StorageConfig()).close()
+    config = StorageConfig(block_cache_bytes=48 << 20, memtable_bytes=2 << 20)
+    engine = RocksEngine(tmp_path, "store", config, read_only=read_only)
+    assert engine._db.property_int_value("rocksdb.block-cache-capacity") == 48 << 20
+    if not read_only:
+        engine.write([(b"%04d" % number, b"v") for number in range(1000)])
+        engine.flush()
+        tables = engine._db.property_value("rocksdb.aggregated-table-properties")
+        assert "# entries for filter=1000;" in str(tables)
+        assert f"  write_buffer_size={2 << 20}\n" in max((tmp_path / "store").glob("OPTIONS-*")).read_text()
+    engine.close()
