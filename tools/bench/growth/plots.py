@@ -5,13 +5,15 @@ from pathlib import Path
 from typing import Any, Final
 
 COLORS: Final = {"actd": "tab:blue", "etcd": "tab:orange"}
+LATENCY_AXIS_MS: Final = (0.1, 100)
+"""Fixed, because an axis that fits the points magnifies their noise."""
 STORE_PANELS: Final = {
     "put, ms": {"put_p50_ms": "p50", "put_p99_ms": "p99"},
     "get, ms": {"get_p50_ms": "p50", "get_p99_ms": "p99"},
     "page of 500 keys, ms": {"page_p50_ms": "p50", "page_p99_ms": "p99"},
     "memory, MiB": {"memory_mib": "serving", "load_memory_mib": "loading"},
     "disk, MiB": {"disk_mib": ""},
-    "restart after kill -9, and CPU of a snapshot, s": {"restart_s": "restart", "snapshot_cpu_s": "snapshot"},
+    "restart, and CPU of a snapshot, s": {"restart_s": "restart", "snapshot_cpu_s": "snapshot"},
 }
 WATCH_PANELS: Final = {
     "put with one event, ms": {"put_p50_ms": "p50", "put_p99_ms": "p99"},
@@ -48,6 +50,8 @@ def plot_all(directory: Path, pictures: Path) -> list[Path]:
             for (title, lines), panel in zip(titles.items(), panels, strict=False):
                 _draw(panel, directory, series, lines)
                 panel.set(title=title, xlabel=x_label)
+                if title.startswith(("put", "get")):
+                    panel.set_ylim(*LATENCY_AXIS_MS)
                 panel.grid(alpha=0.3)
                 if panel.lines:
                     panel.legend(fontsize=8)

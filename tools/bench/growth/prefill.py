@@ -72,7 +72,8 @@ def _write_files(db: Rdict, directory: Path, first: int, end: int, value_bytes: 
 
 def prefill(store: Path, shape: Shape, keys: int) -> None:
     """Put `keys` pairs into the empty store of a stopped member."""
-    db = Rdict(str(store), rocks_options(StorageConfig()))
+    options = rocks_options(StorageConfig())
+    db = Rdict(str(store), options, {"default": options})
     state = unpack_state(db.get(STATE_KEY))
     if state.revision != 1:
         raise BenchFailed("only an empty store can be prefilled")

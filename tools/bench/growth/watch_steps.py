@@ -3,6 +3,7 @@
 import asyncio
 import random
 import time
+from collections.abc import Callable
 from typing import Final
 
 import uvloop
@@ -19,11 +20,15 @@ CONNECTION_WATCHES: Final = 1000
 RESPONSE_TIMEOUT_S: Final = 300.0
 
 
-async def _await_responses(connections: list[WatchConnection], count: int) -> None:
+def _events(connections: list[WatchConnection]) -> int:
+    return sum(len(rpc.WatchResponse.FromString(body).events) for each in connections for body in each.responses)
+
+
+async def _await_count(connections: list[WatchConnection], count_of: Callable[[], int], count: int) -> None:
     until = time.monotonic() + RESPONSE_TIMEOUT_S
-    while (received := sum(len(each.responses) for each in connections)) < count:
+    while (received := count_of()) < count:
         if any(each.lost for each in connections) or time.monotonic() > until:
-            raise BenchFailed(f"{received} of {count} responses of watches have arrived")
+            raise BenchFailed(f"{received} of {count} responses or events have arrived")
         await asyncio.sleep(0.001)
 
 
@@ -39,7 +44,7 @@ async def _open(member: LoneMember, numbers: range, *, prefixes: bool) -> WatchC
     _, connection = await asyncio.get_running_loop().create_connection(
         lambda: WatchConnection(creates), host, int(port)
     )
-    await _await_responses([connection], len(numbers))
+    await _await_count([connection], lambda: len(connection.responses), len(numbers))
     connection.responses.clear()
     return connection
 
@@ -59,7 +64,8 @@ async def _measure(member: LoneMember, watches: int, *, prefixes: bool) -> Resul
     metric(member, "etcd_debugging_mvcc_watcher_total")
     results["metrics_ms"] = (time.monotonic() - began) * 1000
     results |= await asyncio.to_thread(latency_ms, member, "put", PUT_PATH, puts)
-    await _await_responses(connections, member.read(rpc.RangeRequest(key=b"\0")).header.revision - 1)
+    revision = member.read(rpc.RangeRequest(key=b"\0")).header.revision
+    await _await_count(connections, lambda: _events(connections), revision - 1)
     for connection in connections:
         connection.transport.abort()
     return results
