@@ -6,7 +6,7 @@ from typing import Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from config.socket_security import CurveConfig, PeerTlsConfig, TlsConfig
+from config.tls_and_curve_settings import CurveConfig, PeerTlsConfig, TlsConfig
 from protocol.urls import Address, parse_listen_url, parse_url
 
 _STRICT = ConfigDict(frozen=True, extra="forbid")

@@ -22,8 +22,8 @@ from dashboard.raft.demo_controls import DemoControls
 from dashboard.request_checks import RequestChecks
 from dashboard.responses import BadRequest, on_error
 from dashboard.settings import DashboardSettings
-from dashboard.view import View
-from dashboard.views import VIEWS
+from dashboard.view_definition import View
+from dashboard.view_table import VIEWS
 
 STATIC: Final = Path(__file__).with_name("static")
 

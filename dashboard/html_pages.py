@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from html import escape
 from typing import Final
 
-from dashboard.view import View
+from dashboard.view_definition import View
 
 LOGIN: Final = View("login", "Log in", ())
 _PAGE: Final = """<!doctype html>

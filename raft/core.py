@@ -13,7 +13,7 @@ invariants between the topics.
 import random
 from collections.abc import Callable
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode, InvariantViolation, PeerFault
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
@@ -21,6 +21,7 @@ from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Milli
 from raft.election import Elections
 from raft.follower import Follower
 from raft.forwarded_lease_requests import LeaseRequestQueue, Results
+from raft.leader import Replication
 from raft.leadership_transfer import LeadershipTransfer
 from raft.log.pending_writes import NOTHING_READY, Ready
 from raft.member_state import MemberState, RecoveredState
@@ -28,7 +29,6 @@ from raft.membership.configuration import Configuration
 from raft.membership.membership_change_queue import MembershipChangeQueue
 from raft.proposals import ProposalQueue
 from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
-from raft.replication import Replication
 
 TERM_STEP_MAX = 1 << 32
 """The most that the term of a message may be ahead of ours. One election a second takes 136 years to get there. Terms

@@ -7,7 +7,7 @@ the commit index never decreases and never exceeds the last index of the log.
 from collections.abc import Callable
 from typing import NamedTuple
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.messages.peer import PeerMessage
 from protocol.types import (
     NO_MEMBER,

@@ -243,7 +243,7 @@ class Cluster:
 
     def member(self, name: str) -> int:
         """Return a node's member id."""
-        from config.cluster_file import load_config
+        from config.read_cluster_file import load_config
 
         return load_config(self.file).member_id(name)
 

@@ -6,8 +6,8 @@ election can lose it.
 
 import random
 
-from actors.applier.lease_timers import Lessor
-from config.settings import LeasesConfig
+from actors.applier.lease_expiry import Lessor
+from config.cluster_settings import LeasesConfig
 from protocol.log_entries.lease_upkeep import LeaseUpkeep, encode_upkeep
 from protocol.types import EntryKind, Millis, Term
 from storage.cluster_state.lease_store import leases_from

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from actors.gateway.rpc_table import METHODS_BY_NUMBER
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol import codec
 from protocol.errors import WIRE_ERRORS
 from protocol.message import REGISTRY

@@ -92,7 +92,7 @@ def test_modules_in_docstrings_and_comments_exist() -> None:
     for module, text in SOURCES.items():
         for name in re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.[a-z]\w*)+)(?:\.[A-Z][\w.]*)?`", text):
             parent, _, last = name.rpartition(".")
-            places = [parent, *(["config.settings"] if parent in ("raft", "storage") else [])]
+            places = [parent, *(["config.cluster_settings"] if parent in ("raft", "storage") else [])]
             is_word = any(re.search(rf"\b{last}\b", SOURCES.get(place, "")) for place in places)
             if name not in SOURCES and name not in NOT_MODULES and not is_word:
                 missing.append(f"{module}: {name}")

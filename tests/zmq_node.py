@@ -15,7 +15,7 @@ import uvloop
 import zmq
 from clusters import free_ports, wait_until
 
-from actors.applier.watch_events import EventPublisher
+from actors.applier.event_publisher import EventPublisher
 from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
@@ -23,8 +23,8 @@ from actors.gateway.rpc_table import Method
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Send
+from config.cluster_settings import ClusterConfig, LimitsConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, LimitsConfig
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch

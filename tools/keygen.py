@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import typer
 
 from actors.gateway.zmq.curve_authentication import make_keys
-from actors.tls.make_certificates import (
+from actors.tls.x509_builder import (
     CertificateAndKey,
     issue,
     load_pair,

@@ -35,10 +35,10 @@ from actors.supervisor.child_process import die_with_parent
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from actors.tls.auto_tls import check_tls
-from config.cluster_file import load_config
+from config.cluster_settings import ClusterConfig
 from config.dashboard_section import DashboardConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig
+from config.read_cluster_file import load_config
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError
 from protocol.messages import actor_lifecycle, gateway_raft

@@ -16,9 +16,9 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 import typer
 
 from actors.supervisor.data_directory import DataDirectory
-from config.cluster_file import load_config
+from config.cluster_settings import ClusterConfig, StorageConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, StorageConfig
+from config.read_cluster_file import load_config
 from protocol.errors import ConfigError, Corruption, DiskFailed, StartRefused
 from protocol.types import NO_MEMBER, HardState, Index, LogMark, Term
 from raft.membership.configuration import founding_configuration

@@ -31,10 +31,10 @@ from testing.simulator.faults.fault_plan import FAULT_KINDS, SETTING_VALUES
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
 from testing.simulator.runs.auth_run import run_auth_seed
+from testing.simulator.runs.dashboard_recording import Recording
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.membership_run import run_member_seed
 from testing.simulator.runs.minimize import minimize as shrink
-from testing.simulator.runs.recording import Recording
 from testing.simulator.runs.run import Options, Report, run_seed
 from testing.simulator.runs.status_lines import Show
 from testing.simulator.runs.v2_run import run_v2_seed

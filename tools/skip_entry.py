@@ -16,7 +16,7 @@ from typing import Annotated, Final
 import typer
 
 from actors.supervisor.data_directory import IDENTITY_FILE, LOCK_FILE
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import ActdError, Corruption, StartRefused
 from protocol.log_entries.command_batch import CommandKind, decode_batch
 from protocol.types import Entry, EntryKind, entry_kind_name

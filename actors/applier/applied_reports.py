@@ -4,7 +4,7 @@ from typing import Final
 
 from actors.applier.store_metrics import progress_updates
 from actors.runtime.effects import Effect, Send
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.messages.raft_applier import EntriesApplied
 from protocol.types import Index, Millis
 from storage.mvcc.mvcc_store import MvccStore

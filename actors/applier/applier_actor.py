@@ -11,20 +11,20 @@ from traceback import format_exception
 from typing import Final
 
 from actors.applier.applied_reports import AppliedReports
-from actors.applier.checkpoints import Checkpoints
 from actors.applier.defragmentation import Defragmentation
+from actors.applier.event_publisher import WATCH_KINDS
+from actors.applier.flushes_and_checkpoints import Checkpoints
 from actors.applier.gateway_sessions import AllV2Waits, EventPublishers
-from actors.applier.hash_computation import HashChecks
-from actors.applier.lease_requests import LeaseRequests
+from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
+from actors.applier.periodic_hash_check import HashChecks
 from actors.applier.read_queue import MESSAGE_ANSWERS_BYTES_MAX, ReadQueue
 from actors.applier.snapshot_exports import EXPORT_KINDS
 from actors.applier.store_metrics import auth_updates, measure_store
 from actors.applier.v2_waits import V2_WAIT_KINDS
-from actors.applier.watch_events import WATCH_KINDS
 from actors.runtime.actor import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.log_entries.command_batch import decode_batch

@@ -5,8 +5,8 @@ Invariant: the store passes its changes to exactly the publishers that are activ
 
 from collections.abc import Mapping
 
+from actors.applier.event_publisher import EventPublisher
 from actors.applier.v2_waits import V2Waits
-from actors.applier.watch_events import EventPublisher
 from actors.runtime.effects import Effect, Send
 from protocol.message import Message
 from protocol.types import Incarnation

@@ -3,7 +3,7 @@
 from typing import Final
 
 from actors.applier.defragmentation import Defragmentation
-from actors.applier.lease_timers import Lessor
+from actors.applier.lease_expiry import Lessor
 from actors.applier.read_queue import ReadQueue
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send

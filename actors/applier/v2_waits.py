@@ -21,7 +21,7 @@ from protocol.v2_errors import V2Error, V2ErrorCode
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.range_read import SLICE_ROWS
 from storage.mvcc.record_format import log_key
-from storage.v2.v2_commands import V2Response
+from storage.v2.v2_dispatch import V2Response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION, SUB_MAX
 from storage.v2.v2_json import Event, error_json, event_json

@@ -3,8 +3,9 @@
 from typing import NamedTuple, Protocol
 
 from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
-from actors.gateway.open_calls import Body, RequestBatcher
+from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamTable
+from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import Method
 from actors.runtime.actor import Actor
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity

@@ -9,7 +9,7 @@ that entry is applied.
 from collections.abc import Callable
 from typing import Final
 
-from actors.gateway.open_calls import Batch, RequestBatcher
+from actors.gateway.request_batcher import Batch, RequestBatcher
 from actors.runtime.effects import Effect, Send
 from protocol.messages.applier_gateway import CommandsApplied
 from protocol.messages.early_replies import AwaitEntry, BatchCommitted

@@ -7,27 +7,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from actors.gateway.auth.authentication import Authentication, Authenticator
-from actors.gateway.auth.authorization import Authorization
 from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.identity_from_credentials import Authorization
+from actors.gateway.auth.login_and_password_calls import Authentication, Authenticator
 from actors.gateway.auth.root_only_streams import root_only
 from actors.gateway.core_interface import PendingCall
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
 from actors.gateway.maintenance.periodic_tasks import PeriodicTasks
-from actors.gateway.maintenance.snapshot_stream import SnapshotService
-from actors.gateway.open_calls import (
-    Batch,
-    Body,
-    OpenCalls,
-    RequestBatcher,
-    ResponseStep,
-    check_no_call_is_lost,
-    join_body,
-)
+from actors.gateway.maintenance.snapshot_save_service import SnapshotService
+from actors.gateway.open_calls import Body, OpenCalls, ResponseStep, join_body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.proposed_batches import ProposedBatches
 from actors.gateway.readiness_after_start import CatchUp
+from actors.gateway.request_batcher import Batch, RequestBatcher, check_no_call_is_lost
 from actors.gateway.request_timeouts import LONG_TIMEOUTS_MS, REQUEST_TIMEOUT_BASE_MS
 from actors.gateway.rpc_table import (
     KEEP_ALIVE_STREAM,
@@ -42,7 +35,8 @@ from actors.gateway.rpc_table import (
 from actors.gateway.services.client_list_service import ClientListService
 from actors.gateway.services.cluster_service import MembershipCalls, learner_refusal
 from actors.gateway.services.cluster_service_messages import RaftRequestKind
-from actors.gateway.services.lease_service import KeepAlives, LeaseGrants, answer_lease_requests
+from actors.gateway.services.lease_grants import LeaseGrants
+from actors.gateway.services.lease_keep_alives import KeepAlives, answer_lease_requests
 from actors.gateway.services.raft_trace_service import RaftTraceService
 from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
@@ -56,7 +50,7 @@ from actors.gateway.watch.watch_service import FRAGMENT_OVERHEAD_BYTES, WatchSer
 from actors.runtime.actor import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Send
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, number_base
 from protocol.log_entries.caller_identity import NO_IDENTITY, encode_with_identity

@@ -15,8 +15,7 @@ from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
-from actors.gateway.http.health_checks import NodeView, grpc_samples
-from actors.gateway.http.http_access import (
+from actors.gateway.http.cors_and_allowed_hosts import (
     JSON_PAGES,
     METRICS_PAGES,
     V2_PAGES,
@@ -26,6 +25,7 @@ from actors.gateway.http.http_access import (
     without_common_names,
     without_pages,
 )
+from actors.gateway.http.health_checks import NodeView, grpc_samples
 from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.http.request_paths import with_clean_paths
 from actors.gateway.http.v2.v2_calls import V2Calls
@@ -33,7 +33,7 @@ from actors.gateway.http.v2.v2_direct_api import V2DirectApi
 from actors.gateway.http1.http1_connection import HttpStack
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
-from actors.gateway.listener.file_descriptors import ZmqConnectionLimiter, descriptors_max
+from actors.gateway.listener.zmq_descriptor_limit import ZmqConnectionLimiter, descriptors_max
 from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS
 from actors.gateway.siblings.node_reports import SharedNodeView
 from actors.gateway.siblings.shared_limits import share_of_one_gateway
@@ -44,7 +44,7 @@ from actors.runtime.actor_loop import tune_garbage_collection
 from actors.runtime.listening_sockets import addresses_by_socket, listen_address_of
 from actors.runtime.process_entry_points import ProcessContext
 from actors.tls.auto_tls import open_tls
-from actors.tls.tls_context import ServerTls
+from actors.tls.contexts_and_revocation_lists import ServerTls
 from protocol.etcd_version import ETCD_VERSION, STORAGE_VERSION
 from protocol.messages import gateway_raft
 from protocol.urls import Address

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from actors.gateway.core_interface import CallHandler
-from actors.gateway.open_calls import Batch, RequestBatcher
+from actors.gateway.request_batcher import Batch, RequestBatcher
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode

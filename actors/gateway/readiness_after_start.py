@@ -9,11 +9,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from actors.gateway.auth.authorization import Authorization
+from actors.gateway.auth.identity_from_credentials import Authorization
 from actors.gateway.core_interface import CallHandler, PendingCall
 from actors.gateway.internal_requests import InternalRequests
-from actors.gateway.open_calls import RequestBatcher, ResponseStep
+from actors.gateway.open_calls import ResponseStep
 from actors.gateway.open_streams import StreamTable
+from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.services.cluster_service import MembershipCalls
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind

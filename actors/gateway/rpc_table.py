@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
-from actors.gateway.auth.authorization import RequiredAccess
+from actors.gateway.auth.identity_from_credentials import RequiredAccess
 from actors.gateway.open_streams import StreamMethod
 from actors.gateway.services.cluster_service_messages import RaftRequestKind
 from actors.gateway.validation import request_validation
@@ -20,7 +20,7 @@ from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import LEASE_TTL_S_MAX
-from storage.mvcc.guarded_put import guarded_put
+from storage.mvcc.txns.guarded_put import guarded_put
 
 
 class Route(Enum):

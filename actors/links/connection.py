@@ -5,7 +5,7 @@ from typing import Protocol
 
 
 class Connection(Protocol):
-    """A connection whose methods do not block. `socket.socket` and `actors.tls.tls_socket.TlsSocket` have them."""
+    """A connection whose methods do not block. `socket.socket` and `actors.tls.peer_tls_socket.TlsSocket` have them."""
 
     def fileno(self) -> int:
         """Return the descriptor; it becomes readable when data arrives."""

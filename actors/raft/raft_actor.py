@@ -18,13 +18,13 @@ from actors.raft import raft_metrics
 from actors.raft.actor_effects import ActorEffects
 from actors.raft.cluster_members import MembershipRequests
 from actors.raft.fitness_to_lead import NodeHealth
-from actors.raft.forwarded_batches import CHECKS
+from actors.raft.forwarded_batch_checks import CHECKS
 from actors.raft.peer_admission import PeerAdmission
 from actors.raft.raft_trace import RaftTrace
 from actors.raft.snapshot_steps import LogCutsAndSnapshots
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol import codec
 from protocol.errors import Corruption, ErrorCode, InvariantViolation, PeerFault
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of

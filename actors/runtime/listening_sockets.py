@@ -14,8 +14,8 @@ from typing import Final
 
 import structlog
 
+from config.cluster_settings import LimitsConfig
 from config.node_settings import NodeConfig
-from config.settings import LimitsConfig
 from protocol.errors import StartRefused
 from protocol.urls import Address, parse_listen_url
 

@@ -22,8 +22,8 @@ from actors.runtime.actor_loop import ActorLoop, now_ms
 from actors.runtime.listening_sockets import SharedListeners
 from actors.supervisor.supervisor_link import SupervisorLink
 from actors.tls.peer_tls import PeerTls
+from config.cluster_settings import ClusterConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig
 from protocol.messages.membership import connect_url
 from protocol.node_identity import NodeIdentity
 from protocol.types import Incarnation, MemberId, Millis, StoreId

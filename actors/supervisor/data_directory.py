@@ -20,7 +20,7 @@ import structlog
 
 from actors.links.links import RUN_DIR
 from actors.runtime.joining_node import JoinedCluster
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused
 from protocol.node_identity import InitialCluster, InitialMember
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId

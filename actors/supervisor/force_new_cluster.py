@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from actors.supervisor.data_directory import DataDirectory
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.node_identity import InitialCluster
 from protocol.types import Entry, EntryKind, HardState, Index, MemberId, Term
 from raft.membership.configuration import Configuration, founding_configuration

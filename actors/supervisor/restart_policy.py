@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from config.settings import SupervisionConfig
+from config.cluster_settings import SupervisionConfig
 
 
 class RestartPolicy:

@@ -11,11 +11,11 @@ from typing import Final
 import structlog
 
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.tls.contexts_and_revocation_lists import ServerTls, make_client_context, make_context
 from actors.tls.peer_tls import SELF_SIGNED_DIR as PEER_SELF_SIGNED_DIR
 from actors.tls.peer_tls import client_certificate_files
-from actors.tls.tls_context import ServerTls, make_client_context, make_context
 from config.node_settings import NodeConfig
-from config.socket_security import TlsConfig
+from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError
 from protocol.urls import Address
 
@@ -95,18 +95,18 @@ def self_signed(directory: Path, hosts: Sequence[str], config: TlsConfig) -> tup
     Raises:
         ConfigError: the existing files cannot be used.
     """
-    from actors.tls import make_certificates
+    from actors.tls import x509_builder
 
     cert_file, key_file = directory / "cert.pem", directory / "key.pem"
     if cert_file.exists() and key_file.exists():
         try:
-            old = make_certificates.load_pair(cert_file, key_file)
+            old = x509_builder.load_pair(cert_file, key_file)
         except (OSError, ValueError) as error:
             raise ConfigError(f"{directory}: {error}; delete it to create a new certificate") from error
         if old.certificate.not_valid_after_utc > datetime.now(UTC):
             return cert_file, key_file
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     days = 365 * config.self_signed_cert_validity_years
-    make_certificates.write_pair(make_certificates.issue(None, "", hosts, days, server=True), cert_file, key_file)
+    x509_builder.write_pair(x509_builder.issue(None, "", hosts, days, server=True), cert_file, key_file)
     structlog.get_logger().info("tls_self_signed", certificate=str(cert_file), hosts=hosts, days=days)
     return cert_file, key_file

@@ -23,19 +23,11 @@ import structlog
 from actors.links.connection import Connection
 from actors.links.push_socket import connect
 from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls.handshake_thread import HANDSHAKE_S_MAX, HandshakeThread
-from actors.tls.tls_context import (
-    Certificate,
-    CertificateRefused,
-    ReloadedContext,
-    check_names,
-    covers_host,
-    make_client_context,
-    make_context,
-    reason_of,
-)
-from actors.tls.tls_socket import TlsSocket
-from config.socket_security import PeerTlsConfig
+from actors.tls.certificate_names import Certificate, CertificateRefused, check_names, covers_host
+from actors.tls.contexts_and_revocation_lists import ReloadedContext, make_client_context, make_context, reason_of
+from actors.tls.peer_handshake_thread import HANDSHAKE_S_MAX, HandshakeThread
+from actors.tls.peer_tls_socket import TlsSocket
+from config.tls_and_curve_settings import PeerTlsConfig
 from protocol.errors import ConfigError
 
 SELF_SIGNED_DIR: Final = Path("fixtures", "peer")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from actors.runtime.actor import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StartRefused
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, raft_wal

@@ -6,13 +6,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dashboard.clients import access as access_rules
 from dashboard.clients import leases as lease_lists
+from dashboard.clients import users_and_permissions as access_rules
 from dashboard.clients.connections import list_members
 from dashboard.keys.key_text import key_bytes
 from dashboard.logins import client_of, member_clients
 from dashboard.responses import BadRequest, answer
-from dashboard.view import View
+from dashboard.view_definition import View
 
 
 async def connections(request: Request) -> Response:

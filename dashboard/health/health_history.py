@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from actd import ActdError, AsyncClient, Member
 from dashboard.health.metrics_text import Metrics, Unreachable, read_metrics
-from dashboard.health.points import WANTED, make_point
+from dashboard.health.rates_and_latencies import WANTED, make_point
 
 INTERVAL_S: Final = 10.0
 KEPT_S: Final = 3600.0

@@ -15,7 +15,7 @@ from dashboard.keys.permitted_entries import permitted_entries
 from dashboard.keys.value_formats import formats_of
 from dashboard.logins import client_at_leader, client_of, user_of
 from dashboard.responses import BadRequest, answer, json_body, live
-from dashboard.view import View
+from dashboard.view_definition import View
 from protocol.errors import ErrorCode
 
 TTL_S_MAX: Final = 9_000_000_000

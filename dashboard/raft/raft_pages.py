@@ -12,7 +12,7 @@ from dashboard.logins import client_of, leader_endpoint, member_clients
 from dashboard.raft.demo_controls import DemoControls
 from dashboard.raft.member_reports import reports_of_members
 from dashboard.responses import BadRequest, answer, json_body, live
-from dashboard.view import View
+from dashboard.view_definition import View
 
 TRANSFER: Final = "transfer"
 """The action that needs no launcher: a client can ask the leader for it."""

@@ -1,7 +1,7 @@
 """Leases as all members store them: grants, attached keys, and ends.
 
 A log entry ends a lease, so this uses no clock. The leader's lessor decides when a lease expires
-(`actors/applier/lease_timers.py`).
+(`actors/applier/lease_expiry.py`).
 
 Invariants: a key is attached to a lease exactly if its record names the lease; the end of a lease deletes its keys in
 order in one main revision, or makes no revision if it has no keys.

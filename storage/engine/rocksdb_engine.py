@@ -28,7 +28,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption, DiskFailed
 from storage.engine.posix_disk import DISK_HINTS
 from storage.engine.progress_reports import PROGRESS_ROWS, ProgressCallback, no_report

@@ -1,7 +1,7 @@
 """The MVCC store: applies committed entries, each with its own write, and frees the space of compacted revisions.
 
-`storage.mvcc.commands` applies the commands of an entry. Apply uses no clock and no random source, so members that
-applied the same entries have equal stores.
+`storage.mvcc.apply_commands` applies the commands of an entry. Apply uses no clock and no random source, so members
+that applied the same entries have equal stores.
 Invariants: an entry is applied completely or not at all. Its last write has the applied index; versions written before
 it are undone if the store opens without that write (`storage.mvcc.unfinished_entries`).
 """
@@ -13,11 +13,11 @@ from protocol.errors import Corruption
 from protocol.log_entries.command_batch import Origin, decode_kinds_and_bodies
 from protocol.log_entries.lease_upkeep import decode_upkeep
 from protocol.types import ClusterId, Entry, EntryKind, MemberId, Revision
-from storage.cluster_state.applied_batches import AppliedBatches
+from storage.cluster_state.batch_deduplication import AppliedBatches
 from storage.cluster_state.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
 from storage.engine.engine import Engine
 from storage.engine.timings import COMPACTION_MS, COMPACTION_PAUSE_MS
-from storage.mvcc.commands import CommandHandlers, PendingPhysicalCompaction, Result
+from storage.mvcc.apply_commands import CommandHandlers, PendingPhysicalCompaction, Result
 from storage.mvcc.compaction import compaction_slice
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.key_writer import PENDING_BYTES_MAX, KeyWriter

@@ -16,7 +16,7 @@ from protocol.v2_errors import V2Error
 from storage.engine.engine import Engine
 from storage.mvcc.reads.range_read import SLICE_ROWS, Slices
 from storage.mvcc.record_format import KV
-from storage.v2.v2_commands import V2Commands, pack_v2_response
+from storage.v2.v2_dispatch import V2Commands, pack_v2_response
 from storage.v2.v2_json import error_json, file_json, read_pieces
 from storage.v2.v2_nodes import Node, directory_node, file_node, implied_directory, need_node, parent_of
 from storage.v2.v2_records import DIRECTORY, range_below

@@ -9,12 +9,12 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from config.cluster_file import load_config
 from config.flags.command_line import CommandLineError, HelpRequested
 from config.flags.flag_table import FLAGS
 from config.flags.initial_cluster import parse_initial_cluster
 from config.flags.node_from_flags import plan
 from config.flags.precedence import read_settings
+from config.read_cluster_file import load_config
 from protocol.errors import ConfigError
 from testing.fuzz.target import FuzzedData, FuzzTarget, expect
 

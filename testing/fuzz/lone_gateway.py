@@ -16,8 +16,8 @@ from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http.asgi_over_http2 import AsgiApp, Event
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Send
+from config.cluster_settings import ClusterConfig, LimitsConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, LimitsConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import decode_batch
 from protocol.message import Message

@@ -15,7 +15,7 @@ from loads import Load
 
 from actd.errors import RequestRefused
 from actors.links.links import pack_packet
-from config.cluster_file import load_config
+from config.read_cluster_file import load_config
 from protocol import codec
 from protocol.messages.peer import PEER_WIRE_VERSION, PeerHeader
 from protocol.protobuf import rpc_pb2 as rpc

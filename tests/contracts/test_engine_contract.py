@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption, DiskFailed
 from storage.engine.engine import Engine
 from storage.engine.posix_disk import PosixDisk

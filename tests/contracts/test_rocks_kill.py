@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from storage.engine.engine import Engine
 from storage.engine.rocksdb_engine import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.messages.peer import AppendEntries, Heartbeat, HeartbeatReply, RequestVote, RequestVoteReply, TimeoutNow
 from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, MemberId, Millis, Term
 from raft.role_changes import Role

@@ -2,7 +2,7 @@
 
 import pytest
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.messages.peer import AppendEntries, TimeoutNow
 from protocol.types import Entry, EntryKind, Index, LogPosition, MemberId, Millis, StoreId, Term

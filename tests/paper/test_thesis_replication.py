@@ -2,7 +2,7 @@
 
 import pytest
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import PeerFault
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, RequestReadIndex
 from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, MemberId, Millis, Term

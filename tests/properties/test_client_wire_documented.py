@@ -9,7 +9,7 @@ import zmq
 from zmq_node import TIMEOUT_S, SingleNode
 
 from actors.gateway.zmq import zmq_clients, zmq_endpoint
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol import codec
 from protocol.message import REGISTRY, Message
 from protocol.messages import zmq_client

@@ -17,7 +17,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.command_batch import ReadKind
 from protocol.log_entries.lease_upkeep import GrantedLease, RemainingTtl

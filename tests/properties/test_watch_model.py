@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 
-from actors.applier import watch_events
+from actors.applier import event_publisher
 from actors.gateway import open_streams
 from actors.gateway.watch import event_delivery, watch_responses
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest
@@ -26,10 +26,10 @@ values = st.sampled_from([b"1", b"22", b"\xff" * 60])
 TIGHT = (
     (event_history, "HISTORY_ROWS_MAX", 3),
     (event_history, "HISTORY_BYTES_MAX", 150),
-    (watch_events, "EVENT_MESSAGE_BYTES", 150),
-    (watch_events, "TURN_BYTES_MAX", 600),
-    (watch_events, "TURN_EVENTS_MAX", 8),
-    (watch_events, "EVENT_CREDIT_BYTES", 400),
+    (event_publisher, "EVENT_MESSAGE_BYTES", 150),
+    (event_publisher, "TURN_BYTES_MAX", 600),
+    (event_publisher, "TURN_EVENTS_MAX", 8),
+    (event_publisher, "EVENT_CREDIT_BYTES", 400),
     (event_delivery, "CONSUMED_STEP_BYTES", 100),
     (event_delivery, "JOB_WATCHERS_MAX", 3),
     (open_streams, "HIGH_WATER_BYTES", 300),

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from scenario_node import Node
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.message import Message
 from protocol.node_identity import InitialMember
 from protocol.types import NO_STORE, Entry, MemberId, Millis, StoreId

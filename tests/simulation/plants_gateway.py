@@ -6,8 +6,8 @@ from plants import PARTITIONS, POWER_CUTS, Nodes, planted
 from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.open_calls import Batch
 from actors.gateway.proposed_batches import ProposedBatches
+from actors.gateway.request_batcher import Batch
 from actors.raft.raft_actor import RaftActor
 from actors.runtime.actor import Actor
 from actors.runtime.effects import Effect, Send

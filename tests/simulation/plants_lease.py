@@ -10,7 +10,7 @@ from lease_model import LEASES, TTLS_S, LeaseModel
 from lease_world import LeaseWorld
 from plants import planted, with_one_gateway
 
-from actors.applier.lease_timers import Lessor
+from actors.applier.lease_expiry import Lessor
 from protocol.log_entries.lease_upkeep import decode_upkeep
 from protocol.types import Entry, Millis
 from storage.mvcc.mvcc_store import MvccStore

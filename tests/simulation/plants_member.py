@@ -10,7 +10,7 @@ from plants import planted, with_one_gateway
 from actors.gateway.rpc_table import Route
 from actors.gateway.services.cluster_service import MembershipCalls
 from protocol.types import Index, MemberId
-from raft import quorum, replication
+from raft import leader, quorum
 from raft.core import Raft
 from raft.membership import learner_promotion, membership_rules
 from raft.membership.membership_change_queue import MembershipChangeQueue
@@ -77,7 +77,7 @@ def counts_learners(monkeypatch: pytest.MonkeyPatch) -> None:
         ranked = [sorted((durable.get(member, 0) for member in {*half, *learners}), reverse=True) for half in halves]
         return Index(min(each[quorum.majority(len(half)) - 1] for each, half in zip(ranked, halves, strict=True)))
 
-    monkeypatch.setattr(replication, "committed_index", committed)
+    monkeypatch.setattr(leader, "committed_index", committed)
 
 
 @planted("a joint configuration left with the old majority alone", UNRELIABLE_MEMBERS, SHORT_OF_QUORUM, 20)
@@ -89,7 +89,7 @@ def leaves_joint_with_old_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     ) -> Index:
         return quorum.committed_index(outgoing or voters, (), durable)
 
-    monkeypatch.setattr(replication, "committed_index", committed)
+    monkeypatch.setattr(leader, "committed_index", committed)
 
 
 @planted("a learner promoted before it has caught up", MEMBERS, "new voter has caught up", 16)

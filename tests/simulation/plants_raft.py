@@ -10,18 +10,18 @@ from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, 
 from actors.gateway.gateway_core import GatewayCore
 from actors.raft.peer_admission import PeerAdmission
 from actors.runtime.actor import Actor
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.messages.peer import AppendEntries, RequestVote
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, LogMark, LogPosition, Millis
-from raft import quorum, replication
+from raft import leader, quorum
 from raft.core import Raft
 from raft.election import Elections
 from raft.follower import Follower
+from raft.leader import Replication
 from raft.log import log_cuts
 from raft.membership import configuration_changes
 from raft.read_index import ReadIndexQueue
-from raft.replication import Replication
 from raft.role_changes import Role
 from testing.simulator.clients.clients import Call
 from testing.simulator.cluster.network import NetworkFaults
@@ -72,7 +72,7 @@ def commits_without_followers(monkeypatch: pytest.MonkeyPatch) -> None:
     def own_durable(_voters: Any, _outgoing: Any, durable: Any) -> Any:
         return max(durable.values())
 
-    monkeypatch.setattr(replication, "committed_index", own_durable)
+    monkeypatch.setattr(leader, "committed_index", own_durable)
 
 
 class Figure:
@@ -225,9 +225,7 @@ def truncates_always(monkeypatch: pytest.MonkeyPatch) -> None:
 def commits_by_the_new_half(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both majorities of a joint configuration must have an entry (thesis 4.3)."""
     original = quorum.committed_index
-    monkeypatch.setattr(
-        replication, "committed_index", lambda voters, _outgoing, durable: original(voters, (), durable)
-    )
+    monkeypatch.setattr(leader, "committed_index", lambda voters, _outgoing, durable: original(voters, (), durable))
 
 
 @planted("membership changes that overlap", CORES_WITH_MANY_CHANGES, CORE, 200, first=55)

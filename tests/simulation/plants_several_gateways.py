@@ -9,7 +9,7 @@ from plants import TICKS, planted
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.siblings.barriers import Barriers
 from actors.runtime.effects import Effect
-from storage.cluster_state import applied_batches
+from storage.cluster_state import batch_deduplication
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.node_parts import ProductionActorFactory
 from testing.simulator.faults.fault_plan import FaultPlan
@@ -80,4 +80,4 @@ def keeps_alive_without_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def shares_window_of_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """The batches of a gateway count as those of an earlier incarnation of another one."""
-    monkeypatch.setattr(applied_batches, "gateway_of", lambda _number: 0)
+    monkeypatch.setattr(batch_deduplication, "gateway_of", lambda _number: 0)

@@ -15,13 +15,14 @@ from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.raft_applier import ApplyEntries, OpenStore
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, Millis
-from storage.cluster_state import applied_batches
-from storage.cluster_state.applied_batches import AppliedBatches
-from storage.mvcc import mvcc_store, txn
-from storage.mvcc.commands import PendingPhysicalCompaction
+from storage.cluster_state import batch_deduplication
+from storage.cluster_state.batch_deduplication import AppliedBatches
+from storage.mvcc import mvcc_store
+from storage.mvcc.apply_commands import PendingPhysicalCompaction
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads import range_read
 from storage.mvcc.record_format import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
+from storage.mvcc.txns import txn
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.node_parts import ProductionActorFactory
 from testing.simulator.storage.memory_engine import SimEngine
@@ -161,7 +162,7 @@ class ProposesTwice(ProductionActorFactory):
 @planted("repeated batches that are applied", PARTITIONS, DIFFERS, 4)
 def applies_repeated_batches(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """Batches are proposed twice, and the applier does not detect the repetition."""
-    monkeypatch.setattr(applied_batches.BatchWindow, "admit", lambda _self, _incarnation, _sequence: True)
+    monkeypatch.setattr(batch_deduplication.BatchWindow, "admit", lambda _self, _incarnation, _sequence: True)
     return ProposesTwice
 
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from plants import WATCHERS, planted
 
-from actors.applier import watch_events
-from actors.applier.watch_events import EventPublisher
+from actors.applier import event_publisher
+from actors.applier.event_publisher import EventPublisher
 from actors.gateway import open_streams
 from actors.gateway.watch import event_delivery, watch_responses
 from actors.gateway.watch.event_delivery import Watcher, WatchHub
@@ -18,7 +18,7 @@ RELIABLE = {"watch reliable", "watch resumable", "watch bookmarkable"}
 
 def tighten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set limits that a few events reach: few events are published, streams are full, slices are short."""
-    monkeypatch.setattr(watch_events, "TURN_EVENTS_MAX", 1)
+    monkeypatch.setattr(event_publisher, "TURN_EVENTS_MAX", 1)
     monkeypatch.setattr(open_streams, "HIGH_WATER_BYTES", 500)
     monkeypatch.setattr(event_history, "HISTORY_ROWS_MAX", 5)
 

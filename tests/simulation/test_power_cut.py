@@ -15,8 +15,8 @@ from actors.runtime.effects import Halt, RunInBackground, Send, SendPeer
 from actors.snapshots.snapshot_receiver import SnapshotReceiver
 from actors.snapshots.snapshot_sender import SnapshotSender
 from actors.wal.wal_actor import WalActor
+from config.cluster_settings import ClusterConfig, StorageConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, StorageConfig
 from protocol import codec
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
 from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, encode_upkeep

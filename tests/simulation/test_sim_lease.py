@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.cluster_state.lease_store import attached_keys, leases_from

@@ -6,8 +6,8 @@ import pytest
 
 from protocol.errors import DiskFailed
 from testing.simulator.cluster.network import INFLIGHT_FRAMES_MAX, NO_NETWORK_FAULTS, NetworkFaults, PeerNetwork
+from testing.simulator.runs.run_digest import Trace
 from testing.simulator.runs.run_failures import PowerCut
-from testing.simulator.runs.trace import Trace
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk
 

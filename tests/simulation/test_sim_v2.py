@@ -4,7 +4,7 @@ import pytest
 from plants_v2 import tighten
 
 from protocol.log_entries.v2_command import V2Action
-from storage.v2.v2_commands import V2Response
+from storage.v2.v2_dispatch import V2Response
 from storage.v2.v2_json import Event, event_json
 from storage.v2.v2_nodes import Node
 from testing.simulator.checks.v2_replay import V2Replay, V2WaitRecord, check_waits

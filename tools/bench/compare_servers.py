@@ -19,9 +19,9 @@ import typer
 from rich.console import Console
 
 from tools.bench import loads, million_keys
-from tools.bench.api_server import start_api_server
+from tools.bench.clients.api_server import start_api_server
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import default_etcd, has_go
-from tools.bench.grpc_load import BenchFailed
 from tools.bench.load_table import CASES, Case
 from tools.bench.report import Report, million_table, table_of, write
 from tools.bench.targets import Actd, Etcd, Target, Tls, cpu_seconds, pss_bytes

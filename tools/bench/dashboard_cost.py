@@ -24,7 +24,7 @@ from actd import AsyncClient
 from dashboard.logins import SESSION_HEADER
 from testing.browser import Page, running_browser
 from testing.chaos.cluster.shared_machine import free_ports
-from tools.bench.grpc_load import BenchFailed
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.load_table import Case
 from tools.bench.loads import PUT_PATH, body_of
 from tools.bench.targets import Actd, cpu_seconds

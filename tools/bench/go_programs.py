@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from tools.bench.grpc_load import BenchFailed
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.compile.import_compiled import ROOT
 
 SOURCES: Final = Path(__file__).parent / "go_client"

@@ -8,8 +8,8 @@ import time
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench import grpc_load
-from tools.bench.grpc_load import BenchFailed
+from tools.bench.clients import grpc_load
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.targets import Target
 
 LEASES: Final = 100_000

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 
 from actors.supervisor.child_process import die_with_parent
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench import grpc_load
+from tools.bench.clients import grpc_load
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import go_client
-from tools.bench.grpc_load import BenchFailed
 from tools.bench.load_table import Case
 
 VALUE_BYTES: Final = 256
@@ -136,12 +136,14 @@ def varied(address: str, case: Case) -> Measurement:
     connections, streams = INFLIGHT[case.inflight]
     method = "Put" if case.writes else "Range"
     arguments: list[str | int] = [address, method, connections, streams, case.requests, KEYS_VARIED, VALUE_BYTES]
-    return _run([sys.executable, "-m", "tools.bench.grpc_load", *arguments], case)
+    return _run([sys.executable, "-m", "tools.bench.clients.grpc_load", *arguments], case)
 
 
 def zmq(endpoint: str, case: Case) -> Measurement:
     """Run one case with one Python process over ZeroMQ."""
-    return _run([sys.executable, "-m", "tools.bench.zmq_load", endpoint, case.load, case.inflight, case.requests], case)
+    return _run(
+        [sys.executable, "-m", "tools.bench.clients.zmq_load", endpoint, case.load, case.inflight, case.requests], case
+    )
 
 
 def go(url: str, case: Case) -> Measurement:

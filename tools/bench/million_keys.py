@@ -20,8 +20,8 @@ import uvloop
 from rich.console import Console
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench import grpc_load
-from tools.bench.grpc_load import BenchFailed
+from tools.bench.clients import grpc_load
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.loads import PUT_PATH, RANGE_PATH
 from tools.bench.targets import Actd, Etcd, Target, pss_bytes
 

@@ -15,10 +15,10 @@ from pathlib import Path
 import psutil
 
 from actors.supervisor.child_process import die_with_parent
-from actors.tls.make_certificates import issue, write_pair
+from actors.tls.x509_builder import issue, write_pair
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.cluster.shared_machine import free_ports
-from tools.bench.grpc_load import unary
+from tools.bench.clients.grpc_load import unary
 from tools.compile.import_compiled import ROOT
 
 START_TIMEOUT_S = 60.0

@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.table import Table
 
 from storage.v2.v2_index import INDEXES_PER_REVISION
-from tools.bench.grpc_load import BenchFailed
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.targets import Actd, Etcd, Target, cpu_seconds
 
 PATH: Final = "/v2/keys/bench/fixed-key"

@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from actors.runtime.logs import configure_logs
-from config.cluster_file import load_config
+from config.read_cluster_file import load_config
 from testing.chaos.cluster.actors_with_faults import faulty_roles
 from tools.launch import Launcher, check_ports, preload
 

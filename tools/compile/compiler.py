@@ -29,16 +29,17 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors/applier": (
-        "applied_reports applier_actor gateway_sessions hash_computation lease_requests lease_timers read_queue "
-        "watch_events"
+        "applied_reports applier_actor event_publisher gateway_sessions keep_alive_and_ttl_requests lease_expiry "
+        "periodic_hash_check read_queue"
     ),
     "actors/gateway": (
-        "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches serving_clients"
+        "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches request_batcher "
+        "serving_clients"
     ),
     "actors/gateway/grpc": "grpc_connection grpc_encoding grpc_streams method_counters",
-    "actors/gateway/http/v2": "v2_direct_api v2_key_calls v2_requests",
+    "actors/gateway/http/v2": "v2_direct_api v2_key_calls v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_protocol http1_socket",
-    "actors/gateway/http2": "connection control_frames flood_limits frames hpack responses send_queues",
+    "actors/gateway/http2": "connection control_frames flood_limits frames hpack responses send_flow_control",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service",
     "actors/gateway/validation": "request_validation",
@@ -52,7 +53,7 @@ COMPILED_MODULES: Final = {
     "protocol/log_entries": "command_batch v2_command",
     "raft": (
         "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "
-        "leadership_transfer member_state proposals quorum read_index replication role_changes"
+        "leadership_transfer member_state proposals quorum read_index leader role_changes"
     ),
     "raft/log": "log_cuts raft_log pending_writes",
     "raft/membership": (
@@ -60,14 +61,15 @@ COMPILED_MODULES: Final = {
         "membership_rules"
     ),
     "storage": "key_ranges",
-    "storage/cluster_state": "applied_batches lease_store",
+    "storage/cluster_state": "batch_deduplication lease_store",
     "storage/engine": "disk engine posix_disk rocksdb_engine",
     "storage/mvcc": (
-        "commands compares_in_one_pass early_put_replies key_count key_writer mvcc_store record_format response_bytes "
-        "event_history guarded_put puts_and_deletions txn txn_compares unwritten_changes"
+        "apply_commands early_put_replies event_history key_count key_writer mvcc_store puts_and_deletions "
+        "record_format response_bytes unwritten_changes"
     ),
+    "storage/mvcc/txns": "compares_in_one_pass guarded_put txn txn_compares",
     "storage/mvcc/reads": "range_read range_stream_page read_requests",
-    "storage/v2": "v2_commands v2_index v2_json v2_listing v2_nodes v2_records v2_writes",
+    "storage/v2": "v2_dispatch v2_index v2_json v2_listing v2_nodes v2_records v2_writes",
     "storage/wal": "wal_format write_ahead_log",
 }
 """The modules on the path of puts, ranges, keep-alives, watch events and v2 requests.

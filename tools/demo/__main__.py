@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 from actd import ActdError, Client
-from config.cluster_file import load_config
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
+from config.read_cluster_file import load_config
 
 TIMEOUT_S = 30.0
 

@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Final
 
 from actors.runtime.logs import configure_logs
-from config.cluster_file import load_config
+from config.cluster_settings import ClusterConfig
 from config.dashboard_section import DashboardConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig
+from config.read_cluster_file import load_config
 from protocol.errors import ConfigError
 from protocol.messages import gateway_raft
 from tools.demo.breakable_links import LinkSwitches, with_breakable_links

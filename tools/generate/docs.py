@@ -20,8 +20,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from actors.gateway.http.metrics_table import DESCRIPTIONS
+from config.cluster_settings import ClusterConfig
 from config.flags.flag_table import GROUPS
-from config.settings import ClusterConfig
 from protocol.message import REGISTRY, Message
 
 ROOT: Final = Path(__file__).parents[2]

@@ -11,10 +11,10 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import ActdError, StartRefused
 from protocol.protobuf.mvcc_pb2 import KeyValue
-from storage.cluster_state.applied_batches import BatchWindow
+from storage.cluster_state.batch_deduplication import BatchWindow
 from storage.engine.engine import Engine
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import (

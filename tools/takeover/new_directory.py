@@ -17,11 +17,11 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from actors.gateway.auth.passwords import BcryptPasswords
-from actors.gateway.services.lease_service import lease_ttl_s_min
+from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
+from actors.gateway.services.lease_grants import lease_ttl_s_min
 from actors.runtime.joining_node import JoinedCluster
 from actors.supervisor.data_directory import IDENTITY_FILE, DataDirectory
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused
 from protocol.node_identity import InitialCluster
 from protocol.types import LogMark, LogPosition, MemberId, Term

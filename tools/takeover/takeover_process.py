@@ -14,7 +14,7 @@ import structlog
 
 from actors.supervisor.child_process import die_with_parent
 from actors.supervisor.systemd_notify import Notifier
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import Corruption, DiskFailed, StartRefused
 from tools.takeover.etcd_directory import DATABASE
 from tools.takeover.new_directory import PARTIAL_DIR, TakeoverOptions, node_directory, take_over

@@ -50,7 +50,7 @@ from actors.gateway.http2.hpack import RequestHead
 from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
 

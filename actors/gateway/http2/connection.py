@@ -44,7 +44,7 @@ from actors.gateway.http2.frames import (
 )
 from actors.gateway.http2.hpack import CACHED_HEAD_BYTES, HeaderDecoder, RequestHead, encode_fields
 from actors.gateway.http2.responses import Http2Handler
-from actors.gateway.http2.send_queues import Stream
+from actors.gateway.http2.send_flow_control import Stream
 
 SKIPPED_ID_RANGES_MAX: Final = 16
 _HEADERS_TOO_LARGE: Final = encode_fields([(b":status", b"431"), (b"content-length", b"0")])

@@ -13,7 +13,7 @@ from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.frames import Http2ErrorCode
 from actors.gateway.http2.hpack import RequestHead
-from actors.gateway.http2.send_queues import Sender, Stream
+from actors.gateway.http2.send_flow_control import Sender, Stream
 
 RESET_STREAMS_KEPT_MAX: Final = 4096
 """Reset streams that are remembered; frames that still arrive on them are ignored."""

@@ -1,7 +1,7 @@
 """The client port: gRPC and HTTP on one listening socket.
 
 The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.http2.connection`) or HTTP/1.1
-(`actors.gateway.http1.http1_connection`). With TLS, `actors.tls.client_tls` does the handshake first.
+(`actors.gateway.http1.http1_connection`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
 This module owns the listening socket, the number of connections, their unsent output and the check for stalls.
 
 Invariants:
@@ -24,8 +24,8 @@ from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
 from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.frames import PREFACE
 from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
-from actors.gateway.listener.file_descriptors import descriptors_max
 from actors.gateway.listener.shared_port import SharedPort
+from actors.gateway.listener.zmq_descriptor_limit import descriptors_max
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.runtime.listening_sockets import (
     BACKLOG_CONNECTIONS,
@@ -34,9 +34,9 @@ from actors.runtime.listening_sockets import (
     log_free_port,
     remove_socket_file,
 )
-from actors.tls.client_tls import Handshakes, TlsConnection
-from actors.tls.tls_context import ServerTls
-from config.settings import LimitsConfig
+from actors.tls.client_port_handshake import Handshakes, TlsConnection
+from actors.tls.contexts_and_revocation_lists import ServerTls
+from config.cluster_settings import LimitsConfig
 from protocol.types import Millis
 
 DETECTION_BYTES: Final = len(b"PRI * HTTP/2.0\r\n")

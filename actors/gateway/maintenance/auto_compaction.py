@@ -7,7 +7,7 @@ Invariants: a revision is compacted once; one compaction is in progress at a tim
 from collections import deque
 from typing import Final, Protocol
 
-from config.settings import CompactionConfig
+from config.cluster_settings import CompactionConfig
 from protocol.types import Millis
 
 HOUR_MS: Final = 3_600_000

@@ -12,7 +12,7 @@ from actors.gateway.maintenance.hash_check_size import HashCheckSize
 from actors.gateway.maintenance.quota_alarm import Propose, QuotaAlarm, raise_alarm
 from actors.gateway.maintenance.v2_expiry import V2Expiry
 from actors.runtime.effects import Effect, Log
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind
 from protocol.log_entries.hash_check import MemberHash, encode_hash_check, encode_member_hash

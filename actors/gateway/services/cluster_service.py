@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from actors.gateway.core_interface import CallHandler
-from actors.gateway.open_calls import Batch, RequestBatcher
 from actors.gateway.open_streams import StreamTable
+from actors.gateway.request_batcher import Batch, RequestBatcher
 from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, Method, Route
 from actors.gateway.services.cluster_service_messages import MembershipMessages, RaftRequestKind
 from actors.runtime.actor_metrics import ActorMetrics

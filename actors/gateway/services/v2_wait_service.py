@@ -14,7 +14,7 @@ from protocol.errors import ErrorCode
 from protocol.message import LocalMessage
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.types import Millis
-from storage.v2.v2_commands import unpack_v2_response
+from storage.v2.v2_dispatch import unpack_v2_response
 
 V2_WAIT: Final = StreamMethod(170, "v2", "Wait")
 

@@ -1,6 +1,6 @@
 """Divides the limits of a node among its gateways, so that no request needs a counter that processes share."""
 
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 
 
 def share_of_one_gateway(config: ClusterConfig) -> ClusterConfig:

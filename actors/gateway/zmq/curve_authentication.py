@@ -22,7 +22,7 @@ from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
 from actors.runtime.actor_metrics import ActorMetrics
-from config.socket_security import CurveConfig
+from config.tls_and_curve_settings import CurveConfig
 from protocol.curve_key_files import KeyFile, read_key_file
 from protocol.errors import ConfigError
 

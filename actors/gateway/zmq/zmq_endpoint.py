@@ -27,7 +27,7 @@ from actors.gateway.zmq.zmq_clients import (
 )
 from actors.gateway.zmq.zmq_streams import ITEMS_PER_STEP, ended
 from actors.runtime.actor_metrics import ActorMetrics
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol import codec
 from protocol.errors import ErrorCode, PeerFault
 from protocol.message import Message

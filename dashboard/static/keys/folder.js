@@ -16,7 +16,7 @@ export function showFolder(place, { prefix, revision, onSelect }) {
   const state = element("p", { class: "faint" }, "Connecting…");
   replace(place, element("h1", { class: "mono keyname" }, prefix || "All keys"), element("p", { class: "facts" }, size), !revision && element("h2", "Changes"), !revision && state, events);
   get("keys/count", { prefix, revision }).then(
-    (found) => replace(size, `${count(found.count)} keys at revision ${count(found.revision)}`),
+    (found) => replace(size, `${count(found.count)} ${found.count === 1 ? "key" : "keys"} at revision ${count(found.revision)}`),
     (error) => replace(size, error.message),
   );
   if (revision) return () => {};

@@ -26,19 +26,19 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import LeaseId
-from storage.auth.auth_requests import AUTH_READS, credentials, users_and_roles
+from storage.auth.auth_dispatch import AUTH_READS, credentials, users_and_roles
 from storage.cluster_state.alarms import ALARM_END, ALARM_PREFIX
 from storage.cluster_state.hash_kv import compacted_changes, hash_before_compaction_slices, hash_slices
 from storage.cluster_state.lease_store import leases_from
 from storage.engine.timings import HASH, HASH_REVISION
-from storage.mvcc.commands import Result
+from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.range_read import SLICE_ROWS, Slices, View, check_revision, range_slices, single_response
 from storage.mvcc.reads.range_stream_page import page_slices
 from storage.mvcc.reads.status_response import StatusFields, status_body
 from storage.mvcc.record_format import ATTACHMENT, ATTACHMENT_END, KV, LEASE, LEASE_END, ROLE, ROLE_END, USER, USER_END
 from storage.mvcc.response_bytes import varint
-from storage.mvcc.txn import read_only_slices
+from storage.mvcc.txns.txn import read_only_slices
 from storage.v2.v2_listing import v2_response_slices
 
 _ANY_COMPACTION: Final = 1 << 62

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import psutil
 
-from config.cluster_file import load_config
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
+from config.read_cluster_file import load_config
 from protocol.node_identity import member_id_of
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.workload_transports import call_once

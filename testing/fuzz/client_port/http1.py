@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.http.asgi_over_http2 import Receive, Send
-from actors.gateway.http.http_access import AccessRules, with_allowed_origins_and_hosts
+from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts
 from actors.gateway.http.http_calls import ClientDisconnected, body_pieces, send_body, send_head
 from actors.gateway.http.request_paths import with_clean_paths
 from actors.gateway.http.v2.v2_calls import V2Calls
@@ -20,7 +20,7 @@ from actors.gateway.http.v2.v2_keys_api import V2KeysApi
 from actors.gateway.http1.http1_connection import HttpStack
 from actors.gateway.http1.http1_messages import encode_failure
 from actors.gateway.http1.http1_socket import Http1Connection
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
 from testing.fuzz.target import FuzzTarget, expect
 

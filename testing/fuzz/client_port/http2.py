@@ -17,7 +17,7 @@ from actors.gateway.http2.connection import Http2Connection
 from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.hpack import RequestHead, encode_fields
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.lone_gateway import LoneGateway
 from testing.fuzz.target import FuzzedData, FuzzTarget, expect

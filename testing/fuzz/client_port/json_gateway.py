@@ -17,7 +17,7 @@ from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_code
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import json_routes
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.lone_gateway import LoneGateway
 from testing.fuzz.target import INPUT_BYTES_MAX, FuzzedData, FuzzTarget, expect

@@ -17,11 +17,11 @@ from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_keys_api import V2KeysApi
+from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
 from actors.gateway.http.v2.v2_member_pages import serve_members
-from actors.gateway.http.v2.v2_pages import V2Page
-from actors.gateway.http.v2.v2_requests import V2_KEYS
+from actors.gateway.http.v2.v2_page_helpers import V2Page
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol.types import MemberId
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
 from testing.fuzz.target import FuzzTarget, expect

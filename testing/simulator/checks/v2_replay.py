@@ -17,12 +17,12 @@ from protocol.log_entries.command_batch import Command, CommandKind, Origin, Rea
 from protocol.log_entries.v2_command import V2Action, V2Command, V2Read
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import ClusterId, Entry, EntryKind, Incarnation, MemberId
-from storage.mvcc.commands import Result
+from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.read_requests import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.mvcc.record_format import PUT, key_value_bytes, log_key, record_key, trailer
-from storage.v2.v2_commands import V2Response, unpack_v2_response
+from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION, index_of
 from storage.v2.v2_json import Event, event_json

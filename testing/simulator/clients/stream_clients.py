@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.open_streams import StreamHead, StreamMethod
 from actors.runtime.actor import Actor, Source
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 from testing.simulator.cluster.actor_process import MailboxItem, Process

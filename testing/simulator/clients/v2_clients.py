@@ -16,7 +16,7 @@ from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.log_entries.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
-from storage.v2.v2_commands import unpack_v2_response
+from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from testing.simulator.checks.v2_replay import V2WaitRecord
 from testing.simulator.clients.clients import Call, SimClient

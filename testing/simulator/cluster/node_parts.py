@@ -16,7 +16,7 @@ from actors.snapshots.snapshot_exporter import SnapshotExporter
 from actors.snapshots.snapshot_receiver import SnapshotReceiver
 from actors.snapshots.snapshot_sender import SnapshotSender
 from actors.wal.wal_actor import WalActor
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.messages.actor_lifecycle import SpawnRequested
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis

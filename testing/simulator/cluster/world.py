@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.runtime.actor import Source
 from actors.runtime.effects import Log
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
@@ -29,9 +29,9 @@ from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.faults.fault_injector import FaultInjector
 from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.runs.run_digest import Trace
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import RunObserver, Show, StatusLine
-from testing.simulator.runs.trace import Trace
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.node_parts import ActorFactory

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
+from config.cluster_settings import ClusterConfig, LimitsConfig, RaftConfig, StorageConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, LimitsConfig, RaftConfig, StorageConfig
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
 
 FAULT_ACTIVE_CHANCE: Final = 0.3

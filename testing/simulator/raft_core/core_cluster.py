@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.messages.peer import PeerMessage
 from protocol.node_identity import InitialMember
 from protocol.types import Entry, Index, LogMark, LogPosition, MemberId, Millis

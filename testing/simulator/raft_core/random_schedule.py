@@ -7,7 +7,7 @@ snapshots, and changes of voters and learners. Invariant: one seed is one schedu
 import random
 from typing import Final
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.types import MemberId, Millis, StoreId
 from raft.membership import configuration_changes

@@ -8,13 +8,13 @@ import random
 from hashlib import blake2b
 from typing import Any, Final
 
-from actors.gateway.auth.authentication import Authenticator
 from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.auth.simple_tokens import SimpleTokens
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.rpc_table import METHODS
 from actors.runtime.actor import Actor, Source
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import auth_pb2 as auth

@@ -8,7 +8,7 @@ import random
 from dataclasses import replace
 from typing import Any, Final
 
-from config.settings import ClusterConfig, LeasesConfig
+from config.cluster_settings import ClusterConfig, LeasesConfig
 from storage.cluster_state.lease_store import leases_from
 from storage.mvcc.record_format import KV, key_value_bytes
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes, count_fenced_writes

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.runtime.actor import Actor
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import NO_MEMBER
 from raft.membership import configuration_changes

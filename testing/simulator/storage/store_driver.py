@@ -37,7 +37,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import ClusterId, Entry, EntryKind, Incarnation, Index, MemberId, Revision, Term
 from storage.engine.engine import Engine
-from storage.mvcc.commands import Result
+from storage.mvcc.apply_commands import Result
 from storage.mvcc.early_put_replies import can_reply_early, early_put_results
 from storage.mvcc.key_writer import PENDING_BYTES_MAX
 from storage.mvcc.mvcc_store import MvccStore
@@ -53,7 +53,7 @@ from storage.mvcc.record_format import (
     lease_key,
 )
 from storage.mvcc.response_bytes import header_prefix
-from storage.v2.v2_commands import V2Response, unpack_v2_response
+from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 
 CLUSTER: Final = ClusterId(0x5EED)
 MEMBER: Final = MemberId(0xA1)

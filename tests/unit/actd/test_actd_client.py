@@ -36,7 +36,7 @@ from actd import (
 from actd.connection import connection_state
 from actd.txn import TxnParts
 from actors.gateway import gateway_loop
-from config.cluster_file import load_config
+from config.read_cluster_file import load_config
 from protocol.errors import ErrorCode
 from protocol.types import ClusterId
 

@@ -11,8 +11,8 @@ from actors.applier.applied_reports import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.applier.applier_actor import ApplierActor
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
+from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, LimitsConfig, StorageConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.message import Message

@@ -14,7 +14,7 @@ from clusters import accessible_to_others
 from structlog.testing import capture_logs
 
 from actors.supervisor.data_directory import DataDirectory
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused
 from storage.engine.posix_disk import PosixDisk
 from storage.wal.write_ahead_log import Wal, WalOwner
@@ -23,7 +23,7 @@ INHERITED = """
 import os, sys
 from pathlib import Path
 from actors.supervisor.data_directory import DataDirectory
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 
 directory = DataDirectory(Path(sys.argv[1]), ClusterConfig.model_validate_json(sys.argv[2]), "n1")
 directory.open()

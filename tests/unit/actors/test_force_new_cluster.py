@@ -4,7 +4,7 @@ from pathlib import Path
 
 from actors.supervisor.data_directory import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, Term
 from raft.membership.configuration import Configuration
 from storage.engine.posix_disk import PosixDisk

@@ -14,9 +14,9 @@ from actors.links.push_socket import PushSocket
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.joining_node import JoinedCluster, ask_members
 from actors.supervisor.child_process import run_in_child_process
-from actors.tls.make_certificates import issue
 from actors.tls.peer_tls import PeerTls
-from config.socket_security import PeerTlsConfig
+from actors.tls.x509_builder import issue
+from config.tls_and_curve_settings import PeerTlsConfig
 from protocol import codec
 from protocol.errors import StartRefused
 from protocol.messages import peer

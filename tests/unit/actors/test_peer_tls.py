@@ -15,12 +15,12 @@ from clusters import free_ports, wait_until
 from actors.links.links import PeerLinks, PeerListener
 from actors.links.pull_socket import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls import handshake_thread
-from actors.tls.make_certificates import issue
+from actors.tls import peer_handshake_thread
 from actors.tls.peer_tls import PeerTls, names_host
-from actors.tls.tls_socket import TlsSocket
+from actors.tls.peer_tls_socket import TlsSocket
+from actors.tls.x509_builder import issue
 from config.node_settings import NodeConfig
-from config.socket_security import PeerTlsConfig
+from config.tls_and_curve_settings import PeerTlsConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
@@ -291,7 +291,7 @@ def test_silent_strangers_do_not_keep_members_out(
     certificates: Certificates, make_pair: MakePair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Above the limit, the host with most unfinished handshakes loses its oldest one."""
-    monkeypatch.setattr(handshake_thread, "HANDSHAKES_MAX", 5)
+    monkeypatch.setattr(peer_handshake_thread, "HANDSHAKES_MAX", 5)
     config = certificates.member()
     pair = make_pair(config, config, ("tcp", "tls"))  # the link of the pair itself never connects
     with contextlib.ExitStack() as stack:

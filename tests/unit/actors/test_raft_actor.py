@@ -9,7 +9,7 @@ import pytest
 from actors.raft.raft_actor import REPLAY_LOG_INTERVAL_MS, Phase, RaftActor
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.message import Message

@@ -2,7 +2,7 @@
 
 from actors.raft.raft_metrics import Direction, SnapshotTransferMetrics, measure
 from actors.runtime.actor_metrics import ActorMetrics
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.types import MemberId, Millis
 from testing.simulator.raft_core.core_cluster import CoreCluster
 

@@ -19,7 +19,7 @@ from clusters import wait_until
 from tiny_node import SECRET
 
 from actors.supervisor.data_directory import DataDirectory, sockets_directory
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 
 pytestmark = pytest.mark.processes
 RESTART_GROUP = ("wal", "applier", "raft")

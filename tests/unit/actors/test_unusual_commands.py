@@ -12,8 +12,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from actors.applier.applier_actor import ApplierActor
 from actors.runtime.actor import Source
 from actors.runtime.effects import Halt, RunInBackground, Send
+from config.cluster_settings import ClusterConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.messages.applier_gateway import CommandsApplied, ReadsServed
 from protocol.messages.raft_applier import ApplyEntries, OpenStore, OwnLeadershipChanged, ServeReads

@@ -10,7 +10,7 @@ from actors.applier.v2_waits import V2Waits
 from protocol.log_entries.v2_command import V2Action, V2Command
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.protobuf.rpc_pb2 import PutRequest, RequestOp, TxnRequest
-from storage.v2.v2_commands import V2Response, unpack_v2_response
+from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_history import concerns
 from storage.v2.v2_json import Event
 from testing.simulator.storage.memory_engine import SimEngine

@@ -7,7 +7,7 @@ import pytest
 from actors.runtime.actor import Source
 from actors.runtime.effects import DialPeer, Effect, Halt, Send, SendPeer, UpdatePeers
 from actors.wal.wal_actor import RECOVERED_BYTES_MAX, WalActor
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.message import LocalMessage
 from protocol.messages import actor_lifecycle, raft_wal
 from protocol.messages.raft_wal import PeerReached

@@ -19,7 +19,7 @@ from actors.runtime.effects import Effect, Halt, Send, SpawnHelper
 from actors.runtime.logs import configure_logs
 from actors.runtime.process_entry_points import RESTART_GROUP, ProcessContext, Role, run_actor_loop
 from actors.supervisor.supervisor import Supervisor
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, raft_wal
 from protocol.types import Millis

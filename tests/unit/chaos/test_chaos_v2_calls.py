@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import pytest
 from histories import MadeUpHistory
 
-from actors.gateway.http.v2.v2_requests import parse_v2_request
+from actors.gateway.http.v2.v2_keys_parameters import parse_v2_request
 from protocol.log_entries.v2_command import V2Command, V2Read
 from testing.chaos.clients.requests import delete, get, put
 from testing.chaos.clients.v2_calls import (

@@ -6,7 +6,7 @@ import pytest
 
 from dashboard.health.findings import findings, full_in
 from dashboard.health.metrics_text import parse
-from dashboard.health.points import WANTED, make_point, quantile
+from dashboard.health.rates_and_latencies import WANTED, make_point, quantile
 
 BEFORE = """# HELP etcd_mvcc_put_total Puts
 etcd_mvcc_put_total 100.0

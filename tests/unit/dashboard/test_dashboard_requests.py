@@ -9,7 +9,7 @@ import pytest
 from dashboard.application import STATIC, build_app
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
 from dashboard.settings import DashboardSettings
-from dashboard.views import VIEWS
+from dashboard.view_table import VIEWS
 
 OWN = {"host": "127.0.0.1:2382"}
 SESSION = OWN | {"dashboard-session": ""}

@@ -19,8 +19,8 @@ from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
+from actors.gateway.http.cors_and_allowed_hosts import AccessRules
 from actors.gateway.http.health_checks import NodeView, grpc_samples
-from actors.gateway.http.http_access import AccessRules
 from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_direct_api import V2DirectApi
@@ -32,9 +32,9 @@ from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Meth
 from actors.runtime.actor import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt
-from actors.tls.tls_context import ServerTls
-from config.settings import LimitsConfig
-from config.socket_security import TlsConfig
+from actors.tls.contexts_and_revocation_lists import ServerTls
+from config.cluster_settings import LimitsConfig
+from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import StopActor

@@ -34,8 +34,8 @@ from actors.gateway.zmq import zmq_endpoint
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Send
+from config.cluster_settings import ClusterConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch

@@ -10,8 +10,8 @@ from actors.gateway.open_calls import join_body
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from actors.runtime.actor import Source
+from config.cluster_settings import ClusterConfig, LimitsConfig, WatchConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, LimitsConfig, WatchConfig
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft
 from protocol.node_identity import NodeIdentity

@@ -17,7 +17,7 @@ from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
 from actors.runtime.actor_metrics import ActorMetrics
 from protocol.messages.v2_waits import V2WaitAnswered
-from storage.v2.v2_commands import V2Response
+from storage.v2.v2_dispatch import V2Response
 
 TIMEOUT_S = 20
 

@@ -14,8 +14,8 @@ from http2_peer import Frame, Peer, read_frames
 from actors.gateway.grpc.grpc_encoding import frame_message
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener import client_port
-from actors.gateway.listener.file_descriptors import HELLO_BYTES_MAX, ZmqConnectionLimiter
-from config.settings import LimitsConfig
+from actors.gateway.listener.zmq_descriptor_limit import HELLO_BYTES_MAX, ZmqConnectionLimiter
+from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 
 PUT = "/etcdserverpb.KV/Put"

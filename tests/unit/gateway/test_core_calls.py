@@ -5,7 +5,8 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.gateway.open_calls import BATCH_STALL_MS, BUCKET_MS, RETRY_MS, Batch, OpenCalls, RequestBatcher
+from actors.gateway.open_calls import BUCKET_MS, OpenCalls
+from actors.gateway.request_batcher import BATCH_STALL_MS, RETRY_MS, Batch, RequestBatcher
 from protocol.errors import ErrorCode
 from protocol.types import Index, Millis
 

@@ -11,7 +11,7 @@ from zmq_sockets import Context
 
 from actors.gateway.zmq.curve_authentication import Curve, KnownKeys, check_curve, make_keys
 from actors.runtime.actor_metrics import ActorMetrics
-from config.socket_security import CurveConfig
+from config.tls_and_curve_settings import CurveConfig
 from protocol.curve_key_files import KeyFile, key_file_text, read_key_file
 from protocol.errors import ConfigError
 

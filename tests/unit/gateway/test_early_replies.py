@@ -22,7 +22,7 @@ from core_parts import (
 
 from actors.gateway.early_replies import EARLY_REPLY_BYTES_MAX, EARLY_REPLY_COMMANDS_MAX
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.open_calls import RETRY_MS
+from actors.gateway.request_batcher import RETRY_MS
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, raft_applier

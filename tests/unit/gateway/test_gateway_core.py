@@ -9,8 +9,8 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.rpc_table import METHODS, Method
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
+from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig, LimitsConfig, StorageConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import decode_batch
 from protocol.message import LocalMessage

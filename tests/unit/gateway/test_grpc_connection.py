@@ -13,7 +13,7 @@ from http2_peer import POST, Peer, frame, read_frames
 from actors.gateway.grpc.grpc_encoding import frame_message
 from actors.gateway.http.health_checks import grpc_samples
 from actors.gateway.http2 import frames as wire
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import health_pb2 as health
 from protocol.protobuf import rpc_pb2 as rpc

@@ -12,7 +12,7 @@ from http2_peer import Peer, frame, get_http2, plain, read_frames
 
 from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX
 from actors.gateway.http2 import frames as wire
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from actors.gateway.http.asgi_over_http2 import with_common_name
-from actors.gateway.http.http_access import (
+from actors.gateway.http.cors_and_allowed_hosts import (
     METRICS_PAGES,
     with_allowed_origins_and_hosts,
     with_only_pages,

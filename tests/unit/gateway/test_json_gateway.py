@@ -26,7 +26,7 @@ from actors.gateway.http.json_paths import PATHS
 from actors.gateway.http2 import frames as wire
 from actors.gateway.open_streams import HIGH_WATER_BYTES, Stream, StreamHandler, StreamMethod
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, WATCH
-from config.settings import LimitsConfig
+from config.cluster_settings import LimitsConfig
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import MemberId, Millis

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from actors.gateway.auth.credentials import Credentials
 from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, Method
-from actors.gateway.services.lease_service import KeepAlives
+from actors.gateway.services.lease_keep_alives import KeepAlives
 from protocol.errors import ErrorCode
 from protocol.types import Millis
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.maintenance.auto_compaction import HOUR_MS, PeriodicCompaction, RevisionCompaction, auto_compaction
-from config.settings import CompactionConfig
+from config.cluster_settings import CompactionConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Command, CommandKind, decode_batch
 from protocol.messages import applier_gateway, gateway_raft

@@ -21,7 +21,7 @@ from core_parts import (
 )
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.open_calls import UNANSWERED_BATCHES_MAX
+from actors.gateway.request_batcher import UNANSWERED_BATCHES_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode

@@ -13,7 +13,7 @@ from actors.gateway.siblings.shared_limits import share_of_one_gateway
 from actors.gateway.siblings.shared_tokens import SHARE_DELAY_MS, SharedTokens
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
-from config.settings import ClusterConfig, CompactionConfig
+from config.cluster_settings import ClusterConfig, CompactionConfig
 from protocol.errors import ErrorCode
 from protocol.gateway_numbers import GATEWAY_NAMES, sender_of
 from protocol.message import Message

@@ -6,7 +6,7 @@ import pytest
 from core_parts import INCARNATION, make_core, mark_caught_up
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.maintenance.snapshot_stream import BLOB_BYTES, PIECE_BYTES, STREAMS_MAX
+from actors.gateway.maintenance.snapshot_save_service import BLOB_BYTES, PIECE_BYTES, STREAMS_MAX
 from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
 from actors.gateway.rpc_table import SNAPSHOT
 from actors.runtime.actor import Source

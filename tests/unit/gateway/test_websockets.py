@@ -12,7 +12,7 @@ from stream_services import Echo
 from websocket_client import TIMEOUT_S, WebSocket
 
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME
-from actors.gateway.http.http_access import with_allowed_origins_and_hosts
+from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
 from actors.gateway.http.json_gateway import BODY_FACTOR
 from actors.gateway.http.websockets import with_websockets
 from actors.gateway.http1.http1_connection import HttpStack

@@ -8,7 +8,7 @@ import random
 from collections import deque
 from typing import Any, Final, NamedTuple
 
-from actors.applier.watch_events import EventPublisher
+from actors.applier.event_publisher import EventPublisher
 from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import WATCH
 from actors.gateway.watch.event_delivery import WatchHub

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from storage.engine.rocksdb_engine import RocksEngine

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.messages.peer import AppendEntries
 from protocol.types import MemberId, Millis

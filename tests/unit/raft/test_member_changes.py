@@ -2,7 +2,7 @@
 
 import pytest
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.messages.peer import ConfirmMembership, ForwardMemberChange, ForwardMemberChangeReply, Heartbeat

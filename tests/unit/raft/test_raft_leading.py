@@ -1,6 +1,6 @@
 """The leader: stuck disks, reads and timers, slow and failed followers, log cuts."""
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.messages.peer import AppendEntries, Heartbeat, HeartbeatReply
 from protocol.types import Index, LogPosition, MemberId, Millis, Term

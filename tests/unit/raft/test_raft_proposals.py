@@ -2,7 +2,7 @@
 
 import pytest
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.gateway_numbers import number_base
 from protocol.log_entries.command_batch import Origin, encode_batch

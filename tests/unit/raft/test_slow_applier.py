@@ -1,6 +1,6 @@
 """A follower whose applier is slower than the others."""
 
-from config.settings import RaftConfig
+from config.cluster_settings import RaftConfig
 from raft.follower import ENTRY_OVERHEAD_BYTES, LAG_FACTOR
 from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import EntryKind, Incarnation, MemberId
-from storage.cluster_state.applied_batches import WINDOW_BITS, AppliedBatches, BatchWindow, window_key
+from storage.cluster_state.batch_deduplication import WINDOW_BITS, AppliedBatches, BatchWindow, window_key
 from storage.engine.posix_disk import PosixDisk
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.store_driver import StoreDriver

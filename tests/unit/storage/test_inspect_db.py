@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from storage.engine.rocksdb_engine import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
 from tools.inspect.store import app, shown

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount

@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from storage.engine.rocksdb_engine import RocksEngine
 
 

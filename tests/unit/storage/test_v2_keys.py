@@ -38,7 +38,7 @@ from storage.mvcc.reads.read_requests import ReadJob, advance_read, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.mvcc.record_format import KV, LOG, LOG_END, log_key
 from storage.v2 import v2_listing
-from storage.v2.v2_commands import unpack_v2_response
+from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from storage.v2.v2_json import event_json

@@ -18,7 +18,7 @@ from echo_gateway import echo_gateway
 
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench import grpc_load
+from tools.bench.clients import grpc_load
 
 PUT_PATH = "/etcdserverpb.KV/Put"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import KV, KV_END, LOG, LOG_END, TRAILER_BYTES, value_of

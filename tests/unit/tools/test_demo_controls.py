@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from actors.supervisor.supervisor_link import SupervisorLink
+from config.cluster_settings import ClusterConfig
 from config.node_settings import NodeConfig
-from config.settings import ClusterConfig
 from tools.demo.breakable_links import BreakableConnection, LinkSwitches
 from tools.demo.controlled_launcher import ControlledLauncher
 from tools.launch import EXIT_REFUSED

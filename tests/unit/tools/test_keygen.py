@@ -9,9 +9,9 @@ from cryptography import x509
 from typer.testing import CliRunner, Result
 
 from actors.gateway.zmq.curve_authentication import check_curve
-from actors.tls.make_certificates import load_pair, load_revocation_list
-from actors.tls.tls_context import make_context
-from config.socket_security import CurveConfig, TlsConfig
+from actors.tls.contexts_and_revocation_lists import make_context
+from actors.tls.x509_builder import load_pair, load_revocation_list
+from config.tls_and_curve_settings import CurveConfig, TlsConfig
 from tools.keygen import app
 
 

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 from actors.supervisor.data_directory import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
+from config.cluster_settings import ClusterConfig
 from config.flags.node_from_flags import plan
 from config.flags.precedence import read_settings
-from config.settings import ClusterConfig
 from protocol.errors import StartRefused
 from protocol.log_entries.v2_command import PATH_PARTS_MAX
 from protocol.protobuf import rpc_pb2 as rpc

@@ -15,12 +15,12 @@ import typer
 
 from actors.runtime.free_memory import BEATS_BEFORE_FIRST_TRIM
 from storage.snapshots.snapshot_directories import STORE_DIR
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth import store_steps, watch_steps
 from tools.bench.growth.lone_member import LoneMember, memory_mib
 from tools.bench.growth.plots import plot_all
 from tools.bench.growth.prefill import prefill
 from tools.bench.growth.store_steps import Results, Shape
-from tools.bench.grpc_load import BenchFailed
 
 SHAPES: Final = {"keys": Shape(16, 1), "bytes": Shape(10_000, 10)}
 WATCH_SERIES: Final = ("watches", "prefix-watches")

@@ -16,7 +16,7 @@ from actors.supervisor.child_process import die_with_parent
 from actors.supervisor.stop_and_continue import state_of
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.cluster.shared_machine import free_ports
-from tools.bench.grpc_load import BenchFailed, unary
+from tools.bench.clients.grpc_load import BenchFailed, unary
 from tools.bench.loads import RANGE_PATH
 from tools.bench.targets import cpu_seconds
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from rocksdict import IngestExternalFileOptions, Rdict, SstFileWriter
 
-from config.settings import StorageConfig
+from config.cluster_settings import StorageConfig
 from protocol.types import ClusterId, MemberId, Revision
 from storage.engine.rocksdb_engine import RocksEngine, rocks_options
 from storage.mvcc.key_writer import LOG_KEY_BYTES
@@ -27,8 +27,8 @@ from storage.mvcc.record_format import (
     unpack_state,
 )
 from storage.mvcc.response_bytes import key_value_frame, mod_revision_field, value_and_lease_fields, varint
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth.store_steps import KEY, RANDOM_BYTES, TXN_PUTS, Shape
-from tools.bench.grpc_load import BenchFailed
 
 FILE_BYTES: Final = 64 << 20
 """The size of the files that RocksDB makes in a store."""

@@ -11,9 +11,9 @@ import grpc
 import uvloop
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench import grpc_load
+from tools.bench.clients import grpc_load
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth.lone_member import MIB, LoneMember
-from tools.bench.grpc_load import BenchFailed
 from tools.bench.loads import PUT_PATH, RANGE_PATH
 
 Results = dict[str, float]

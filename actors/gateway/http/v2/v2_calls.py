@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from actors.gateway.auth.authorization import RequiredAccess
 from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.identity_from_credentials import RequiredAccess
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME, Receive
 from actors.gateway.http.http_calls import call_core

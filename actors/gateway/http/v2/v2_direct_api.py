@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from actors.gateway.http.http_access import AccessRules
+from actors.gateway.http.cors_and_allowed_hosts import AccessRules
 from actors.gateway.http.v2.v2_calls import CallRefused, V2Calls, certificate_credentials
 from actors.gateway.http.v2.v2_key_calls import (
     is_write_of_guest,
@@ -18,7 +18,7 @@ from actors.gateway.http.v2.v2_key_calls import (
     store_call,
     store_response,
 )
-from actors.gateway.http.v2.v2_requests import METHODS, V2_KEYS, V2Wait, clean_path, form_of, parse_v2_request
+from actors.gateway.http.v2.v2_keys_parameters import METHODS, V2_KEYS, V2Wait, clean_path, form_of, parse_v2_request
 from actors.gateway.http1.http1_messages import Fields, Http1Request
 from actors.gateway.http1.http1_protocol import Respond
 from actors.gateway.open_calls import Body, join_body

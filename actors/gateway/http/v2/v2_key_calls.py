@@ -4,14 +4,14 @@ from typing import Final
 
 from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.http.v2.v2_calls import CallRefused, v2_method
-from actors.gateway.http.v2.v2_requests import V2Request, V2Wait
+from actors.gateway.http.v2.v2_keys_parameters import V2Request, V2Wait
 from actors.gateway.http1.http1_messages import Fields
 from actors.gateway.rpc_table import Method, Route
 from protocol.errors import WIRE_ERRORS
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.log_entries.v2_command import V2_REMOVALS, V2Command, encode_v2_command, encode_v2_read
 from protocol.v2_errors import V2Error, V2ErrorCode
-from storage.v2.v2_commands import V2Response, unpack_v2_response
+from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_json import error_json, without_nodes
 
 _WRITE: Final = v2_method("write", Route.COMMAND, CommandKind.V2, quota=True)

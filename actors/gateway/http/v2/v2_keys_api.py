@@ -33,7 +33,7 @@ from actors.gateway.http.v2.v2_key_calls import (
     store_call,
     store_response,
 )
-from actors.gateway.http.v2.v2_requests import (
+from actors.gateway.http.v2.v2_keys_parameters import (
     METHODS,
     V2_KEYS,
     V2Request,
@@ -51,7 +51,7 @@ from protocol.log_entries.command_batch import ReadKind
 from protocol.log_entries.v2_command import V2Read, encode_v2_read
 from protocol.types import ClusterId
 from protocol.v2_errors import V2Error, V2ErrorCode
-from storage.v2.v2_commands import V2Response, unpack_v2_response
+from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 
 _TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff")]
 _HTML: Final = (b"content-type", b"text/html; charset=utf-8")

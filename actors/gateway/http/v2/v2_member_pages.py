@@ -5,7 +5,14 @@ from typing import Any
 
 from starlette.responses import PlainTextResponse, Response
 
-from actors.gateway.http.v2.v2_pages import MethodNotAllowed, PageError, PageRequest, ServePage, invalid_json, json_page
+from actors.gateway.http.v2.v2_page_helpers import (
+    MethodNotAllowed,
+    PageError,
+    PageRequest,
+    ServePage,
+    invalid_json,
+    json_page,
+)
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.membership import MemberView
 from protocol.protobuf import rpc_pb2 as rpc

@@ -9,9 +9,9 @@ from actors.gateway.http.v2.v2_auth_pages import serve_auth
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_index_page import serve_index
 from actors.gateway.http.v2.v2_keys_api import V2KeysApi
+from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
 from actors.gateway.http.v2.v2_member_pages import serve_machines, serve_members
-from actors.gateway.http.v2.v2_pages import V2Page
-from actors.gateway.http.v2.v2_requests import V2_KEYS
+from actors.gateway.http.v2.v2_page_helpers import V2Page
 from actors.gateway.http.v2.v2_stats_pages import serve_stats
 from protocol.types import ClusterId
 

@@ -10,10 +10,10 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from actors.gateway.http.health_checks import NodeView
-from actors.gateway.http.v2.v2_pages import PageError, PageRequest, ServePage, json_text, not_found
+from actors.gateway.http.v2.v2_page_helpers import PageError, PageRequest, ServePage, json_text, not_found
 from protocol.log_entries.v2_command import V2Action
 from protocol.types import NO_MEMBER
-from storage.v2.v2_commands import EXPIRES_METRIC, read_metric, write_metric
+from storage.v2.v2_dispatch import EXPIRES_METRIC, read_metric, write_metric
 
 _WRITES: Final = {
     "sets": V2Action.SET,

@@ -1,6 +1,7 @@
 """Settings for TLS (gRPC and HTTP clients, other members) and CURVE (ZeroMQ clients), as immutable models.
 
-`actors.tls.tls_context` and `actors.gateway.zmq.curve_authentication` read the files that are named here.
+`actors.tls.contexts_and_revocation_lists` and `actors.gateway.zmq.curve_authentication` read the
+files that are named here.
 
 Invariant: every `TlsConfig` names only versions and cipher suites that OpenSSL supports.
 """

@@ -9,8 +9,18 @@ import time
 from typing import Final, cast
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench import grpc_load
-from tools.bench.grpc_load import ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PING, SETTINGS, BenchFailed, frame
+from tools.bench.clients import grpc_load
+from tools.bench.clients.grpc_load import (
+    ACK,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    PING,
+    SETTINGS,
+    BenchFailed,
+    frame,
+)
 
 CONNECTIONS: Final = 100
 POLL_S: Final = 0.02

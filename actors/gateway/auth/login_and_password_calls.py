@@ -13,17 +13,18 @@ from typing import NamedTuple, Protocol
 
 import msgpack
 
-from actors.gateway.auth.authorization import Authorization
+from actors.gateway.auth.bcrypt_passwords import BcryptPasswords, Passwords
 from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.identity_from_credentials import Authorization
 from actors.gateway.auth.password_workers import PasswordWorkers
-from actors.gateway.auth.passwords import BcryptPasswords, Passwords
 from actors.gateway.auth.simple_tokens import SimpleTokens, Tokens
 from actors.gateway.core_interface import CallHandler, PendingCall
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
-from actors.gateway.open_calls import Body, RequestBatcher, join_body
+from actors.gateway.open_calls import Body, join_body
+from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import PERMIT_ROOT, PERMIT_WATCH, Method
 from config.auth_token_option import SIMPLE
-from config.settings import AuthConfig
+from config.cluster_settings import AuthConfig
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import Identity, TokenAssignment, encode_token_assignment
 from protocol.log_entries.command_batch import CommandKind, ReadKind

@@ -8,10 +8,7 @@ from typing import Final
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from config.dashboard_section import DashboardConfig
-from config.node_settings import NodeConfig
-from config.setting_errors import describe, errors_of
-from config.settings import (
+from config.cluster_settings import (
     AuthConfig,
     ClusterConfig,
     CompactionConfig,
@@ -24,7 +21,10 @@ from config.settings import (
     SupervisionConfig,
     WatchConfig,
 )
-from config.socket_security import CurveConfig, PeerTlsConfig, TlsConfig
+from config.dashboard_section import DashboardConfig
+from config.node_settings import NodeConfig
+from config.setting_errors import describe, errors_of
+from config.tls_and_curve_settings import CurveConfig, PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
 
 

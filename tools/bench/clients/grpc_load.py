@@ -288,7 +288,7 @@ def request_bodies(method: str, keys: list[bytes], value_bytes: int) -> list[byt
 
 
 def main() -> int:
-    """`python -m tools.bench.grpc_load ADDRESS METHOD CONNECTIONS INFLIGHT TOTAL KEYS VALUE_BYTES`: varied keys."""
+    """Run a load with varied keys. Arguments: ADDRESS METHOD CONNECTIONS INFLIGHT TOTAL KEYS VALUE_BYTES."""
     import uvloop
 
     address, method = sys.argv[1:3]

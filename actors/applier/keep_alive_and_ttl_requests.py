@@ -1,14 +1,14 @@
 """Lease requests: connect the lessor with the store, with raft and with client requests.
 
-The rules of expiry are in `actors.applier.lease_timers`.
+The rules of expiry are in `actors.applier.lease_expiry`.
 Invariant: the lessor receives every lease change in log order, from the first entry of the leader's term on.
 """
 
 from google.protobuf.message import DecodeError
 
-from actors.applier.lease_timers import Lessor
+from actors.applier.lease_expiry import Lessor
 from actors.runtime.effects import Effect, Log, Send
-from config.settings import ClusterConfig
+from config.cluster_settings import ClusterConfig
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import NO_IDENTITY, decode_with_identity
 from protocol.log_entries.command_batch import ReadKind, decode_batch
@@ -28,7 +28,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import Entry, EntryKind, Millis
 from storage.cluster_state.lease_store import attached_keys
-from storage.mvcc.commands import Result
+from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 
 _RETRY: Result = (int(ErrorCode.NOT_LEADER), b"")

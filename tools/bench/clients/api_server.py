@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from testing.chaos.cluster.shared_machine import free_ports
-from tools.bench.grpc_load import BenchFailed
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.targets import START_TIMEOUT_S, Target
 
 TOKEN: Final = "bench"  # noqa: S105 - `go_client/kubernetes_loads.go` sends it

@@ -15,7 +15,7 @@ from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.reads.range_read import Slices, View, check_revision_in_txn, range_slices
 from storage.mvcc.response_bytes import inner_header_bytes, varint
-from storage.mvcc.txn_compares import SCANNED_PAIRS_MIN, Compares
+from storage.mvcc.txns.txn_compares import SCANNED_PAIRS_MIN, Compares
 from storage.mvcc.unwritten_changes import Reader
 
 RANGES_SECONDS_MAX: Final = 10.0

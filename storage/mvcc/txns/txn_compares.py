@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import Compare, TxnRequest
-from storage.mvcc.compares_in_one_pass import RangeCompare, evaluate_together
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.record_format import KV, create_revision_and_version, lease_of, request_bounds, trailer, value_of
+from storage.mvcc.txns.compares_in_one_pass import RangeCompare, evaluate_together
 from storage.mvcc.unwritten_changes import Reader
 
 SCANNED_PAIRS_MIN: Final = 20_000

@@ -22,7 +22,7 @@ from collections import deque
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from config.settings import LeasesConfig
+from config.cluster_settings import LeasesConfig
 from protocol.log_entries.lease_upkeep import UPKEEP_ITEMS_MAX, GrantedLease, LeaseUpkeep, RemainingTtl
 from protocol.types import Index, LeaseId, Millis, Term
 from storage.cluster_state.lease_store import attached_count, lease_record, leases_from

@@ -1,59 +1,20 @@
-"""Completes LeaseGrant requests, and serves keep-alive streams.
-
-The id of a new lease and its minimum TTL are set before the proposal, because applying an entry must be deterministic
-and independent of each node's configuration. The leader's lessor decides when a lease expires.
-Invariant: a data directory never generates the same lease id twice, also after restarts.
-"""
+"""Serves keep-alive streams. The leader's lessor answers them, and decides when a lease expires."""
 
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from hashlib import blake2b
 from typing import Final
 
 from actors.gateway.internal_requests import SubmitRequest
-from actors.gateway.open_calls import RequestBatcher
 from actors.gateway.open_streams import Stream, StreamHandler
+from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import KEEP_ALIVE
-from config.settings import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import LeaseRequestsAnswered
-from protocol.node_identity import NodeIdentity
-from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 
 KEEP_ALIVES_OPEN_MAX: Final = 10_000
 """Limit of unanswered keep-alives of one stream."""
-_ID_MASK: Final = (1 << 63) - 1
-
-
-def lease_ttl_s_min(config: RaftConfig) -> int:
-    """Return etcd's minimum: one and a half election timeouts, rounded up to whole seconds."""
-    return -(-3 * config.election_timeout_ms // 2000)
-
-
-class LeaseGrants:
-    """Adds an id to grants without one, and raises a TTL that is too short (etcd-semantics, rule 45)."""
-
-    def __init__(self, identity: NodeIdentity, config: RaftConfig) -> None:
-        self.ttl_s_min: Final = lease_ttl_s_min(config)
-        self._id_seed = f"{identity.cluster:x}/{identity.member:x}/{identity.store:x}/{identity.incarnation:x}"
-        self._count = 0
-
-    def complete(self, body: bytes) -> bytes:
-        """Return the grant to propose; it is `body` itself if that is complete."""
-        request = rpc.LeaseGrantRequest.FromString(body)
-        if request.ID and self.ttl_s_min <= request.TTL:
-            return body
-        request.TTL = max(request.TTL, self.ttl_s_min)
-        while not request.ID:
-            request.ID = self._next_id()
-        return request.SerializeToString()
-
-    def _next_id(self) -> int:
-        self._count += 1
-        digest = blake2b(f"{self._id_seed}/{self._count}".encode(), digest_size=8).digest()
-        return int.from_bytes(digest, "big") & _ID_MASK
 
 
 class KeepAlives:

@@ -6,6 +6,6 @@ from dashboard.clients import clients_pages
 from dashboard.health import health_pages
 from dashboard.keys import keys_pages
 from dashboard.raft import raft_pages
-from dashboard.view import View
+from dashboard.view_definition import View
 
 VIEWS: Final[tuple[View, ...]] = (raft_pages.VIEW, keys_pages.VIEW, clients_pages.VIEW, health_pages.VIEW)

@@ -22,7 +22,7 @@ import structlog
 
 from actors.links.connection import Connection
 from actors.links.pull_socket import ACCEPT_PAUSE_S
-from actors.tls.tls_socket import HANDSHAKE_READ_BYTES, TlsSocket
+from actors.tls.peer_tls_socket import HANDSHAKE_READ_BYTES, TlsSocket
 
 HANDSHAKES_MAX: Final = 64
 HANDSHAKE_S_MAX: Final = 5.0

@@ -1,7 +1,7 @@
 """A load from one Python process over ZeroMQ: an `AsyncClient` with one worker per call in flight.
 
-`tools.bench` starts `python -m tools.bench.zmq_load ENDPOINT LOAD INFLIGHT REQUESTS` as its own process. It prints the
-result as JSON.
+`tools.bench` starts `python -m tools.bench.clients.zmq_load ENDPOINT LOAD INFLIGHT REQUESTS` as its own process.
+It prints the result as JSON.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import uvloop
 
 from actd import AsyncClient
-from tools.bench.grpc_load import sequence_of_keys
+from tools.bench.clients.grpc_load import sequence_of_keys
 from tools.bench.load_table import Case
 from tools.bench.loads import KEY, KEYS_VARIED, VALUE_BYTES
 

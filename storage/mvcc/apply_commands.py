@@ -30,7 +30,7 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
-from storage.auth.auth_requests import AUTH_COMMANDS
+from storage.auth.auth_dispatch import AUTH_COMMANDS
 from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks
 from storage.cluster_state.alarms import AlarmStore
@@ -39,7 +39,6 @@ from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChange
 from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine import Engine
-from storage.mvcc.guarded_put import guarded_put, guarded_put_response
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
@@ -51,8 +50,9 @@ from storage.mvcc.response_bytes import (
     value_and_lease_fields,
     varint,
 )
-from storage.mvcc.txn import TxnRun, check_path, choose, has_put
-from storage.v2.v2_commands import V2Commands
+from storage.mvcc.txns.guarded_put import guarded_put, guarded_put_response
+from storage.mvcc.txns.txn import TxnRun, check_path, choose, has_put
+from storage.v2.v2_dispatch import V2Commands
 
 Result = tuple[int, bytes]
 """An `ErrorCode` and, with OK, the complete response."""

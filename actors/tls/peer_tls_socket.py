@@ -1,6 +1,6 @@
 """`TlsSocket`, a connection between members whose data is encrypted, without an event loop.
 
-It has the interface `actors.links.connection.Connection`. `actors.tls.client_tls` does the same for asyncio.
+It has the interface `actors.links.connection.Connection`. `actors.tls.client_port_handshake` does the same for asyncio.
 Invariant: all data that has arrived is decrypted and returned in one call, because epoll signals only the arrival.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from actors.tls.tls_context import Certificate
+from actors.tls.certificate_names import Certificate
 
 HANDSHAKE_READ_BYTES: Final = 16 * 1024
 RECORD_BYTES_MAX: Final = 17 * 1024

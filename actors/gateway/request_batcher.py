@@ -1,0 +1,226 @@
+"""Queues of calls, and the batches in which they travel to raft and the applier."""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from actors.gateway.open_calls import Body, OpenCalls
+from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind
+from protocol.types import Index, Millis, Revision
+
+CLOSED_CALLS_MAX: Final = 64
+"""A queue is cleaned when it has more than this and twice the number of open calls."""
+BATCH_STALL_MS: Final = 50
+"""A full batcher sends again when it has received no answer for this time, because its batches may be lost."""
+UNANSWERED_BATCHES_MAX: Final = 128
+"""A stalled batcher sends no more than this many batches without an answer: the receiver may only be slow."""
+RETRY_MS: Final = 20
+"""Pause before a refused request is sent again."""
+
+
+class Batch:
+    """Calls that are sent in one message. `left` counts those without an answer."""
+
+    __slots__ = ("applied", "has_answers", "ids", "kinds_and_bodies", "left", "pieces", "revision", "sent_at")
+
+    def __init__(self, ids: list[int], kinds_and_bodies: list[int | bytes], applied: Index, now: Millis) -> None:
+        self.ids = ids
+        self.kinds_and_bodies = kinds_and_bodies
+        self.applied = applied
+        """The newest entry whose effects clients had seen when the batch was sent."""
+        self.revision = Revision(0)
+        """The store's revision at `applied` if the batch can be answered at commit, else 0 (`early_replies`)."""
+        self.left = len(ids)
+        self.pieces: dict[int, list[bytes]] = {}
+        """The received pieces of large answers, by the call's position in the batch."""
+        self.has_answers = False
+        self.sent_at = now
+
+    def complete(self, position: int, last: bytes) -> Body:
+        """Return a whole answer, given its last (usually only) piece."""
+        ahead = self.pieces.pop(position, None)
+        return last if ahead is None else (*ahead, last)
+
+
+class RequestBatcher:
+    """A queue of calls of one kind, and the batches of it that are in flight.
+
+    The number of batches in flight is limited: meanwhile calls queue up, and the next batch is larger. There are two
+    limits, so that a few slow answers of a batch do not delay the next one: `unanswered_max` for batches without any
+    answer, and `inflight_max` for all.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        unanswered_max: int,
+        inflight_max: int,
+        *,
+        delays_small_batches: bool = False,
+        as_user: int = ReadKind.AS_USER,
+    ) -> None:
+        """Create an empty queue.
+
+        Args:
+            name: for messages of failed checks.
+            unanswered_max: batches in flight of which no call is answered.
+            inflight_max: batches in flight.
+            delays_small_batches: send nothing while fewer calls wait than are in flight. Each batch costs every process
+                of every node a turn, so fewer and larger ones give more throughput. A single client never waits.
+            as_user: the kind that wraps a request with the identity of its user.
+        """
+        self.name = name
+        self.as_user = int(as_user)
+        """The kind that wraps a request with the identity of its user; 0 if these requests have none."""
+        self.queue: deque[tuple[int, int, bytes]] = deque()
+        self.inflight: dict[int, Batch] = {}
+        self.paused_until: Millis | None = None
+        """Send nothing before this time, because a batch was refused."""
+        self.due: Millis | None = None
+        """When to try again to send what waits."""
+        self._unanswered_max = unanswered_max
+        self._inflight_max = inflight_max
+        self._delays_small_batches = delays_small_batches
+        self._unanswered = 0
+        self._unanswered_calls = 0
+        self._progress_at = Millis(0)
+
+    @property
+    def full(self) -> bool:
+        """Whether one of the limits of batches in flight is reached."""
+        return self._unanswered >= self._unanswered_max or len(self.inflight) >= self._inflight_max
+
+    @property
+    def is_delaying(self) -> bool:
+        """Whether the queue waits for more calls; read once a turn, so that a second batch can follow a full one."""
+        return self._delays_small_batches and len(self.queue) < self._unanswered_calls
+
+    def can_send(self, now: Millis) -> bool:
+        """Return whether another batch can be sent now."""
+        return not self.full or (self._unanswered < UNANSWERED_BATCHES_MAX and self.is_stalled(now))
+
+    def is_stalled(self, now: Millis) -> bool:
+        """Return whether no answer has come for `BATCH_STALL_MS`, so that the batches in flight may be lost."""
+        return now - self._progress_at >= BATCH_STALL_MS
+
+    def stalls_at(self, now: Millis) -> Millis | None:
+        """Return when a full batcher sends again without an answer, or None if it needs an answer first."""
+        if self._unanswered >= UNANSWERED_BATCHES_MAX:
+            return None
+        return Millis(max(self._progress_at + BATCH_STALL_MS, now + 1))
+
+    def pause(self, now: Millis) -> None:
+        """Send nothing for `RETRY_MS`, because a request was refused."""
+        self.paused_until = Millis(now + RETRY_MS)
+
+    def resume(self, now: Millis) -> bool:
+        """End a pause that is over; return whether no pause is left."""
+        if self.paused_until is None:
+            return True
+        if now < self.paused_until:
+            return False
+        self.paused_until = None
+        return True
+
+    def wake(self, now: Millis, calls: OpenCalls) -> None:
+        """Clear timers that are due, and remove closed calls from a queue with many of them.
+
+        Without a leader nothing is sent, and calls that clients have given up would accumulate.
+        """
+        self.resume(now)
+        if self.due is not None and self.due <= now:
+            self.due = None
+        if len(self.queue) > 2 * len(calls) + CLOSED_CALLS_MAX:
+            self.queue = deque([waiting for waiting in self.queue if calls.is_open(waiting[0])])
+
+    def take(self, is_open: Callable[[int], bool]) -> tuple[list[int], list[int | bytes], int]:
+        """Take the next batch from the queue; return the ids of its calls, their kinds and bodies, and its bytes."""
+        ids: list[int] = []
+        kinds_and_bodies: list[int | bytes] = []
+        size = 0
+        queue = self.queue
+        while queue and len(ids) < COMMANDS_PER_BATCH_MAX:
+            call_id, kind, body = queue[0]
+            if ids and size + len(body) > BATCH_BYTES_MAX:
+                break
+            queue.popleft()
+            if is_open(call_id):
+                ids.append(call_id)
+                kinds_and_bodies.append(kind)
+                kinds_and_bodies.append(body)
+                size += len(body)
+        return ids, kinds_and_bodies, size
+
+    def sent(self, batch_number: int, batch: Batch) -> None:
+        """Add a batch that is being sent."""
+        self.inflight[batch_number] = batch
+        self._unanswered += 1
+        self._unanswered_calls += len(batch.ids)
+        self._progress_at = batch.sent_at
+
+    def progressed(self, batch: Batch, now: Millis) -> None:
+        """Note that answers of a batch have arrived."""
+        self._progress_at = now
+        if not batch.has_answers:
+            batch.has_answers = True
+            self._unanswered -= 1
+            self._unanswered_calls -= len(batch.ids)
+
+    def done(self, batch_number: int) -> Batch | None:
+        """Remove and return a batch, or return None if it is not in flight."""
+        batch = self.inflight.pop(batch_number, None)
+        if batch is not None and not batch.has_answers:
+            self._unanswered -= 1
+            self._unanswered_calls -= len(batch.ids)
+        return batch
+
+    def requeue_all(self, is_open: Callable[[int], bool]) -> None:
+        """Put all open calls of all batches back at the head of the queue."""
+        for batch_number in list(self.inflight):
+            self.requeue(batch_number, None, is_open)
+
+    def requeue(self, batch_number: int, positions: list[int] | None, is_open: Callable[[int], bool]) -> None:
+        """Put the open calls of a batch back at the head of the queue; `positions` None means all of them."""
+        batch = self.inflight.get(batch_number)
+        if batch is None:
+            return
+        wanted = range(len(batch.ids)) if positions is None else positions
+        for position in reversed(wanted):
+            call_id = batch.ids[position]
+            if is_open(call_id):
+                kind, body = batch.kinds_and_bodies[2 * position], batch.kinds_and_bodies[2 * position + 1]
+                assert isinstance(kind, int), "kinds and bodies alternate"
+                assert isinstance(body, bytes), "kinds and bodies alternate"
+                self.queue.appendleft((call_id, kind, body))
+        batch.left -= len(wanted)
+        if batch.left <= 0:
+            self.done(batch_number)
+
+    def forget_abandoned(self, is_open: Callable[[int], bool]) -> None:
+        """Remove batches without an open call: they may be lost, and would count against the limits until a restart."""
+        for batch_number in list(self.inflight):
+            if not any(map(is_open, self.inflight[batch_number].ids)):
+                self.done(batch_number)
+
+    def check(self) -> None:
+        """Assert that the counters are right."""
+        unanswered = sum(not batch.has_answers for batch in self.inflight.values())
+        assert unanswered == self._unanswered, (
+            f"{self.name}: {self._unanswered} batches without answers counted, {unanswered} are"
+        )
+        calls = sum(len(batch.ids) for batch in self.inflight.values() if not batch.has_answers)
+        assert calls == self._unanswered_calls, (
+            f"{self.name}: {self._unanswered_calls} calls counted, {calls} in flight"
+        )
+
+
+def check_no_call_is_lost(open_calls: list[int], batchers: Iterable[RequestBatcher], held: Iterable[int]) -> None:
+    """Assert that each open call is in one of `batchers` or in `held`, and that the batchers' counters are right."""
+    placed = dict.fromkeys(held)
+    for batcher in batchers:
+        batcher.check()
+        placed.update((call_id, None) for call_id, _, _ in batcher.queue)
+        for batch in batcher.inflight.values():
+            placed.update((call_id, None) for call_id in batch.ids)
+    lost = [call_id for call_id in open_calls if call_id not in placed]
+    assert not lost, f"open calls that nothing will answer: {lost[:10]}"

@@ -1,0 +1,1 @@
+"""Txns: their compares, their operations, and the short way for those of Kubernetes."""

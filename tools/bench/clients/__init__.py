@@ -1,0 +1,1 @@
+"""The clients that make the loads of the benchmarks."""
