@@ -30,7 +30,13 @@ from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.log_entries.command_batch import decode_batch
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
-from protocol.messages.applier_gateway import CommandAnswered, CommandsApplied, PiecesConsumed, ReadsServed
+from protocol.messages.applier_gateway import (
+    CommandAnswered,
+    CommandsApplied,
+    PiecesConsumed,
+    ReadsServed,
+    ReadsUnconfirmed,
+)
 from protocol.messages.early_replies import AwaitEntry
 from protocol.messages.event_subscription import SubscribeEvents
 from protocol.messages.maintenance import TableDefragmented
@@ -41,6 +47,7 @@ from protocol.messages.raft_applier import (
     OwnLeadershipChanged,
     ServeLeaseRequests,
     ServeReads,
+    ServeUnconfirmedReads,
     StoreFlushed,
     StoreOpened,
     UpkeepRefused,
@@ -118,6 +125,7 @@ class ApplierActor:
         self._handlers: dict[str, Callable[..., list[Effect]]] = {
             "ApplyEntries": self._on_apply_entries,
             "ServeReads": self._on_serve_reads,
+            "ServeUnconfirmedReads": self._on_serve_reads,
             "AwaitEntry": self._on_await_entry,
             "RequestBarrier": self._on_request_barrier,
             "PiecesConsumed": self._on_pieces_consumed,
@@ -343,6 +351,10 @@ class ApplierActor:
 
     def _on_serve_reads(self, message: ServeReads) -> list[Effect]:
         origin, commands = decode_batch(message.data)
+        effects: list[Effect] = []
+        if type(message) is ServeUnconfirmedReads:
+            unconfirmed = ReadsUnconfirmed.make(incarnation=origin.incarnation, batch_number=message.batch_number)
+            effects.append(Send(sender_of(message.batch_number), unconfirmed))
         store = self.store
         if store is None:
             results = tuple((position, int(ErrorCode.UNHEALTHY), b"") for position in range(len(commands)))
@@ -353,10 +365,10 @@ class ApplierActor:
                 applied=Index(0),
                 revision=Revision(0),
             )
-            return [Send(sender_of(message.batch_number), nothing)]
+            return [*effects, Send(sender_of(message.batch_number), nothing)]
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
-        effects = self._reads.serve(store, (origin.incarnation, message.batch_number), commands, self._status_fields())
+        effects += self._reads.serve(store, (origin.incarnation, message.batch_number), commands, self._status_fields())
         gateway = gateway_of(message.batch_number)
         if origin.incarnation != self._auth_known_to[gateway]:
             self._auth_known_to[gateway] = origin.incarnation

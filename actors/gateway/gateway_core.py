@@ -19,6 +19,7 @@ from actors.gateway.maintenance.snapshot_save_service import SnapshotService
 from actors.gateway.open_calls import Body, OpenCalls, ResponseStep, join_body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.proposed_batches import ProposedBatches
+from actors.gateway.read_batches import ReadBatches
 from actors.gateway.readiness_after_start import CatchUp
 from actors.gateway.request_batcher import Batch, RequestBatcher, check_no_call_is_lost
 from actors.gateway.request_timeouts import LONG_TIMEOUTS_MS, REQUEST_TIMEOUT_BASE_MS
@@ -65,8 +66,6 @@ from storage.mvcc.response_bytes import header_bytes, plain_put
 
 CONSUMED_REPORT_BYTES: Final = 4 * 1024 * 1024
 """The gateways of a node together acknowledge the pieces of large answers to the applier in steps of this size."""
-SLOW_READ_MS: Final = 500
-"""A linearizable read that waits longer for its index counts as slow."""
 _PENDING: Final = (int(ErrorCode.PENDING), b"")
 
 
@@ -144,10 +143,14 @@ class GatewayCore:
         self.handlers = self._make_handlers()
 
     def _make_handlers(self) -> dict[str, Callable[[Any, Millis], None]]:
+        incarnation = self.identity.incarnation
+        reads = ReadBatches(incarnation, self._reads, self._local_reads, self.answer, self._publish, self.metrics)
         return {
             "CommandsApplied": self._on_commands_applied,
             "BatchCommitted": self._early_replies.on_committed,
-            "ReadsServed": self._on_reads_served,
+            "ReadsServed": reads.on_served,
+            "ReadsUnconfirmed": reads.on_unconfirmed,
+            "ReadsConfirmed": reads.on_confirmed,
             "LeadershipChanged": self._on_leadership_changed,
             "ProposalRefused": self._proposed.on_refused,
             "ReadsRefused": partial(self._on_refused, self._reads),
@@ -488,22 +491,6 @@ class GatewayCore:
                 batcher.progressed(batch, now)
                 if self._calls.is_open(batch.ids[message.position]):
                     batch.pieces.setdefault(message.position, []).append(message.piece)
-
-    def _on_reads_served(self, message: applier_gateway.ReadsServed, now: Millis) -> None:
-        batcher = self._reads if message.batch_number in self._reads.inflight else self._local_reads
-        batch = batcher.inflight.get(message.batch_number)
-        if batch is None or message.incarnation != self.identity.incarnation:
-            return
-        self._publish(message.applied, message.revision)
-        pieces = batch.pieces
-        for position, code, body in message.results:
-            self.answer(batch.ids[position], code, batch.complete(position, body) if pieces else body)
-        batch.left -= len(message.results)
-        if not batch.has_answers and batcher is self._reads and now - batch.sent_at > SLOW_READ_MS:
-            self.metrics.count("etcd_server_slow_read_indexes_total", len(batch.ids))
-        batcher.progressed(batch, now)
-        if batch.left <= 0:
-            batcher.done(message.batch_number)
 
     def _publish(self, applied: Index, revision: Revision) -> None:
         """Make this the state that clients see, unless they have seen a newer one; early replies build on it."""

@@ -6,6 +6,7 @@ from typing import Final
 
 from actors.gateway.open_calls import Body, OpenCalls
 from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind
+from protocol.messages.applier_gateway import ReadsServed
 from protocol.types import Index, Millis, Revision
 
 CLOSED_CALLS_MAX: Final = 64
@@ -21,7 +22,18 @@ RETRY_MS: Final = 20
 class Batch:
     """Calls that are sent in one message. `left` counts those without an answer."""
 
-    __slots__ = ("applied", "has_answers", "ids", "kinds_and_bodies", "left", "pieces", "revision", "sent_at")
+    __slots__ = (
+        "applied",
+        "has_answers",
+        "ids",
+        "is_confirmed",
+        "kinds_and_bodies",
+        "left",
+        "pieces",
+        "revision",
+        "sent_at",
+        "unconfirmed_answers",
+    )
 
     def __init__(self, ids: list[int], kinds_and_bodies: list[int | bytes], applied: Index, now: Millis) -> None:
         self.ids = ids
@@ -35,6 +47,9 @@ class Batch:
         """The received pieces of large answers, by the call's position in the batch."""
         self.has_answers = False
         self.sent_at = now
+        self.unconfirmed_answers: list[ReadsServed] | None = None
+        """A list while answers to reads must wait for `ReadsConfirmed` (`read_batches`)."""
+        self.is_confirmed = False
 
     def complete(self, position: int, last: bytes) -> Body:
         """Return a whole answer, given its last (usually only) piece."""

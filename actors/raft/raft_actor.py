@@ -42,6 +42,8 @@ from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, founding_configuration
 
 REPLAY_LOG_INTERVAL_MS: Final = 5000
+UNCONFIRMED_READS_BYTES_MAX: Final = 256
+"""Larger batches of reads come from many clients. For these, CPU time matters more than the time of one round."""
 
 
 class Phase(Enum):
@@ -321,7 +323,7 @@ class RaftActor(ActorEffects):
         elif isinstance(message, gateway_raft.ProposeBatch):
             self._on_propose(core, message, now)
         elif isinstance(message, gateway_raft.RequestReads):
-            core.read(message.batch_number, message.data, now)
+            self._on_request_reads(core, message, now)
         elif isinstance(message, gateway_raft.SendLeaseRequests):
             core.submit_lease_requests(message.batch_number, message.data, now)
         elif isinstance(message, raft_applier.LeaseRequestsServed):
@@ -365,6 +367,14 @@ class RaftActor(ActorEffects):
         core.submit(message.batch_number, message.data, now)
         if last == message.after and core.log.last.index > last:
             self._early_reply = (message.batch_number, core.log.last)
+
+    def _on_request_reads(self, core: Raft, message: gateway_raft.RequestReads, now: Millis) -> None:
+        """Queue the reads. The applier can serve a small batch meanwhile; it is then queued without its data."""
+        number, data = message.batch_number, message.data
+        if len(data) <= UNCONFIRMED_READS_BYTES_MAX and core.reads.can_serve_before_confirmation():
+            self.emit(Send("applier", raft_applier.ServeUnconfirmedReads.make(batch_number=number, data=data)))
+            data = b""
+        core.read(number, data, now)
 
     def _on_trace_raft(self, message: gateway_raft.TraceRaft) -> None:
         others = [other for other in self._tracing_gateways if other != message.gateway]
@@ -433,8 +443,11 @@ class RaftActor(ActorEffects):
             apply = raft_applier.ApplyEntries.make(entries=entries, commit=core.commit, answered=answered)
             self._effects.append(Send("applier", apply))
         for released in core.take_reads() if core.reads.released else ():
-            reads = raft_applier.ServeReads.make(batch_number=released.batch_number, data=released.data)
-            self._effects.append(Send("applier", reads))
+            _, number, data = released
+            if data:
+                self._effects.append(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
+            else:
+                self._effects.append(Send(sender_of(number), gateway_raft.ReadsConfirmed.make(batch_number=number)))
         for call in core.take_lease_requests() if core.reads.released_lease_requests else ():
             _, requester, context, data, confirmed_at = call
             self._effects.append(

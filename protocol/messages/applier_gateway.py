@@ -43,6 +43,13 @@ class AnswerPiece(LocalMessage):
     piece: bytes
 
 
+class ReadsUnconfirmed(LocalMessage):
+    """The following answers to the reads `batch_number` are valid only after raft's `ReadsConfirmed`."""
+
+    incarnation: Incarnation
+    batch_number: int
+
+
 class ReadsServed(LocalMessage):
     """Responses to reads of the batch `batch_number`: `(position in the batch, code, body)` each.
 

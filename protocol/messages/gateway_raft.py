@@ -81,6 +81,12 @@ class ProposalRefused(LocalMessage):
     code: int
 
 
+class ReadsConfirmed(LocalMessage):
+    """The leadership is confirmed for the reads `batch_number`, which the applier has got before that."""
+
+    batch_number: int
+
+
 class ReadsRefused(LocalMessage):
     """The reads `batch_number` will not be served; `code` is an `ErrorCode`."""
 

@@ -8,6 +8,7 @@ import pytest
 from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted
 
 from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.read_batches import ReadBatches
 from actors.raft.peer_admission import PeerAdmission
 from actors.runtime.actor import Actor
 from config.cluster_settings import RaftConfig
@@ -277,6 +278,13 @@ def reads_locally(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFacto
 def reads_by_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A former leader serves reads until it receives a message of the next one."""
     monkeypatch.setattr(ReadIndexQueue, "_is_confirmed", lambda _reads, _round: True)
+    monkeypatch.setattr(Replication, "quorum_is_active", lambda _replication: True)
+
+
+@planted("answers to reads that do not wait for their confirmation", PAUSES, STALE, 100)
+def answers_unconfirmed_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The gateway of a former leader passes on what its applier has served."""
+    monkeypatch.setattr(ReadBatches, "on_unconfirmed", lambda _batches, _message, _now: None)
     monkeypatch.setattr(Replication, "quorum_is_active", lambda _replication: True)
 
 

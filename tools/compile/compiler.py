@@ -34,7 +34,7 @@ COMPILED_MODULES: Final = {
     ),
     "actors/gateway": (
         "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches request_batcher "
-        "serving_clients"
+        "read_batches serving_clients"
     ),
     "actors/gateway/grpc": "grpc_connection grpc_encoding grpc_streams method_counters",
     "actors/gateway/http/v2": "v2_direct_api v2_key_calls v2_keys_parameters",
