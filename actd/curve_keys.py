@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
 
-from protocol.curve_key_files import is_key, read_key_file
+from protocol.curve_key_format import is_key, read_key_file
 from protocol.errors import ConfigError
 
 

@@ -22,7 +22,7 @@ from actors.tls.x509_builder import (
     write_file,
     write_pair,
 )
-from protocol.curve_key_files import key_file_text
+from protocol.curve_key_format import key_file_text
 
 CA_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 365

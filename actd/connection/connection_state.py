@@ -15,10 +15,10 @@ from enum import Enum
 from typing import Any, Final
 
 from actd.calls import Call
-from actd.connection.call_retries_and_timeouts import RETRY_DELAY_S, DoneCallback, OpenCall, OpenCalls
 from actd.connection.client_streams import StreamingCalls
 from actd.connection.endpoint_failover import Endpoints
 from actd.connection.login import LOGIN_TIMEOUT_S, LOGINS_PER_CALL_MAX, TOKEN_ERRORS, Login, is_watch_refused_for_token
+from actd.connection.open_calls_and_retries import RETRY_DELAY_S, DoneCallback, OpenCall, OpenCalls
 from actd.errors import ActdError, ClientClosed, ProtocolFault, Unavailable, error_of
 from protocol import codec
 from protocol.errors import PeerFault

@@ -46,7 +46,7 @@ from actors.gateway.serving_clients import ServingClients
 from actors.gateway.siblings.barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
-from actors.gateway.watch.event_delivery import WatchHub
+from actors.gateway.watch.delivery_and_catch_up import WatchHub
 from actors.gateway.watch.watch_service import FRAGMENT_OVERHEAD_BYTES, WatchService
 from actors.runtime.actor import Source
 from actors.runtime.actor_metrics import ActorMetrics

@@ -12,8 +12,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -23,8 +22,9 @@ import structlog
 from actors.links.connection import Connection
 from actors.links.push_socket import connect
 from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls.certificate_names import Certificate, CertificateRefused, check_names, covers_host
+from actors.tls.certificate_names import Certificate, CertificateRefused, check_names
 from actors.tls.contexts_and_revocation_lists import ReloadedContext, make_client_context, make_context, reason_of
+from actors.tls.peer_address_check import covers_address, names_host
 from actors.tls.peer_handshake_thread import HANDSHAKE_S_MAX, HandshakeThread
 from actors.tls.peer_tls_socket import TlsSocket
 from config.tls_and_curve_settings import PeerTlsConfig
@@ -122,7 +122,7 @@ class PeerTls:
             if certificate:
                 check_names(self._config, certificate)
             is_certain = not certificate or self._config.skip_client_san_verification
-            is_certain = is_certain or _covers_address(certificate or {}, host)
+            is_certain = is_certain or covers_address(certificate or {}, host)
         except (CertificateRefused, ValueError) as error:  # Python cannot decode all names
             self._refuse_names(connection, host, error)
             return
@@ -211,26 +211,3 @@ def _finish_handshake(secured: TlsSocket) -> None:
     while not secured.continue_handshake():
         if not poll.poll(max(0.0, until - time.monotonic()) * 1000):
             raise TimeoutError("the handshake took too long")
-
-
-def _covers_address(certificate: Certificate, host: str) -> bool:
-    """Return whether a certificate has the caller's address, or no names at all."""
-    kinds = {kind for kind, _ in certificate.get("subjectAltName", ())}
-    return kinds.isdisjoint(("DNS", "IP Address")) or covers_host(certificate, host)
-
-
-def names_host(names: Iterable[str], host: str) -> bool:
-    """Return whether one of the DNS names belongs to the address `host`. As in etcd, both directions are resolved."""
-    names = [name.lower().rstrip(".") for name in names]
-    if not names:
-        return False
-    with suppress(OSError, UnicodeError):
-        found, aliases, _ = socket.gethostbyaddr(host)
-        for own in (name.lower().rstrip(".") for name in (found, *aliases)):
-            if any(own == name or (name.startswith("*.") and own.endswith(name[1:])) for name in names):
-                return True
-    for name in names:
-        with suppress(OSError, UnicodeError):
-            if any(place[4][0] == host for place in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)):
-                return True
-    return False

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 
 from actors.applier import event_publisher
 from actors.gateway import open_streams
-from actors.gateway.watch import event_delivery, watch_responses
+from actors.gateway.watch import delivery_and_catch_up, watch_responses
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest
 from storage.mvcc import event_history
 
@@ -30,8 +30,8 @@ TIGHT = (
     (event_publisher, "TURN_BYTES_MAX", 600),
     (event_publisher, "TURN_EVENTS_MAX", 8),
     (event_publisher, "EVENT_CREDIT_BYTES", 400),
-    (event_delivery, "CONSUMED_STEP_BYTES", 100),
-    (event_delivery, "JOB_WATCHERS_MAX", 3),
+    (delivery_and_catch_up, "CONSUMED_STEP_BYTES", 100),
+    (delivery_and_catch_up, "JOB_WATCHERS_MAX", 3),
     (open_streams, "HIGH_WATER_BYTES", 300),
     (watch_responses, "CHUNK_BYTES", 100),
 )

@@ -8,8 +8,8 @@ from plants import WATCHERS, planted
 from actors.applier import event_publisher
 from actors.applier.event_publisher import EventPublisher
 from actors.gateway import open_streams
-from actors.gateway.watch import event_delivery, watch_responses
-from actors.gateway.watch.event_delivery import Watcher, WatchHub
+from actors.gateway.watch import delivery_and_catch_up, watch_responses
+from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from protocol.messages import event_subscription
 from storage.mvcc import event_history
 
@@ -76,7 +76,7 @@ def splits_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
     def split_events(events: Any, variant: int, through: int) -> list[watch_responses.Chunk]:
         return [chunk for event in events for chunk in original([event], variant, through)]
 
-    monkeypatch.setattr(event_delivery, "split_events", split_events)
+    monkeypatch.setattr(delivery_and_catch_up, "split_events", split_events)
 
 
 @planted("progress reported before the events", WATCHERS, RELIABLE, 60)

@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from actors.gateway.open_streams import Stream, StreamHandler
-from actors.gateway.watch.event_delivery import Watcher, WatchHub
+from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from protocol.gateway_numbers import number_base
 from protocol.types import Millis
 

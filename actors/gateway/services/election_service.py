@@ -6,6 +6,7 @@ revision, so that a former leader changes nothing; Observe sends each value of a
 
 from typing import Final
 
+from actors.gateway.services.lock_and_election_leases import session_lease
 from actors.gateway.services.lock_queue import (
     RANGE,
     TXN,
@@ -17,7 +18,6 @@ from actors.gateway.services.lock_queue import (
     queue_prefix,
     queue_range_end,
     read_key,
-    session_lease,
 )
 from actors.gateway.services.service_sessions import (
     CallEnded,

@@ -14,13 +14,9 @@ from protocol.errors import ErrorCode
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 
-SESSION_TTL_S: Final = 60
-"""TTL of the lease for a client without one; it gets no keep-alives."""
-
 TXN: Final = METHODS[b"/etcdserverpb.KV/Txn"]
 RANGE: Final = METHODS[b"/etcdserverpb.KV/Range"]
 DELETE: Final = METHODS[b"/etcdserverpb.KV/DeleteRange"]
-_GRANT: Final = METHODS[b"/etcdserverpb.Lease/LeaseGrant"]
 _REVOKE: Final = METHODS[b"/etcdserverpb.Lease/LeaseRevoke"]
 
 
@@ -53,15 +49,6 @@ def oldest_key_request(prefix: bytes) -> rpc.RangeRequest:
 def created_at(key: bytes, revision: int) -> rpc.Compare:
     """Return the compare that holds if `key` was created at `revision`, or does not exist if that is 0."""
     return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision)
-
-
-def session_lease(lease: int) -> Steps[tuple[int, bool]]:
-    """Return the client's lease and False, or a new lease and True if the client has none."""
-    if lease:
-        return lease, False
-    # Not repeated: a lease of an unknown grant expires.
-    granted = yield from ask(_GRANT, rpc.LeaseGrantRequest(TTL=SESSION_TTL_S), rpc.LeaseGrantResponse, repeatable=False)
-    return granted.ID, True
 
 
 def leave_queue(key: bytes, created: int, lease: int, *, granted: bool) -> Steps[None]:

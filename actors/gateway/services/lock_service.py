@@ -6,6 +6,7 @@ key, or, if the store does not answer, leaves that to the end of the lease.
 
 from typing import Final
 
+from actors.gateway.services.lock_and_election_leases import session_lease
 from actors.gateway.services.lock_queue import (
     DELETE,
     TXN,
@@ -16,7 +17,6 @@ from actors.gateway.services.lock_queue import (
     queue_key,
     queue_prefix,
     read_key,
-    session_lease,
 )
 from actors.gateway.services.service_sessions import CallEnded, Flow, Refused, Respond, Service, Steps, ask
 from protocol.errors import ErrorCode

@@ -19,7 +19,7 @@ from actors.gateway.internal_requests import SubmitRequest
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import Stream, StreamHandler, StreamHead, StreamMethod, StreamTable
 from actors.gateway.rpc_table import Method
-from actors.gateway.watch.event_delivery import Watcher, WatchHub
+from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from actors.gateway.watch.watch_responses import Chunk
 from protocol.errors import ErrorCode
 from protocol.protobuf import mvcc_pb2 as mvcc

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 from actors.gateway.auth.credentials import Credentials
 from actors.gateway.internal_requests import OnAnswer
 from actors.gateway.open_streams import Stream, StreamHandler
-from actors.gateway.watch.event_delivery import Watcher, WatcherState, WatchHub
+from actors.gateway.watch.delivery_and_catch_up import Watcher, WatcherState, WatchHub
 from actors.gateway.watch.watch_responses import (
     CREATED,
     INVALID_WATCH_ID,

@@ -23,7 +23,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from actors.runtime.actor_metrics import ActorMetrics
 from config.tls_and_curve_settings import CurveConfig
-from protocol.curve_key_files import KeyFile, read_key_file
+from protocol.curve_key_format import KeyFile, read_key_file
 from protocol.errors import ConfigError
 
 KEY_FILES_MAX: Final = 10_000

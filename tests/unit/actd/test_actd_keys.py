@@ -6,7 +6,7 @@ import pytest
 
 from actd import AsyncClient, Client, CurveKeys
 from actors.gateway.zmq.curve_authentication import make_keys
-from protocol.curve_key_files import is_key, key_file_text
+from protocol.curve_key_format import is_key, key_file_text
 
 ENDPOINT = "tcp://127.0.0.1:1"
 

@@ -7,7 +7,6 @@ import pytest
 
 from actd import calls
 from actd.calls import Call
-from actd.connection.call_retries_and_timeouts import BATCH_BYTES_MAX, RETRY_DELAY_S
 from actd.connection.connection_state import (
     CALL_SILENCE_S,
     DRAIN_TIMEOUT_S,
@@ -18,6 +17,7 @@ from actd.connection.connection_state import (
     Session,
 )
 from actd.connection.endpoint_failover import UNAVAILABLE_TIMEOUT_S
+from actd.connection.open_calls_and_retries import BATCH_BYTES_MAX, RETRY_DELAY_S
 from actd.errors import ActdError, CallTimedOut, ClientClosed, ProtocolFault, RequestRefused, Unavailable
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode

@@ -16,7 +16,8 @@ from actors.links.links import PeerLinks, PeerListener
 from actors.links.pull_socket import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls import peer_handshake_thread
-from actors.tls.peer_tls import PeerTls, names_host
+from actors.tls.peer_address_check import names_host
+from actors.tls.peer_tls import PeerTls
 from actors.tls.peer_tls_socket import TlsSocket
 from actors.tls.x509_builder import issue
 from config.node_settings import NodeConfig

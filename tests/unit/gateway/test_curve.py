@@ -12,7 +12,7 @@ from zmq_sockets import Context
 from actors.gateway.zmq.curve_authentication import Curve, KnownKeys, check_curve, make_keys
 from actors.runtime.actor_metrics import ActorMetrics
 from config.tls_and_curve_settings import CurveConfig
-from protocol.curve_key_files import KeyFile, key_file_text, read_key_file
+from protocol.curve_key_format import KeyFile, key_file_text, read_key_file
 from protocol.errors import ConfigError
 
 WAIT_S = 20

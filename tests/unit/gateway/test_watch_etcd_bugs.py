@@ -6,7 +6,7 @@ import pytest
 from watch_world import ALL, WatchClient, WatchWorld
 
 from actors.gateway import open_streams
-from actors.gateway.watch import event_delivery
+from actors.gateway.watch import delivery_and_catch_up
 from protocol import codec
 from protocol.messages.event_subscription import EventsApplied
 from protocol.protobuf import mvcc_pb2 as mvcc
@@ -179,7 +179,7 @@ def test_watchers_that_resume_together_share_reads_of_the_log(
         world.watch(client, b"%d" % (number % 50), start_revision=2 + number % 2)
     world.settle()
 
-    assert world.hub._last_read_number <= 4 * (1000 // event_delivery.JOB_WATCHERS_MAX + 1)
+    assert world.hub._last_read_number <= 4 * (1000 // delivery_and_catch_up.JOB_WATCHERS_MAX + 1)
     assert all(len(mains(client, watch_id)) in (3, 4) for watch_id in range(1000))
 
 
@@ -188,12 +188,12 @@ def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch, others_start: int
 ) -> None:
     """A million watchers need 2,000 jobs, and each job looked at all watchers that still waited."""
-    monkeypatch.setattr(event_delivery, "JOB_WATCHERS_MAX", 10)
-    monkeypatch.setattr(event_delivery, "JOB_SKIPPED_MAX", 10)
+    monkeypatch.setattr(delivery_and_catch_up, "JOB_WATCHERS_MAX", 10)
+    monkeypatch.setattr(delivery_and_catch_up, "JOB_SKIPPED_MAX", 10)
     taken = []
 
-    class CountingQueue(deque[event_delivery.Watcher]):
-        def popleft(self) -> event_delivery.Watcher:
+    class CountingQueue(deque[delivery_and_catch_up.Watcher]):
+        def popleft(self) -> delivery_and_catch_up.Watcher:
             taken.append(super().popleft())
             return taken[-1]
 
@@ -201,7 +201,7 @@ def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
     client = world.connect()
     for number in range(300):
         world.watch(client, b"k", start_revision=others_start if number else 2)
-    monkeypatch.setattr(event_delivery, "deque", CountingQueue)
+    monkeypatch.setattr(delivery_and_catch_up, "deque", CountingQueue)
     world.hub._queue = CountingQueue(world.hub._queue)
     world.settle()
 

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from actors.applier.event_publisher import EventPublisher
 from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import WATCH
-from actors.gateway.watch.event_delivery import WatchHub
+from actors.gateway.watch.delivery_and_catch_up import WatchHub
 from actors.gateway.watch.watch_service import WatchService
 from protocol import codec
 from protocol.message import LocalMessage
