@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from actd.requests import protobuf
-from actors.gateway.grpc import grpc_encoding
+from actors.gateway.grpc import grpc_headers_and_framing
 from actors.gateway.http import json_encoding
 from actors.gateway.http2 import frames
 from actors.links import zmtp
@@ -54,7 +54,7 @@ def test_interactive_examples_give_their_output() -> None:
     [
         (protobuf, protobuf.varint(300)),
         (protobuf, protobuf.blob(1, b"k") + protobuf.blob(2, b"v")),
-        (grpc_encoding, grpc_encoding.frame_message(b"\x0a\x01")),
+        (grpc_headers_and_framing, grpc_headers_and_framing.frame_message(b"\x0a\x01")),
         (frames, frames.SETTINGS_ACK),
         (zmtp, zmtp.frame_head(2) + b"hi"),
     ],

@@ -25,14 +25,14 @@ from actors.supervisor.data_directory import IDENTITY_FILE
 from actors.supervisor.force_new_cluster import force_new_cluster
 from actors.supervisor.previous_process import wait_for_previous_process
 from actors.supervisor.rotating_log import RotatingLog
-from actors.supervisor.stop_and_continue import start_freezer
+from actors.supervisor.sigstop_and_sigcont import start_freezer
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.systemd_notify import Notifier, ReadyNotifier, notifier
 from actors.tls.auto_tls import check_tls
 from config.discovery.initial_members import find_initial_members
 from config.flags.command_line import CommandLineError, HelpRequested, read_command_line
 from config.flags.flag_table import FLAGS
-from config.flags.help_text import help_text, version_text
+from config.flags.help_and_version import help_text, version_text
 from config.flags.initial_cluster import advertise_own_address
 from config.flags.log_settings import LogPlan
 from config.flags.node_from_flags import NodePlan, data_dir_of, plan

@@ -10,7 +10,7 @@ from actors.runtime.effects import Effect, Send
 from protocol.messages.applier_gateway import StoreProgressed
 from protocol.messages.authentication import AuthChanged
 from protocol.types import Revision
-from storage.cluster_state.alarms import alarm_name
+from storage.cluster_state.alarms_and_refusals import alarm_name
 from storage.engine.timings import APPLY
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.status_response import BASE_BYTES

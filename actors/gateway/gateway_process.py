@@ -30,7 +30,7 @@ from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.http.request_paths import with_clean_paths
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_direct_api import V2DirectApi
-from actors.gateway.http1.http1_connection import HttpStack
+from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.zmq_descriptor_limit import ZmqConnectionLimiter, descriptors_max

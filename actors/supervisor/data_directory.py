@@ -25,7 +25,7 @@ from protocol.errors import StartRefused
 from protocol.node_identity import InitialCluster, InitialMember
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
-from storage.wal.wal_recovery import WAL_DIR
+from storage.wal.wal_reader_and_checks import WAL_DIR
 from storage.wal.write_ahead_log import PARTIAL_DIR
 
 IDENTITY_FILE = "identity.json"

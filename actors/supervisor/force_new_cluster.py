@@ -10,7 +10,7 @@ from protocol.types import Entry, EntryKind, HardState, Index, MemberId, Term
 from raft.membership.configuration import Configuration, founding_configuration
 from raft.membership.logged_configurations import LoggedConfigurations
 from storage.engine.posix_disk import PosixDisk
-from storage.wal.wal_recovery import WAL_DIR
+from storage.wal.wal_reader_and_checks import WAL_DIR
 from storage.wal.write_ahead_log import Wal, WalOwner
 
 

@@ -26,7 +26,8 @@ from actors.tls.certificate_names import (
     check_names,
     common_name_of,
 )
-from config.tls_and_curve_settings import OPENSSL_SUITES, TlsConfig
+from config.cipher_suites import OPENSSL_SUITES
+from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError
 
 PEM_BEGIN: Final = b"-----BEGIN "

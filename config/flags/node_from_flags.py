@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
+from config.cipher_suites import BROKEN_SUITES
 from config.cluster_settings import ClusterConfig
 from config.flags import go_values
 from config.flags.feature_gate_flag import check_feature_gates
@@ -22,7 +23,6 @@ from config.flags.log_settings import LogPlan, log_plan
 from config.flags.precedence import Settings, check_support
 from config.node_settings import NodeConfig
 from config.setting_errors import describe, errors_of
-from config.tls_and_curve_settings import BROKEN_SUITES
 from protocol.errors import ConfigError
 from protocol.node_identity import InitialCluster
 from protocol.urls import Address, parse_listen_url, parse_url

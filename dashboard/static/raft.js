@@ -3,14 +3,14 @@
 import { element, replace } from "./parts/element.js";
 import { count, duration } from "./parts/format.js";
 import { failure, reporting } from "./parts/notice.js";
-import { Cluster, statusOf } from "./raft/cluster.js";
-import { Director } from "./raft/director.js";
+import { Cluster, statusOf } from "./raft/cluster_state.js";
+import { Director } from "./raft/animation_timing.js";
 import { sentenceOf, showElections } from "./raft/elections.js";
 import { LiveSource } from "./raft/live.js";
-import { describeFault, lookOf } from "./raft/look.js";
-import { Controls, MembersTable } from "./raft/members.js";
+import { describeFault, lookOf } from "./raft/message_styles.js";
+import { Controls, MembersTable } from "./raft/member_table.js";
 import { parseRecording, Replay } from "./raft/replay.js";
-import { Stage } from "./raft/stage.js";
+import { Stage } from "./raft/member_ring.js";
 import { Timeline } from "./raft/timeline.js";
 
 const DRAW_MS = 125;

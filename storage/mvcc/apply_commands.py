@@ -33,7 +33,7 @@ from protocol.types import ClusterId, Index, MemberId, Revision, Term
 from storage.auth.auth_dispatch import AUTH_COMMANDS
 from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks
-from storage.cluster_state.alarms import AlarmStore
+from storage.cluster_state.alarms_and_refusals import AlarmStore
 from storage.cluster_state.downgrade import DowngradeState
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChanges
 from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check

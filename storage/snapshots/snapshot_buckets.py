@@ -19,7 +19,7 @@ from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.types import Index, LeaseId, MemberId, Revision, Term
-from storage.cluster_state.alarms import alarm_key
+from storage.cluster_state.alarms_and_refusals import alarm_key
 from storage.cluster_state.lease_store import LEASE_COST_BYTES
 from storage.engine.engine import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES

@@ -21,7 +21,7 @@ from storage.engine.disk import Disk, DiskFile
 from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.snapshots.snapshot_directories import STORE_DIR
 from storage.wal.wal_format import HEAD_BYTES, SEAL, Frame, SegmentHead, pack_frame, pack_head, segment_name
-from storage.wal.wal_recovery import EMPTY_MARK, EMPTY_STATE, WAL_DIR, LogReader, SegmentScan
+from storage.wal.wal_reader_and_checks import EMPTY_MARK, EMPTY_STATE, WAL_DIR, LogReader, SegmentScan
 
 PARTIAL_DIR: Final = "wal.partial"
 """Directory where the first segment is made; renamed to `wal/` when it is durable."""

@@ -16,7 +16,7 @@ from actd.streams.range_progress import RangeQueue
 from actd.streams.received_queue import ReceiveQueue
 from actd.streams.snapshot_file import SnapshotQueue
 from actd.streams.watch_resume_position import WatchQueue
-from actors.gateway.grpc.grpc_encoding import GrpcError, decompress_message
+from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, decompress_message
 from actors.gateway.http.json_encoding import parts_of, read_message
 from actors.gateway.rpc_table import METHODS_BY_NUMBER, RoutingDecision
 from protocol.errors import Corruption

@@ -12,7 +12,7 @@ from protocol.errors import Corruption, StartRefused
 from protocol.types import Entry, HardState, Index, MemberId, Term
 from storage.wal.wal_format import Frame as WalFrame
 from storage.wal.wal_format import pack_frame, pack_head, unpack_frame, unpack_head
-from storage.wal.wal_recovery import WAL_DIR, LogReader
+from storage.wal.wal_reader_and_checks import WAL_DIR, LogReader
 from storage.wal.write_ahead_log import Wal, WalOwner
 from testing.fuzz.target import FuzzedData, FuzzTarget, expect
 from testing.simulator.storage.power_cut_disk import SimDisk

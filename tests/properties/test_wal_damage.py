@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from protocol.errors import Corruption
 from protocol.types import Entry, HardState, Index, MemberId, Term
-from storage.wal.wal_recovery import scan_segment
+from storage.wal.wal_reader_and_checks import scan_segment
 from storage.wal.write_ahead_log import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 

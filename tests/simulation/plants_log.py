@@ -19,7 +19,7 @@ from raft.core import Raft
 from raft.log.pending_writes import PendingWrites
 from raft.log.raft_log import Log
 from storage.engine.disk import Disk, DiskFile
-from storage.wal import wal_recovery
+from storage.wal import wal_reader_and_checks
 from storage.wal.wal_format import FRAME_HEAD_BYTES, RawFrame, frame_head
 from testing.simulator.cluster.network import NetworkFaults
 from testing.simulator.cluster.node import SimNode
@@ -187,7 +187,7 @@ def accepts_torn_writes(monkeypatch: pytest.MonkeyPatch) -> None:
         start = offset + FRAME_HEAD_BYTES
         return RawFrame(chain, crc, data[start : start + length], start + length + (-length % 8))
 
-    monkeypatch.setattr(wal_recovery, "read_frame", read_frame)
+    monkeypatch.setattr(wal_reader_and_checks, "read_frame", read_frame)
 
 
 class _NeverFlushes(ProductionActorFactory):

@@ -36,9 +36,9 @@ COMPILED_MODULES: Final = {
         "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches request_batcher "
         "read_batches serving_clients"
     ),
-    "actors/gateway/grpc": "grpc_connection grpc_encoding grpc_streams method_counters",
+    "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_counters",
     "actors/gateway/http/v2": "v2_direct_api v2_key_calls v2_keys_parameters",
-    "actors/gateway/http1": "http1_messages http1_protocol http1_socket",
+    "actors/gateway/http1": "http1_messages http1_connection http1_socket",
     "actors/gateway/http2": "connection control_frames flood_limits frames hpack responses send_flow_control",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service",
@@ -46,7 +46,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/watch": "delivery_and_catch_up watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_streams",
     "actors/links": "links pull_socket push_socket zmtp",
-    "actors/raft": "actor_effects cluster_members fitness_to_lead raft_actor snapshot_steps",
+    "actors/raft": "actor_effects cluster_members fitness_to_lead raft_actor log_cuts_and_snapshot_transfers",
     "actors/runtime": "actor actor_loop actor_metrics base_actor_loop effects free_memory",
     "actors/wal": "wal_actor",
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",

@@ -15,7 +15,7 @@ from rich.table import Table
 
 from protocol.types import entry_kind_name
 from storage.wal.wal_format import Frame
-from storage.wal.wal_recovery import WAL_DIR, LogReader, SegmentScan, scan_segment
+from storage.wal.wal_reader_and_checks import WAL_DIR, LogReader, SegmentScan, scan_segment
 
 READ_ATTEMPTS_MAX = 10
 

@@ -21,7 +21,7 @@ from storage.etcd_log.etcd_store import consistent_index
 from storage.etcd_log.etcd_wal import EtcdLog, LogFile
 from storage.snapshots.bbolt_file import BoltFile
 from storage.wal.wal_format import begins_segment
-from storage.wal.wal_recovery import WAL_DIR
+from storage.wal.wal_reader_and_checks import WAL_DIR
 
 LOG_DIR: Final = Path("member", "wal")
 SNAPSHOT_DIR: Final = Path("member", "snap")

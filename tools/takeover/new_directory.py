@@ -31,7 +31,7 @@ from storage.engine.rocksdb_engine import RocksEngine
 from storage.etcd_log.etcd_store import AppliedRules, build_store
 from storage.etcd_log.v2_takeover import V2Takeover
 from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.wal.wal_recovery import WAL_DIR
+from storage.wal.wal_reader_and_checks import WAL_DIR
 from tools.restore import write_directory
 from tools.takeover.etcd_directory import (
     EtcdDirectory,

@@ -26,7 +26,7 @@ from actors.gateway.grpc.client_versions import (
     CallCounts,
     ClientVersionCounts,
 )
-from actors.gateway.grpc.grpc_encoding import (
+from actors.gateway.grpc.grpc_headers_and_framing import (
     CONTENT_TYPE,
     MESSAGE_PREFIX,
     MESSAGE_PREFIX_BYTES,

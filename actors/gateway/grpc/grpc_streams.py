@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_encoding import (
+from actors.gateway.grpc.grpc_headers_and_framing import (
     MESSAGE_PREFIX,
     OK_TRAILERS,
     RESPONSE_BLOCK,

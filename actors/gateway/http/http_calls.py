@@ -12,7 +12,7 @@ from typing import Any, Final
 from actors.gateway.auth.credentials import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcServerState
-from actors.gateway.grpc.grpc_encoding import GrpcError, too_large
+from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, too_large
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.open_calls import Body
 from actors.gateway.rpc_table import Method

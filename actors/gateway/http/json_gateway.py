@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 from actors.gateway.auth.credentials import read_credentials
 from actors.gateway.grpc.grpc_connection import GrpcServerState
-from actors.gateway.grpc.grpc_encoding import GrpcError, parse_timeout, too_large
+from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, parse_timeout, too_large
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.http_calls import (
     ClientDisconnected,

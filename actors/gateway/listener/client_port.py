@@ -1,7 +1,7 @@
 """The client port: gRPC and HTTP on one listening socket.
 
 The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.http2.connection`) or HTTP/1.1
-(`actors.gateway.http1.http1_connection`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
+(`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
 This module owns the listening socket, the number of connections, their unsent output and the check for stalls.
 
 Invariants:

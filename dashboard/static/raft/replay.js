@@ -1,6 +1,6 @@
 /** Plays a recording of the simulator: `python -m tools.simulate --seed 7 --record run.trace`. */
 
-import { isElectionMessage } from "./director.js";
+import { isElectionMessage } from "./animation_timing.js";
 
 const TICK_MS = 40;
 const SAME_ELECTION_MS = 200;
@@ -23,7 +23,7 @@ export function parseRecording(text) {
 export class Replay {
   /**
    * @param {object[]} records in the order of their times
-   * @param {import("./director.js").Director} director shows them
+   * @param {import("./animation_timing.js").Director} director shows them
    * @param {(records: object[], at: number) => void} jump shows the state after `records` without playing them
    */
   constructor(records, endAt, director, jump) {

@@ -1,7 +1,7 @@
 /** A row for each member that shows when it led, followed, asked for votes, or was down. */
 
 import { element, replace } from "../parts/element.js";
-import { statusOf } from "./cluster.js";
+import { statusOf } from "./cluster_state.js";
 
 export class Timeline {
   constructor() {

@@ -27,7 +27,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import LeaseId
 from storage.auth.auth_dispatch import AUTH_READS, credentials, users_and_roles
-from storage.cluster_state.alarms import ALARM_END, ALARM_PREFIX
+from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
 from storage.cluster_state.hash_kv import compacted_changes, hash_before_compaction_slices, hash_slices
 from storage.cluster_state.lease_store import leases_from
 from storage.engine.timings import HASH, HASH_REVISION

@@ -17,8 +17,8 @@ from actors.gateway.http.request_paths import with_clean_paths
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_direct_api import V2DirectApi
 from actors.gateway.http.v2.v2_keys_api import V2KeysApi
-from actors.gateway.http1.http1_connection import HttpStack
 from actors.gateway.http1.http1_messages import encode_failure
+from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http1.http1_socket import Http1Connection
 from config.cluster_settings import LimitsConfig
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway

@@ -14,7 +14,7 @@ from config.flags.deprecated_flags import GATE_FLAGS
 from config.flags.feature_gate_flag import FEATURE_GATES
 from config.flags.flag import Flag, FlagSupport, Kind
 from config.flags.flag_table import FLAGS, GROUPS
-from config.flags.help_text import help_text
+from config.flags.help_and_version import help_text
 from protocol.errors import ConfigError
 
 NAMES = frozenset((Path(__file__).parent / "etcd_flags.txt").read_text().split())

@@ -18,7 +18,7 @@ from clusters import wait_until
 from actors.runtime.logs import configure_logs
 from actors.supervisor.data_directory import LOCK_FILE
 from actors.supervisor.previous_process import is_locked, wait_for_previous_process
-from actors.supervisor.stop_and_continue import Freezer, children_of, state_of
+from actors.supervisor.sigstop_and_sigcont import Freezer, children_of, state_of
 from actors.supervisor.systemd_notify import READY, Notifier
 from protocol.errors import ConfigError
 

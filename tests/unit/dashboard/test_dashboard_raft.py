@@ -76,7 +76,7 @@ def test_page_says_why_each_leader_was_lost() -> None:
         event(9005, "3", "leader_elected", term=3, votes="2 3"),
     ]
     script = f"""
-        import {{ Cluster }} from "{ROOT}/dashboard/static/raft/cluster.js";
+        import {{ Cluster }} from "{ROOT}/dashboard/static/raft/cluster_state.js";
         const cluster = new Cluster();
         for (const record of {json.dumps(records)}) cluster.apply(record);
         const history = cluster.history.map((one) => [one.winner, one.loss?.kind, one.loss?.by, one.gapMs]);

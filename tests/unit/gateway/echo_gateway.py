@@ -24,7 +24,7 @@ from actors.gateway.http.health_checks import NodeView, grpc_samples
 from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_direct_api import V2DirectApi
-from actors.gateway.http1.http1_connection import HttpStack
+from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.listener.client_port import UNDETECTED_CONNECTIONS_MAX, ClientPort
 from actors.gateway.open_streams import StreamTable

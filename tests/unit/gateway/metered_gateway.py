@@ -26,7 +26,7 @@ from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.health_checks import NodeView
 from actors.gateway.http.metrics_page import MetricsPage
-from actors.gateway.http1.http1_connection import HttpStack
+from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS

@@ -11,7 +11,7 @@ from certificate_files import CertificateFiles
 from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Frame, Peer, read_frames
 
-from actors.gateway.grpc.grpc_encoding import frame_message
+from actors.gateway.grpc.grpc_headers_and_framing import frame_message
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener import client_port
 from actors.gateway.listener.zmq_descriptor_limit import HELLO_BYTES_MAX, ZmqConnectionLimiter

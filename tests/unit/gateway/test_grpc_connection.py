@@ -10,7 +10,7 @@ import pytest
 from echo_gateway import HOLD, EchoGateway, echo_gateway
 from http2_peer import POST, Peer, frame, read_frames
 
-from actors.gateway.grpc.grpc_encoding import frame_message
+from actors.gateway.grpc.grpc_headers_and_framing import frame_message
 from actors.gateway.http.health_checks import grpc_samples
 from actors.gateway.http2 import frames as wire
 from config.cluster_settings import LimitsConfig

@@ -7,7 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.gateway.grpc.grpc_encoding import GrpcError, MessageReader, frame_message, parse_timeout, percent_encode
+from actors.gateway.grpc.grpc_headers_and_framing import (
+    GrpcError,
+    MessageReader,
+    frame_message,
+    parse_timeout,
+    percent_encode,
+)
 from protocol.errors import GrpcCode
 
 LIMIT = 1000

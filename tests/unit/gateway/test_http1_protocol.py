@@ -8,8 +8,7 @@ import pytest
 
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.http_calls import BODY_PIECE_BYTES, ClientDisconnected, body_pieces, send_body, send_head
-from actors.gateway.http1.http1_messages import Http1Request, encode_failure
-from actors.gateway.http1.http1_protocol import (
+from actors.gateway.http1.http1_connection import (
     BODY_BYTES_HIGH,
     HEAD_BYTES_MAX,
     KEEP_ALIVE_MS,
@@ -17,6 +16,7 @@ from actors.gateway.http1.http1_protocol import (
     Http1Server,
     Respond,
 )
+from actors.gateway.http1.http1_messages import Http1Request, encode_failure
 from actors.gateway.http1.http1_socket import PIECE_BYTES
 
 HOST = b" HTTP/1.1\r\nhost: a\r\n"

@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
+from config.cipher_suites import OPENSSL_SUITES
 from config.cluster_settings import ClusterConfig
 from config.dashboard_section import DashboardConfig
 from config.node_settings import NodeConfig
 from config.read_cluster_file import load_config
-from config.tls_and_curve_settings import OPENSSL_SUITES, TlsConfig
+from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError
 from protocol.node_identity import cluster_id_of, member_id_of
 

@@ -18,7 +18,7 @@ from protocol.errors import StartRefused
 from protocol.log_entries.v2_command import PATH_PARTS_MAX
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, V2Request
-from storage.cluster_state.alarms import AlarmStore
+from storage.cluster_state.alarms_and_refusals import AlarmStore
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import KV, KV_END, STATE_KEY, unpack_state, value_of

@@ -13,7 +13,7 @@ import grpc
 import psutil
 
 from actors.supervisor.child_process import die_with_parent
-from actors.supervisor.stop_and_continue import state_of
+from actors.supervisor.sigstop_and_sigcont import state_of
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.cluster.shared_machine import free_ports
 from tools.bench.clients.grpc_load import BenchFailed, unary

@@ -19,8 +19,8 @@ from actors.gateway.http.v2.v2_key_calls import (
     store_response,
 )
 from actors.gateway.http.v2.v2_keys_parameters import METHODS, V2_KEYS, V2Wait, clean_path, form_of, parse_v2_request
+from actors.gateway.http1.http1_connection import Respond
 from actors.gateway.http1.http1_messages import Fields, Http1Request
-from actors.gateway.http1.http1_protocol import Respond
 from actors.gateway.open_calls import Body, join_body
 from protocol.types import ClusterId
 from protocol.v2_errors import V2Error

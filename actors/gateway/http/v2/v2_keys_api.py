@@ -14,7 +14,7 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from actors.gateway.auth.credentials import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_encoding import GrpcError
+from actors.gateway.grpc.grpc_headers_and_framing import GrpcError
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.http_calls import (
     ClientDisconnected,

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from starlette.responses import PlainTextResponse, Response
 
 from actors.gateway.auth.credentials import NO_CREDENTIALS
-from actors.gateway.grpc.grpc_encoding import GrpcError
+from actors.gateway.grpc.grpc_headers_and_framing import GrpcError
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.http_calls import ClientDisconnected, read_body
 from actors.gateway.http.v2.v2_calls import CallRefused, V2Calls, v2_method

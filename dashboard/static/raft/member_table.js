@@ -4,7 +4,7 @@ import { element, replace } from "../parts/element.js";
 import { count } from "../parts/format.js";
 import { reporting } from "../parts/notice.js";
 import { get, post, repeat } from "../parts/server.js";
-import { statusOf } from "./cluster.js";
+import { statusOf } from "./cluster_state.js";
 
 const INTERVAL_MS = 1000;
 const LOSSES = { kill: "was killed", stop: "was stopped", pause: "was paused" };

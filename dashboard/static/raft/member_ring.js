@@ -1,7 +1,7 @@
 /** The members in a ring, with their election timers and the end of their logs, and the messages between them. */
 
 import { replace, svg } from "../parts/element.js";
-import { statusOf } from "./cluster.js";
+import { statusOf } from "./cluster_state.js";
 
 const RADIUS = 48;
 const RING = { x: 235, y: 148 };

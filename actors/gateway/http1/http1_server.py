@@ -1,0 +1,186 @@
+"""HTTP/1.1 on the client port: `Http1Protocol` serves the connections, and uvicorn those that become WebSockets.
+
+The same application serves HTTP/2 requests that are not gRPC. It is built on another thread at the first such request;
+`tools.launch` has already imported the libraries.
+
+Invariants: a connection is in `pending` or in the server's list, never in both; nothing is read from a pending one.
+"""
+
+import asyncio
+import copy
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import structlog
+
+from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, AsgiApp, AsgiBridge, PageQueue, with_common_name
+from actors.gateway.http.request_paths import with_absolute_urls
+from actors.gateway.http.websockets import with_websockets
+from actors.gateway.http1.http1_connection import DirectApi, Http1Protocol, Http1Server
+from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
+
+if TYPE_CHECKING:
+    from uvicorn.config import Config
+    from uvicorn.server import ServerState
+
+
+class _PendingConnection(asyncio.Protocol):
+    """A connection that waits until the libraries are loaded."""
+
+    def __init__(self, stack: "HttpStack", transport: asyncio.Transport, common_name: str) -> None:
+        self.transport = transport
+        self.common_name = common_name
+        self.lost = False
+        self._stack = stack
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """The client has disconnected."""
+        self.lost = True
+        self._stack.pending.pop(self, None)
+
+
+class HttpStack:
+    """The HTTP libraries, loaded on demand, and their connections."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, make_app: Callable[[], AsgiApp], direct: DirectApi | None = None
+    ) -> None:
+        """`make_app` imports and builds the application; it is called once, on another thread."""
+        self._loop = loop
+        self._make_app = make_app
+        self._server = Http1Server(loop, direct)
+        self._loading: asyncio.Future[tuple[Config, ServerState]] | None = None
+        self._loaded: tuple[Config, ServerState] | None = None
+        self._app: AsgiApp | None = None
+        self.pending: dict[_PendingConnection, None] = {}
+        self._pages = PageQueue(loop)
+        self._log = structlog.get_logger().bind(actor="gateway", listener="http")
+
+    @property
+    def connections(self) -> int:
+        """The number of open connections."""
+        return len(self.pending) + len(self._server.connections)
+
+    # --- loading ----------------------------------------------------------------------------------
+
+    def _load(self) -> "tuple[Config, ServerState]":
+        """Import the libraries and build the application; runs on another thread."""
+        from uvicorn.config import Config
+        from uvicorn.server import ServerState
+
+        # Warnings are about invalid requests. Errors of the application are still logged.
+        logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
+        self._app = app = self._make_app()
+        config = Config(
+            with_absolute_urls(with_websockets(app)),
+            ws="wsproto",
+            ws_max_size=BODY_BYTES_MAX,
+            ws_per_message_deflate=False,
+            lifespan="off",
+            interface="asgi3",
+            log_config=None,
+            access_log=False,
+            proxy_headers=False,
+            server_header=False,
+        )
+        config.load()
+        state = ServerState()
+        state.connections = self._server.connections
+        return config, state
+
+    async def app(self) -> AsgiApp:
+        """Return the application; load it first if necessary."""
+        if self._loaded is None:
+            if self._loading is None:
+                self._loading = self._loop.run_in_executor(None, self._load)
+            self._loaded = await asyncio.shield(self._loading)
+        assert self._app is not None, "_load sets it"
+        return self._app
+
+    # --- HTTP/1.1 ---------------------------------------------------------------------------------
+
+    def serve_connection(self, transport: asyncio.Transport, common_name: str) -> None:
+        """Take over a connection before anything is read from it."""
+        pending = _PendingConnection(self, transport, common_name)
+        transport.set_protocol(pending)
+        self.pending[pending] = None
+        if self._loaded is not None:
+            self._serve(pending, *self._loaded)
+            return
+        transport.pause_reading()
+        task = self._loop.create_task(self._serve_later(pending))
+        task.add_done_callback(self._on_served)
+
+    async def _serve_later(self, pending: _PendingConnection) -> None:
+        await self.app()
+        assert self._loaded is not None, "app() sets it"
+        if not pending.lost and not pending.transport.is_closing():
+            self._serve(pending, *self._loaded)
+            pending.transport.resume_reading()
+
+    def _on_served(self, task: "asyncio.Task[None]") -> None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self._log.error("http_stack_failed", error=repr(error), exc_info=error)
+
+    def _serve(self, pending: _PendingConnection, config: "Config", state: "ServerState") -> None:
+        from actors.gateway.http1.websocket_protocol import open_websocket
+
+        self.pending.pop(pending, None)
+        if pending.common_name:
+            # A separate configuration, because a connection that becomes a WebSocket takes the application from it.
+            config = copy.copy(config)
+            config.loaded_app = with_common_name(config.loaded_app, pending.common_name)
+        transport = pending.transport
+        upgrade = partial(open_websocket, config, state, transport)
+        protocol = Http1Protocol(self._server, transport, config.loaded_app, pending.common_name, upgrade)
+        transport.set_protocol(cast("asyncio.Protocol", protocol))
+
+    def has_request(self, protocol: object) -> bool:
+        """Return whether the connection of a protocol has received an HTTP/1.1 request or is a WebSocket."""
+        if isinstance(protocol, Http1Protocol):
+            return protocol.has_request
+        return not isinstance(protocol, _PendingConnection)
+
+    def buffered_message_bytes(self, protocol: object) -> int:
+        """Return the bytes of requests, or of an incomplete WebSocket message."""
+        if isinstance(protocol, Http1Protocol):
+            return protocol.buffered_bytes
+        buffer = getattr(protocol, "buffer", None)
+        return 0 if buffer is None else int(buffer.length)
+
+    def close_if_idle(self, protocol: object, now: int) -> None:
+        """Close a connection that has been without a request for too long; WebSockets have pings instead."""
+        if isinstance(protocol, Http1Protocol):
+            protocol.close_if_idle(now)
+
+    # --- HTTP/2 -----------------------------------------------------------------------------------
+
+    def other_http_requests(
+        self, responses: Callable[[], Http2Responses], on_output: Callable[[], None], common_name: str
+    ) -> RequestPartsHandler:
+        """Return the handler for the requests of one HTTP/2 connection that are not gRPC."""
+        return AsgiBridge(self._pages, self.app, responses, on_output, common_name)
+
+    # --- ending -----------------------------------------------------------------------------------
+
+    def drain(self) -> None:
+        """Close idle connections now, and the others after their response."""
+        for pending in list(self.pending):
+            pending.transport.close()
+        for protocol in self._protocols():
+            # `shutdown` must not be called for a WebSocket that is already closing.
+            if not protocol.transport.is_closing():
+                protocol.shutdown()
+
+    def stop(self) -> None:
+        """Close all connections."""
+        for pending in list(self.pending):
+            pending.transport.close()
+        for protocol in self._protocols():
+            protocol.transport.close()
+
+    def _protocols(self) -> list[Any]:
+        return list(self._server.connections)
