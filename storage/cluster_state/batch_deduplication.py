@@ -48,10 +48,9 @@ class BatchWindow:
             self.bitmap = (self.bitmap << ahead | 1) & _MASK if ahead < WINDOW_BITS else 1
             self.highest = batch_number
             return True
-        bit = 1 << -ahead
-        if -ahead >= WINDOW_BITS or self.bitmap & bit:
+        if -ahead >= WINDOW_BITS or self.bitmap >> -ahead & 1:
             return False
-        self.bitmap |= bit
+        self.bitmap |= 1 << -ahead
         return True
 
     def pack(self) -> bytes:

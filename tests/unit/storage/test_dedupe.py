@@ -71,3 +71,9 @@ def test_duplicate_batch_has_no_effect_after_crash(tmp_path: Path) -> None:
     driver.apply(EntryKind.COMMANDS, batch)
     assert driver.store.revision == 2
     assert driver.store.applied == 2
+
+
+def test_distance_of_batch_numbers_costs_no_memory() -> None:
+    """A member can forward any numbers, in any order."""
+    window = BatchWindow()
+    assert [window.admit(1, number) for number in (1, 2**64 - 1, 2)] == [True, True, False]
