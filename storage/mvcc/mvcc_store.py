@@ -247,7 +247,7 @@ class MvccStore(CommandHandlers):
     def save_counts(self) -> None:
         """Write the key counts, so that the store opens faster."""
         if self._counts_revision != self.revision:
-            self.engine.write(self._rows_of_counts().items())
+            self.engine.write([*self._rows_of_counts().items(), (STATE_KEY, pack_state(self.state()))])
 
     def _rows_of_counts(self) -> dict[bytes, bytes | None]:
         self._counts_revision = self.revision

@@ -32,7 +32,8 @@ from protocol.errors import Corruption
 from protocol.types import Index, LeaseId, Revision, Term
 from storage.mvcc.response_bytes import read_varint, varint
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""Format 1 has all key counts in one row, which is also a valid first section."""
 
 KV: Final = b"k"
 LOG: Final = b"r"
@@ -371,6 +372,6 @@ def unpack_state(data: bytes | None) -> StoreState:
     if len(data) != _STATE.size:
         raise Corruption(f"store state of {len(data)} bytes, this build writes {_STATE.size}")
     version, *fields = _STATE.unpack(data)
-    if version != FORMAT_VERSION:
+    if not 1 <= version <= FORMAT_VERSION:
         raise Corruption(f"store of format {version}, this build knows {FORMAT_VERSION}")
     return StoreState._make(fields)
