@@ -299,8 +299,12 @@ class Http1Protocol:
         return size
 
     def close_if_idle(self, now: int) -> None:
-        """Close the connection if it has served no request for `KEEP_ALIVE_MS`; called every few seconds."""
-        if self._was_active or self._exchange is not None or self._call_id or self._writing_paused:
+        """Close the connection if it has served no request for `KEEP_ALIVE_MS`; called every few seconds.
+
+        A request with another one behind it does not count: the socket is not read then, so its end would be missed.
+        """
+        is_serving = (self._exchange is not None or self._call_id != 0) and len(self._requests) == 1
+        if self._was_active or is_serving or self._writing_paused:
             self._was_active = False
             self._active_at = now
         elif now - self._active_at > KEEP_ALIVE_MS:

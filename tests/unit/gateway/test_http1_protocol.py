@@ -247,6 +247,15 @@ def test_connection_is_closed_only_while_it_serves_no_request(connection: Connec
     assert connection.closed
 
 
+def test_waiting_request_before_another_does_not_keep_connection_open(connection: Connection) -> None:
+    """The client may be gone: its socket is not read while the second request waits."""
+    connection.send(DIRECT * 2)
+    for now in (0, KEEP_ALIVE_MS + 1):
+        assert not connection.closed
+        connection.protocol.close_if_idle(now)
+    assert connection.closed
+
+
 def test_stopping_gateway_sends_the_current_response(connection: Connection) -> None:
     """Later requests are not started."""
     connection.send(DIRECT * 2)
