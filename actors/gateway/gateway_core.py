@@ -440,8 +440,9 @@ class GatewayCore:
                 after = self._early_replies.begin(batch, size, self.revision) if alone else Index(0)
                 effects.append(self._proposed.proposal(number, kinds_and_bodies, after))
             else:
-                origin = Origin(self.identity.member, self.identity.incarnation, number)
-                effects.append(Send(to, form.make(batch_number=number, data=encode_batch(origin, kinds_and_bodies))))
+                data = encode_batch(Origin(self.identity.member, self.identity.incarnation, number), kinds_and_bodies)
+                fields = {"is_single": len(ids) == 1} if form is RequestReads else {}
+                effects.append(Send(to, form.make(batch_number=number, data=data, **fields)))
             batcher.sent(number, batch)
         if batcher.queue:
             batcher.due = batcher.stalls_at(now)

@@ -42,8 +42,6 @@ from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, founding_configuration
 
 REPLAY_LOG_INTERVAL_MS: Final = 5000
-UNCONFIRMED_READS_BYTES_MAX: Final = 256
-"""Larger batches of reads come from many clients. For these, CPU time matters more than the time of one round."""
 
 
 class Phase(Enum):
@@ -369,9 +367,9 @@ class RaftActor(ActorEffects):
             self._early_reply = (message.batch_number, core.log.last)
 
     def _on_request_reads(self, core: Raft, message: gateway_raft.RequestReads, now: Millis) -> None:
-        """Queue the reads. The applier can serve a small batch meanwhile; it is then queued without its data."""
+        """Queue the reads. The applier can serve a single one meanwhile; it is then queued without its data."""
         number, data = message.batch_number, message.data
-        if len(data) <= UNCONFIRMED_READS_BYTES_MAX and core.reads.can_serve_before_confirmation():
+        if message.is_single and core.reads.can_serve_before_confirmation():
             self.emit(Send("applier", raft_applier.ServeUnconfirmedReads.make(batch_number=number, data=data)))
             data = b""
         core.read(number, data, now)

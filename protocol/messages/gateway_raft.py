@@ -20,11 +20,13 @@ class ProposeBatch(LocalMessage):
 class RequestReads(LocalMessage):
     """Confirm leadership, then let the applier serve `data` from a state that has everything committed by now.
 
-    `data` is a `protocol.log_entries.command_batch` of `ReadKind`s whose origin is this gateway.
+    `data` is a `protocol.log_entries.command_batch` of `ReadKind`s whose origin is this gateway. If it has only one
+    read (`is_single`), the applier can serve it before the confirmation, and the gateway keeps the answer.
     """
 
     batch_number: int
     data: bytes
+    is_single: bool = False
 
 
 class SendLeaseRequests(LocalMessage):

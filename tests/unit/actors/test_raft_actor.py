@@ -403,7 +403,7 @@ def test_single_read_is_served_while_it_is_confirmed(driver: RaftDriver) -> None
     driver.persist()
     driver.acknowledge_all()
     driver.forget()
-    driver.turn(*(gateway_raft.RequestReads(batch_number=number, data=b"r") for number in (2, 3)))
+    driver.turn(*(gateway_raft.RequestReads(batch_number=number, data=b"r", is_single=True) for number in (2, 3)))
     assert [(each.kind, each.batch_number) for each in driver.sent(raft_applier.ServeReads)] == [
         ("ServeUnconfirmedReads", 2)
     ]
