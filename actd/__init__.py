@@ -32,8 +32,8 @@ from actd.results import (
     WatchEvent,
 )
 from actd.streams.range_stream import AsyncRangeStream, RangeStream
-from actd.streams.watch import Cache, Watch
 from actd.streams.watch_aio import AsyncCache, AsyncWatch
+from actd.streams.watch_blocking import Cache, Watch
 from actd.txn import Delete, Get, Nested, Put, create_revision, lease, mod_revision, value, version
 
 __all__ = [

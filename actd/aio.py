@@ -41,7 +41,7 @@ from actd.streams.range_progress import RangeQueue
 from actd.streams.range_stream import AsyncRangeStream
 from actd.streams.snapshot_file import SNAPSHOT_TIMEOUT_S, AsyncSnapshotReader, SnapshotFile, SnapshotQueue
 from actd.streams.watch_aio import AsyncCache, AsyncWatch
-from actd.streams.watch_resume_position import Filter, WatchQueue, prefix_range
+from actd.streams.watch_events_and_resume import Filter, WatchQueue, prefix_range
 from actd.txn import Txn
 from actd.users_and_roles import AsyncAuth
 

@@ -43,8 +43,8 @@ from actd.results import (
 from actd.streams.range_progress import RangeQueue
 from actd.streams.range_stream import RangeStream
 from actd.streams.snapshot_file import SNAPSHOT_TIMEOUT_S, SnapshotFile, SnapshotQueue, SnapshotReader
-from actd.streams.watch import Cache, Watch
-from actd.streams.watch_resume_position import Filter, WatchQueue, prefix_range
+from actd.streams.watch_blocking import Cache, Watch
+from actd.streams.watch_events_and_resume import Filter, WatchQueue, prefix_range
 from actd.txn import Txn
 from actd.users_and_roles import Auth
 

@@ -1,8 +1,9 @@
 """One Raft member: its topics, and the dispatch of events and peer messages to them.
 
-Each topic is a class in its own module, with its own fields: `election`, `replication` (leader), `follower`,
-`proposals`, `read_index`, `lease_requests`, `leadership_transfer`, `membership.membership_requests`. All topics read
-the `MemberState`, which `Raft` inherits. No topic knows `Raft`: each gets the topics that it calls.
+Each topic is a class in its own module, with its own fields: `election`, `leader`, `follower`,
+`proposals_and_forwarding`, `read_index`, `forwarded_lease_requests`, `leadership_transfer`, and
+`membership.membership_change_queue`. All topics read the `MemberState`, which `Raft` inherits. No topic knows `Raft`:
+each gets the topics that it calls.
 
 The owner calls `step`, `submit`, `read`, `persisted`, `applied_to` and `tick` for each event. At the end of a turn it
 calls `end_turn`, which returns the writes and messages of the whole turn. Then it passes the results of
@@ -27,7 +28,7 @@ from raft.log.pending_writes import NOTHING_READY, Ready
 from raft.member_state import MemberState, RecoveredState
 from raft.membership.configuration import Configuration
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.proposals import ProposalQueue
+from raft.proposals_and_forwarding import ProposalQueue
 from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
 
 TERM_STEP_MAX = 1 << 32
@@ -144,7 +145,7 @@ class Raft(MemberState):
         self.reads.read(batch_number, data)
 
     def submit_lease_requests(self, batch_number: int, data: bytes, now: Millis) -> None:
-        """Have the leader's lessor answer a batch of lease requests; see `lease_requests`."""
+        """Have the leader's lessor answer a batch of lease requests; see `forwarded_lease_requests`."""
         self._advance(now)
         self.lease_requests.submit(batch_number, data)
 

@@ -14,7 +14,7 @@ from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import FAR_FUTURE, MemberState
 from raft.membership.configuration_changes import sync_followers
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.proposals import ProposalQueue
+from raft.proposals_and_forwarding import ProposalQueue
 from raft.quorum import VoteResult, vote_result
 from raft.read_index import ReadIndexQueue
 from raft.role_changes import Cause, Role

@@ -13,7 +13,7 @@ from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, Memb
 from raft.election import Elections
 from raft.member_state import MemberState
 from raft.membership.configuration import Configuration
-from raft.proposals import ProposalQueue
+from raft.proposals_and_forwarding import ProposalQueue
 
 LAG_FACTOR: Final = 4
 """A follower accepts new entries until its unapplied ones take this many times `max_unapplied_bytes`."""

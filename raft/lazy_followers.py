@@ -6,7 +6,7 @@ commits an entry or confirms a read, a quorum follower was slower: the leader th
 
 Invariants: the leader and the followers that are not lazy form a quorum; in a joint configuration no voter is lazy;
 entries wait at most `lazy_replication_delay_ms`. They do not wait if the follower serves clients, is the target of a
-leadership transfer (see `replication`), or is not in REPLICATE.
+leadership transfer (see `leader`), or is not in REPLICATE.
 """
 
 from protocol.types import Index, Millis

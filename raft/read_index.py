@@ -53,7 +53,7 @@ class PendingRead(NamedTuple):
     batch_number: int
     data: bytes
     is_lease_request: bool = False
-    """The leader's own applier serves it for every requester: see `lease_requests`."""
+    """The leader's own applier serves it for every requester: see `forwarded_lease_requests`."""
 
 
 @dataclass(slots=True)

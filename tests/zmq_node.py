@@ -16,7 +16,7 @@ import zmq
 from clusters import free_ports, wait_until
 
 from actors.applier.event_publisher import EventPublisher
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.rpc_table import Method

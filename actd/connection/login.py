@@ -11,7 +11,7 @@ from actd.calls import Call
 from actd.errors import ActdError
 from actd.requests import protobuf
 from actd.requests.auth_calls import authenticate
-from actd.streams.watch_resume_position import WATCH_METHOD
+from actd.streams.watch_events_and_resume import WATCH_METHOD
 from protocol.errors import WIRE_ERRORS, ErrorCode
 
 LOGIN_TIMEOUT_S: Final = 10.0

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 from actd.calls import Call
 from actd.errors import ActdError, WatchCompacted
 from actd.results import TxnResult
-from actd.streams.watch_resume_position import Filter
+from actd.streams.watch_events_and_resume import Filter
 from actd.txn import Condition, Operation, TxnParts
 
 T = TypeVar("T")

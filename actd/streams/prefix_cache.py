@@ -14,7 +14,7 @@ from actd.calls import Key
 from actd.connection.connection_state import Session
 from actd.errors import ActdError, WatchCompacted
 from actd.results import KeyValue, RangeResult
-from actd.streams.watch_resume_position import WATCH_METHOD, WatchQueue, prefix_range
+from actd.streams.watch_events_and_resume import WATCH_METHOD, WatchQueue, prefix_range
 from protocol.errors import ErrorCode
 
 PAGE_KEYS: Final = 1000

@@ -11,7 +11,7 @@ from actd.errors import ClientClosed
 from actd.results import KeyValue, WatchEvent
 from actd.streams.prefix_cache import CacheState
 from actd.streams.stream_readers import AsyncReader, Runner
-from actd.streams.watch_resume_position import WatchQueue
+from actd.streams.watch_events_and_resume import WatchQueue
 
 
 class AsyncWatch(AsyncReader[WatchEvent]):

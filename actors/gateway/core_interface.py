@@ -2,7 +2,7 @@
 
 from typing import NamedTuple, Protocol
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import RequestBatcher

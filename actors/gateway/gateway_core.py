@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.auth.identity_from_credentials import Authorization
 from actors.gateway.auth.login_and_password_calls import Authentication, Authenticator
 from actors.gateway.auth.root_only_streams import root_only

@@ -6,7 +6,7 @@ Their call ids are negative. Invariant: each callback runs exactly once.
 from collections.abc import Callable
 from typing import Protocol
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core_interface import RequestHandler
 from actors.gateway.rpc_table import KEEP_ALIVE, Method
 from protocol.types import Millis

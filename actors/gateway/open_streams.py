@@ -15,7 +15,7 @@ import heapq
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER, MemberId, Millis
 

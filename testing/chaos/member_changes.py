@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.workload_transports import call_once
+from testing.chaos.clients.transports_and_timeouts import call_once
 from testing.chaos.cluster.targets import ActdTarget, Target, TargetFailed
 
 STEP_S: Final = 120.0

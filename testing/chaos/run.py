@@ -19,7 +19,7 @@ from typing import Final
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.all_keys_watcher import FeedWatcher
 from testing.chaos.clients.clients import ChaosClient, repeat
-from testing.chaos.clients.workload_transports import GrpcTransport, Transport, ZmqTransport, call_once
+from testing.chaos.clients.transports_and_timeouts import GrpcTransport, Transport, ZmqTransport, call_once
 from testing.chaos.cluster.shared_machine import HostPauseMonitor, cluster_slot
 from testing.chaos.cluster.targets import Target, await_leader, make_target
 from testing.chaos.faults import FAULTS, ClockJump, Fault, start_stopped_nodes

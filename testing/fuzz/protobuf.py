@@ -15,7 +15,7 @@ from actd.requests import protobuf
 from actd.streams.range_progress import RangeQueue
 from actd.streams.received_queue import ReceiveQueue
 from actd.streams.snapshot_file import SnapshotQueue
-from actd.streams.watch_resume_position import WatchQueue
+from actd.streams.watch_events_and_resume import WatchQueue
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, decompress_message
 from actors.gateway.http.json_encoding import parts_of, read_message
 from actors.gateway.rpc_table import METHODS_BY_NUMBER, RoutingDecision

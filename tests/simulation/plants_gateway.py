@@ -3,7 +3,7 @@
 import pytest
 from plants import PARTITIONS, POWER_CUTS, Nodes, planted
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.proposed_batches import ProposedBatches

@@ -53,7 +53,7 @@ COMPILED_MODULES: Final = {
     "protocol/log_entries": "command_batch v2_command",
     "raft": (
         "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "
-        "leadership_transfer member_state proposals quorum read_index leader role_changes"
+        "leadership_transfer member_state proposals_and_forwarding quorum read_index leader role_changes"
     ),
     "raft/log": "log_cuts raft_log pending_writes",
     "raft/membership": (

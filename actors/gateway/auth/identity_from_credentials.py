@@ -9,7 +9,7 @@ Invariant: this copy never becomes older, also while a restarted applier replays
 from enum import Enum
 from typing import Final
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.auth.simple_tokens import Tokens
 from protocol.errors import ErrorCode
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity

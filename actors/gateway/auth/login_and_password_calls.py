@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol
 import msgpack
 
 from actors.gateway.auth.bcrypt_passwords import BcryptPasswords, Passwords
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.auth.identity_from_credentials import Authorization
 from actors.gateway.auth.password_workers import PasswordWorkers
 from actors.gateway.auth.simple_tokens import SimpleTokens, Tokens

@@ -5,7 +5,7 @@ Invariant: the service gets no message of a refused stream, and all messages of 
 
 from typing import Protocol
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.internal_requests import OnAnswer
 from actors.gateway.open_streams import Opener, Stream, StreamHandler
 from protocol.errors import ErrorCode

@@ -15,7 +15,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, read_credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, read_credentials
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.client_versions import (
     INVALID_VERSION,

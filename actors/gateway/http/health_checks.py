@@ -12,7 +12,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from actors.gateway.auth.credentials import NODE_CREDENTIALS
+from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
 from actors.gateway.core_interface import Core
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc import method_counters

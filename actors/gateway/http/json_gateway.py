@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Generator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
-from actors.gateway.auth.credentials import read_credentials
+from actors.gateway.auth.credentials_from_headers import read_credentials
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, parse_timeout, too_large
 from actors.gateway.http.asgi_over_http2 import Receive, Send

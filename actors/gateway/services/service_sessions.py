@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.internal_requests import SubmitRequest
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import Stream, StreamHandler, StreamHead, StreamMethod, StreamTable

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core_interface import CallHandler, PendingCall
 from actors.gateway.open_calls import OpenCalls
 from actors.gateway.open_streams import Opener, Stream, StreamHandler

@@ -9,7 +9,7 @@ Invariant: a turn starts no step after `STEPS_PER_TURN`.
 from collections import deque
 from typing import Final, NamedTuple
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core_interface import CallHandler
 from actors.gateway.open_calls import OpenCalls
 from actors.gateway.rpc_table import Method, RoutingDecision, route_txn_in_steps

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.internal_requests import OnAnswer
 from actors.gateway.open_streams import Stream, StreamHandler
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatcherState, WatchHub

@@ -12,7 +12,7 @@ from typing import Final
 
 import zmq
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
 from actors.gateway.gateway_loop import Flushable, GatewayLoop
 from actors.gateway.open_calls import Body
 from actors.gateway.zmq.zmq_streams import ClientStreams

@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 import zmq
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.gateway_loop import SLICE_MS_MAX, GatewayLoop
 from actors.gateway.rpc_table import METHODS_BY_NUMBER
 from actors.gateway.services.client_list_service import ClientConnection

@@ -12,9 +12,9 @@ from typing import Final, TypeVar
 from google.protobuf.message import Message
 
 from protocol.protobuf import rpc_pb2 as rpc
+from testing.chaos.clients.transports_and_timeouts import CALL_TIMEOUT_S, CallFailed, Transport
 from testing.chaos.clients.v2_calls import V2Answer, V2Call, V2Transport, as_txn
 from testing.chaos.clients.watch_streams import WatchStream
-from testing.chaos.clients.workload_transports import CALL_TIMEOUT_S, CallFailed, Transport
 from testing.chaos.verdict.history import History, Record
 
 PAUSE_AFTER_FAILURE_S: Final = 0.2

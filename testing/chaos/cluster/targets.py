@@ -25,7 +25,7 @@ from config.cluster_settings import ClusterConfig
 from config.read_cluster_file import load_config
 from protocol.node_identity import member_id_of
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.workload_transports import call_once
+from testing.chaos.clients.transports_and_timeouts import call_once
 from testing.chaos.cluster.fault_switches import FaultSwitches
 from testing.chaos.cluster.process_cleanup import kill_processes_and_unmount
 from testing.chaos.cluster.shared_machine import free_ports

@@ -24,8 +24,8 @@ from google.protobuf.message import Message
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients import requests
+from testing.chaos.clients.transports_and_timeouts import CallFailed, GrpcTransport, Transport, ZmqTransport, call_once
 from testing.chaos.clients.watch_streams import GrpcWatch
-from testing.chaos.clients.workload_transports import CallFailed, GrpcTransport, Transport, ZmqTransport, call_once
 from testing.chaos.cluster.targets import Target, await_leader, make_target
 from testing.chaos.faults import start_stopped_nodes
 from testing.chaos.run import START_S

@@ -20,7 +20,7 @@ from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.clients import ChaosClient
 from testing.chaos.clients.requests import delete, get, scan
-from testing.chaos.clients.workload_transports import CallFailed
+from testing.chaos.clients.transports_and_timeouts import CallFailed
 from testing.chaos.verdict.history import History, Record
 from testing.chaos.workloads.base import first_faults
 

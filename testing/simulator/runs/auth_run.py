@@ -8,7 +8,7 @@ import random
 from hashlib import blake2b
 from typing import Any, Final
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.auth.simple_tokens import SimpleTokens
 from actors.gateway.gateway_core import GatewayCore

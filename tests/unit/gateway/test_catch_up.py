@@ -21,7 +21,7 @@ from core_parts import (
     view,
 )
 
-from actors.gateway.auth.credentials import NODE_CREDENTIALS
+from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, METHODS_BY_NUMBER, OBSERVE, RANGE_STREAM, SNAPSHOT, WATCH

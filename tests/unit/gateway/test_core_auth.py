@@ -5,7 +5,7 @@ import pytest
 from core_parts import applied, get, lead, make_core, method, only_turn, progress, put, served, tell, turn
 
 from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
-from actors.gateway.auth.credentials import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
 from actors.gateway.auth.identity_from_credentials import RequiredAccess
 from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.auth.password_workers import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX

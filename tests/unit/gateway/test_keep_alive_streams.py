@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, Method
 from actors.gateway.services.lease_keep_alives import KeepAlives

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.auth.identity_from_credentials import RequiredAccess
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME, Receive

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.http.v2.v2_calls import CallRefused, v2_method
 from actors.gateway.http.v2.v2_keys_parameters import V2Request, V2Wait
 from actors.gateway.http1.http1_messages import Fields

@@ -12,7 +12,7 @@ from html import escape
 from typing import Any, Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from actors.gateway.auth.credentials import Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError
 from actors.gateway.http.asgi_over_http2 import Receive, Send

@@ -9,7 +9,7 @@ import msgpack
 from google.protobuf.message import Message
 from starlette.responses import PlainTextResponse, Response
 
-from actors.gateway.auth.credentials import NO_CREDENTIALS
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.http_calls import ClientDisconnected, read_body
