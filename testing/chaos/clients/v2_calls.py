@@ -154,7 +154,8 @@ class V2Transport:
         except CallFailed:
             return None
         self._use_next_endpoint()
-        return answer if answer.status in (200, 400) else None
+        # As in etcd, a member that stops ends its waits with an empty body.
+        return answer if answer.status in (200, 400) and answer.body else None
 
     def close(self) -> None:
         """Close the connection."""
