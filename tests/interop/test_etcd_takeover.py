@@ -151,6 +151,9 @@ def contents(engine: Engine) -> Contents:
         buckets[b"authUsers"][key] = user.SerializeToString()
     del buckets[b"meta"]
     state = unpack_state(engine.get(STATE_KEY))
+    # etcd 3.4 deletes tombstones at the compacted revision; later versions and actd keep them for watches.
+    compacted = state.compacted.to_bytes(8, "big", signed=True)
+    buckets[b"key"] = {key: pair for key, pair in buckets[b"key"].items() if key[:8] + key[17:] != compacted + b"t"}
     return Contents(buckets, passwords, (state.revision, state.compacted, hash_of(engine)))
 
 
@@ -211,7 +214,8 @@ def test_store_equals_that_of_restarted_etcd_after_kill(version: str, tmp_path: 
     engine = RocksEngine(data, STORE_DIR, CONFIG.storage, read_only=True)
     found, wanted = contents(engine), contents(wanted_engine)
     engine.close()
-    assert differences(found.buckets, wanted.buckets) == []
+    first_differences = differences(found.buckets, wanted.buckets)
+    assert first_differences == []
     assert found.hashed == wanted.hashed == (hashed.header.revision, hashed.compact_revision, hashed.hash)
     assert found.passwords.keys() == wanted.passwords.keys()
     assert all(bcrypt.checkpw(b"secret", hashed) for hashed in found.passwords.values())
