@@ -32,6 +32,7 @@ DIFFERS = {
     "same entries, same state",
     "equal stores",
     "equal hashes",
+    "revisions never go back",
     "responses match the model",
     "stores match the model",
     "real-time order",
