@@ -62,7 +62,7 @@ CASES: Final = (
     Case("go put beside kubernetes", 1, 1000),
     *(
         Case(f"kubernetes {verb}", *size)
-        for size in ((1, 400), (50, 1500))
+        for size in ((1, 300), (50, 1000))
         for verb in ("create", "get", "update", "delete")
     ),
 )

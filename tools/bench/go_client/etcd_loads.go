@@ -27,8 +27,9 @@ func connect(url string) *clientv3.Client {
 	return must(clientv3.New(config))
 }
 
+// The keys are outside of /registry/, where an API server would fail to decode them and list them again and again.
 func key(number int) string {
-	return fmt.Sprintf("/registry/pods/%s/%d", runID, number)
+	return fmt.Sprintf("/bench/pods/%s/%d", runID, number)
 }
 
 // watch returns when the server has created the watch.
@@ -67,7 +68,7 @@ func getBesideWatches(url string, clients, _ int) request {
 	etcd := connect(url)
 	inParallel(clients, 1, func(client, _ int) { must(etcd.Put(ctx, key(client), value)) })
 	for number := range idleWatches {
-		watch(etcd, fmt.Sprintf("/registry/kind%d/", number))
+		watch(etcd, fmt.Sprintf("/bench/kind%d/", number))
 	}
 	return timed(func(client, _ int) {
 		if len(must(etcd.Get(ctx, key(client))).Kvs) != 1 {
