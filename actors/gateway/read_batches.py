@@ -1,6 +1,6 @@
 """The applier's answers to batches of reads.
 
-The leader's applier can serve a linearizable read while raft still confirms the leadership (decision 0034).
+The leader's applier can serve a linearizable read while raft still confirms the leadership (decision 0032).
 Invariant: clients get nothing of such a read, not even its revision, before raft has confirmed it.
 """
 
