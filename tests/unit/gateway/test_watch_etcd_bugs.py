@@ -183,6 +183,7 @@ def test_watchers_that_resume_together_share_reads_of_the_log(
     assert all(len(mains(client, watch_id)) in (3, 4) for watch_id in range(1000))
 
 
+@pytest.mark.sources
 @pytest.mark.parametrize("others_start", [2, 1], ids=["job is full", "others start earlier"])
 def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch, others_start: int
