@@ -340,8 +340,8 @@ def test_restarted_cluster_has_acknowledged_entries() -> None:
 # --- reads (section 6.4) ---------------------------------------------------------------------------
 
 
-def test_read_waits_for_commit_of_own_term() -> None:
-    """A new leader serves no read before an entry of its own term is committed (section 6.4, step 1)."""
+def leader_without_commit() -> tuple[CoreCluster, CoreMember]:
+    """Return a cluster and its leader, which has just won its election."""
     cluster = CoreCluster()
     leader = cluster[1]
     leader.core.elections.due = cluster.now
@@ -351,6 +351,12 @@ def test_read_waits_for_commit_of_own_term() -> None:
         cluster.deliver()
         for number in (1, 2, 3):
             cluster[number].persist()
+    return cluster, leader
+
+
+def test_read_waits_for_commit_of_own_term() -> None:
+    """A new leader serves no read before an entry of its own term is committed (section 6.4, step 1)."""
+    cluster, leader = leader_without_commit()
     assert leader.core.commit == 0
     cluster.read(1, 1)
     for _ in range(3):
@@ -456,15 +462,7 @@ def test_request_of_voter_confirms_leader_of_its_term(
 
 def test_request_of_voter_waits_for_commit_of_own_term() -> None:
     """A new leader does not know the commit index yet (section 6.4, step 1)."""
-    cluster = CoreCluster()
-    leader = cluster[1]
-    leader.core.elections.due = cluster.now
-    leader.core.tick(cluster.now)
-    leader.turn()
-    while leader.core.role is not Role.LEADER:
-        cluster.deliver()
-        for number in (1, 2, 3):
-            cluster[number].persist()
+    cluster, leader = leader_without_commit()
     cluster.step(leader, MemberId(2), RequestReadIndex(term=leader.core.term, context=1))
     assert "ReadIndexReply" not in {wire.message.kind for wire in cluster.wire}
 
