@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from actd import calls
-from actd.calls import Call, Key, as_bytes
-from actd.requests import protobuf
+from actd.calls import Call, Key, as_bytes, protobuf
 from actd.results import TxnResult
 
 R = TypeVar("R")

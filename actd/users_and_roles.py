@@ -1,6 +1,6 @@
 """`client.auth`: users, roles and permissions.
 
-Each method makes the call of the same name in `actd.requests.auth_calls`, with the same arguments, and returns
+Each method makes the call of the same name in `actd.calls.auth_calls`, with the same arguments, and returns
 its result. All raise `RequestRefused` with etcd's error text.
 """
 
@@ -8,8 +8,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from actd.calls import Call
-from actd.requests import auth_calls
+from actd.calls import Call, auth_calls
 
 P = ParamSpec("P")
 R = TypeVar("R")

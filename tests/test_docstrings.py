@@ -10,7 +10,7 @@ from types import ModuleType
 import msgpack
 import pytest
 
-from actd.requests import protobuf
+from actd.calls import protobuf
 from actors.gateway.grpc import grpc_headers_and_framing
 from actors.gateway.http import json_encoding
 from actors.gateway.http2 import frames

@@ -7,10 +7,9 @@ most `LOGINS_PER_CALL_MAX` times.
 from collections.abc import Sequence
 from typing import Final
 
-from actd.calls import Call
+from actd.calls import Call, protobuf
+from actd.calls.auth_calls import authenticate
 from actd.errors import ActdError
-from actd.requests import protobuf
-from actd.requests.auth_calls import authenticate
 from actd.streams.watch_events_and_resume import WATCH_METHOD
 from protocol.errors import WIRE_ERRORS, ErrorCode
 

@@ -3,8 +3,8 @@
 import json
 from typing import Any, Final
 
+from actd.calls import protobuf
 from actd.errors import ActdError, CallTimedOut
-from actd.requests import protobuf
 from actd.streams.received_queue import ReceiveQueue
 from actd.streams.stream_readers import AsyncReader, Runner
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from actd.requests import protobuf
+from actd.calls import protobuf
 from actd.streams.received_queue import ReceiveQueue
 from actd.streams.stream_readers import AsyncReader, Runner
 

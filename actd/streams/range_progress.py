@@ -5,9 +5,8 @@ Invariants: pairs come in key order, each once, all at `revision`. Nothing follo
 
 from typing import Final
 
-from actd.calls import Key, as_bytes, range_body
+from actd.calls import Key, as_bytes, protobuf, range_body
 from actd.errors import ActdError
-from actd.requests import protobuf
 from actd.results import KeyValue
 from actd.streams.received_queue import ReceiveQueue
 

@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import ClassVar, Generic, TypeVar
 
+from actd.calls import protobuf
 from actd.errors import ActdError
-from actd.requests import protobuf
 
 T = TypeVar("T")
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
+from actd.calls import protobuf
 from actd.errors import ActdError, CallTimedOut, Unavailable
-from actd.requests import protobuf
 from actd.results import SavedSnapshot
 from actd.streams.received_queue import ReceiveQueue
 from actd.streams.stream_readers import AsyncReader, Reader

@@ -6,9 +6,8 @@ first revision that was not received completely. No event follows an error.
 
 from typing import Any, Final, Literal
 
-from actd.calls import FROM_KEY, Key, as_bytes, prefix_end
+from actd.calls import FROM_KEY, Key, as_bytes, prefix_end, protobuf
 from actd.errors import RequestRefused, WatchCompacted
-from actd.requests import protobuf
 from actd.results import KeyValue, WatchEvent
 from actd.streams.received_queue import ReceiveQueue
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
-from actd.requests import protobuf
+from actd.calls import protobuf
 from actd.streams.range_progress import RangeQueue
 from actd.streams.received_queue import ReceiveQueue
 from actd.streams.snapshot_file import SnapshotQueue

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actd import calls, txn
-from actd.requests import protobuf
+from actd.calls import protobuf
 from protocol.protobuf import rpc_pb2 as rpc
 
 blobs = st.binary(max_size=300)

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 import pytest
 from test_actd_session import FOUND, GET, PUT, STORED, SessionHarness
 
+from actd.calls import auth_calls
 from actd.connection.login import LOGIN_RETRY_DELAY_S, LOGINS_PER_CALL_MAX, Login
 from actd.connection.open_calls_and_retries import RETRY_DELAY_S
 from actd.errors import ActdError, RequestRefused
-from actd.requests import auth_calls
 from actd.streams.range_progress import RangeQueue
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message

@@ -10,7 +10,7 @@ from clusters import wait_until
 from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import ActdError, AsyncClient, CallTimedOut, Client, SavedSnapshot, Unavailable
-from actd.requests import protobuf
+from actd.calls import protobuf
 from actd.streams.snapshot_file import DIGEST_BYTES, SNAPSHOT_ATTEMPTS_MAX, SnapshotFile, SnapshotQueue
 from actors.gateway.maintenance.snapshot_save_service import PIECE_BYTES
 

@@ -1,9 +1,9 @@
-"""One function per RPC of the Auth service, as in `actd.calls`. `client.auth` has a method for each."""
+"""One function per RPC of the Auth service, as in `actd.calls.kv_calls`. `client.auth` has a method for each."""
 
 from typing import Any, Final, Literal
 
-from actd.calls import FROM_KEY, Call, Key, as_bytes, prefix_end
-from actd.requests import protobuf
+from actd.calls import protobuf
+from actd.calls.call import FROM_KEY, Call, Key, as_bytes, prefix_end
 from actd.results import AuthStatusResult, Permission, Result
 
 PermissionKind = Literal["read", "write", "readwrite"]

@@ -1,1 +1,0 @@
-"""Encoders of requests and decoders of responses."""
