@@ -1,7 +1,7 @@
 """A client's connection without a socket: the hello to an endpoint, what is sent to it, and what its answers mean.
 
-Time is an argument; a transport sends and receives the frames. `endpoints` chooses the endpoint, and `open_calls`
-decides which calls are sent, and sent again.
+Time is an argument; a transport sends and receives the frames. `endpoint_failover` chooses the endpoint, and
+`open_calls_and_retries` decides which calls are sent, and sent again.
 
 Calls wait in a queue until the endpoint has answered a hello. The reply contains a session number. When this
 number changes, the server has lost the state of the connection and will not answer earlier calls. If no frame arrives
@@ -16,9 +16,16 @@ from typing import Any, Final
 
 from actd.calls import Call
 from actd.connection.client_streams import StreamingCalls
-from actd.connection.endpoint_failover import Endpoints
+from actd.connection.endpoint_failover import (
+    CALL_SILENCE_S,
+    DRAIN_TIMEOUT_S,
+    HELLO_TIMEOUT_S,
+    IDLE_SILENCE_S,
+    STREAM_SILENCE_S,
+    Endpoints,
+)
 from actd.connection.login import LOGIN_TIMEOUT_S, LOGINS_PER_CALL_MAX, TOKEN_ERRORS, Login, is_watch_refused_for_token
-from actd.connection.open_calls_and_retries import RETRY_DELAY_S, DoneCallback, OpenCall, OpenCalls
+from actd.connection.open_calls_and_retries import OPEN_CALLS_SENT_MAX, RETRY_DELAY_S, DoneCallback, OpenCall, OpenCalls
 from actd.errors import ActdError, ClientClosed, ProtocolFault, Unavailable, error_of
 from protocol import codec
 from protocol.errors import PeerFault
@@ -39,18 +46,6 @@ from protocol.messages.zmq_client import (
 )
 from protocol.types import ClusterId
 
-CALL_SILENCE_S: Final = 0.5
-"""Time without a frame while calls are open, after which a hello is sent."""
-HELLO_TIMEOUT_S: Final = 0.5
-"""Time limit for the reply to a hello."""
-STREAM_SILENCE_S: Final = 2.0
-"""The same as `CALL_SILENCE_S` if only streams are open: they may be idle, but a dead server must be detected."""
-IDLE_SILENCE_S: Final = 60.0
-"""Time without calls after which a hello precedes the next call: the server may have dropped the connection's state."""
-DRAIN_TIMEOUT_S: Final = 1.0
-"""Time for answers to open calls from an endpoint that accepts no more calls."""
-OPEN_CALLS_SENT_MAX: Final = 8000
-"""Maximum number of calls sent and not answered. More wait here, so that the server's own limit is not reached."""
 REPLY_KINDS: Final = frozenset(
     {"ClientHelloReply", "ClientRefused", "ReplyBatch", "ReplyPiece", "StreamMessages", "StreamEnded"}
 )

@@ -22,6 +22,16 @@ _UNAVAILABLE_CODES: Final = frozenset(
         ErrorCode.UNHEALTHY,
     }
 )
+CALL_SILENCE_S: Final = 0.5
+"""Time without a frame while calls are open, after which a hello is sent."""
+HELLO_TIMEOUT_S: Final = 0.5
+"""Time limit for the reply to a hello."""
+STREAM_SILENCE_S: Final = 2.0
+"""The same as `CALL_SILENCE_S` if only streams are open: they may be idle, but a dead server must be detected."""
+IDLE_SILENCE_S: Final = 60.0
+"""Time without calls after which a hello precedes the next call: the server may have dropped the connection's state."""
+DRAIN_TIMEOUT_S: Final = 1.0
+"""Time for answers to open calls from an endpoint that accepts no more calls."""
 
 
 class Endpoints:

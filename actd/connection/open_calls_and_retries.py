@@ -21,6 +21,8 @@ BATCH_BYTES_MAX: Final = CLIENT_MESSAGE_BYTES_MAX // 2
 
 DoneCallback = Callable[[Any, ActdError | None], None]
 """Ends a call: `done(result, None)` or `done(None, error)`."""
+OPEN_CALLS_SENT_MAX: Final = 8000
+"""Maximum number of calls sent and not answered. More wait here, so that the server's own limit is not reached."""
 
 
 @dataclass(slots=True, eq=False)

@@ -5,25 +5,14 @@ from actd.recipes.aio import (
     AsyncDoubleBarrier,
     AsyncElection,
     AsyncLock,
-    AsyncMemory,
     AsyncPriorityQueue,
     AsyncQueue,
     AsyncSemaphore,
-    transact_async,
 )
 from actd.recipes.barriers_and_queues import Taken
-from actd.recipes.blocking import (
-    Barrier,
-    DoubleBarrier,
-    Election,
-    Lock,
-    Memory,
-    PriorityQueue,
-    Queue,
-    Semaphore,
-    transact,
-)
+from actd.recipes.blocking import Barrier, DoubleBarrier, Election, Lock, PriorityQueue, Queue, Semaphore
 from actd.recipes.flows import NotHeld
+from actd.recipes.transactional_memory import AsyncMemory, Memory, transact, transact_async
 
 __all__ = [
     "AsyncBarrier",

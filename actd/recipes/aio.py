@@ -6,7 +6,7 @@ They are those of `actd.recipes.blocking` with awaitable methods.
 import asyncio
 import contextlib
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -15,10 +15,8 @@ from actd.calls import Key
 from actd.errors import ActdError, CallTimedOut
 from actd.leases import AsyncLease
 from actd.recipes.barriers_and_queues import BarrierKey, DoubleBarrierRound, Elements, Taken
-from actd.recipes.blocking import DEFAULT_TTL_S
 from actd.recipes.flows import Ask, Await, Flow
-from actd.recipes.locks_and_elections import LeaderObserver, LeasedPlace, QueuePlace
-from actd.recipes.transactional_memory import Attempt, Isolation
+from actd.recipes.locks_and_elections import DEFAULT_TTL_S, LeaderObserver, LeasedPlace, QueuePlace
 from actd.results import KeyValue, WatchEvent
 
 T = TypeVar("T")
@@ -251,42 +249,3 @@ class AsyncQueue(AsyncPriorityQueue):
         if priority:
             raise ValueError("a queue has no priorities")
         return await super().enqueue(value, lease=lease)
-
-
-class AsyncMemory:
-    """The keys that a function passed to `transact_async` reads and writes."""
-
-    def __init__(self, client: AsyncClient, attempt: Attempt) -> None:
-        self._client = client
-        self._attempt = attempt
-
-    async def get(self, key: Key) -> bytes | None:
-        """Return the value of `key` in this transaction, or None."""
-        known, value = self._attempt.known(key)
-        return (
-            value if known else self._attempt.record_read(key, await self._client.submit(self._attempt.read_call(key)))
-        )
-
-    def put(self, key: Key, value: Key) -> None:
-        """Write `key`."""
-        self._attempt.put(key, value)
-
-    def delete(self, key: Key) -> None:
-        """Delete `key`."""
-        self._attempt.delete(key)
-
-
-async def transact_async(
-    client: AsyncClient,
-    function: Callable[[AsyncMemory], Awaitable[T]],
-    *,
-    isolation: Isolation = "serializable_snapshot",
-    attempts_max: int = 100,
-) -> T:
-    """Run `function` as a transaction and return its result. After a conflict, run it again."""
-    for _ in range(attempts_max):
-        attempt = Attempt(isolation)
-        result = await function(AsyncMemory(client, attempt))
-        if (await client.submit(attempt.commit_call())).succeeded:
-            return result
-    raise ActdError(f"all {attempts_max} attempts had conflicts with other clients", retryable=True)

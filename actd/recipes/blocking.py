@@ -2,7 +2,7 @@
 
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
@@ -12,12 +12,10 @@ from actd.errors import ActdError, CallTimedOut
 from actd.leases import Lease
 from actd.recipes.barriers_and_queues import BarrierKey, DoubleBarrierRound, Elements, Taken
 from actd.recipes.flows import Ask, Await, Flow
-from actd.recipes.locks_and_elections import LeaderObserver, LeasedPlace, QueuePlace
-from actd.recipes.transactional_memory import Attempt, Isolation
+from actd.recipes.locks_and_elections import DEFAULT_TTL_S, LeaderObserver, LeasedPlace, QueuePlace
 from actd.results import KeyValue, WatchEvent
 
 T = TypeVar("T")
-DEFAULT_TTL_S: Final = 10
 LEASE_CHECK_INTERVAL_S: Final = 0.5
 """Time until a waiting thread notices that its lease is lost."""
 
@@ -272,46 +270,3 @@ class Queue(PriorityQueue):
         if priority:
             raise ValueError("a queue has no priorities")
         return super().enqueue(value, lease=lease)
-
-
-class Memory:
-    """The keys that a function passed to `transact` reads and writes."""
-
-    def __init__(self, client: Client, attempt: Attempt) -> None:
-        self._client = client
-        self._attempt = attempt
-
-    def get(self, key: Key) -> bytes | None:
-        """Return the value of `key` in this transaction, or None."""
-        known, value = self._attempt.known(key)
-        if known:
-            return value
-        return self._attempt.record_read(key, self._client.submit(self._attempt.read_call(key)).result())
-
-    def put(self, key: Key, value: Key) -> None:
-        """Write `key`."""
-        self._attempt.put(key, value)
-
-    def delete(self, key: Key) -> None:
-        """Delete `key`."""
-        self._attempt.delete(key)
-
-
-def transact(
-    client: Client,
-    function: Callable[[Memory], T],
-    *,
-    isolation: Isolation = "serializable_snapshot",
-    attempts_max: int = 100,
-) -> T:
-    """Run `function` as a transaction and return its result. After a conflict, run it again.
-
-    Raises:
-        ActdError: each attempt had a conflict (`retryable`), or the outcome is unknown (`outcome_unknown`).
-    """
-    for _ in range(attempts_max):
-        attempt = Attempt(isolation)
-        result = function(Memory(client, attempt))
-        if client.submit(attempt.commit_call()).result().succeeded:
-            return result
-    raise ActdError(f"all {attempts_max} attempts had conflicts with other clients", retryable=True)

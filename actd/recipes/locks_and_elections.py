@@ -15,6 +15,7 @@ from actd.results import KeyValue, RangeResult, WatchEvent
 from actd.txn import Condition, Delete, Operation, Put, create_revision
 
 L = TypeVar("L", Lease, AsyncLease)
+DEFAULT_TTL_S: Final = 10
 
 
 class LockQueue:

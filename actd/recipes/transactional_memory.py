@@ -4,13 +4,18 @@ Invariant: an attempt is committed only if no key that it read has changed since
 `serializable_snapshot` the same holds for the keys that it writes.
 """
 
-from typing import Final, Literal
+from collections.abc import Awaitable, Callable
+from typing import Final, Literal, TypeVar
 
 from actd import calls
+from actd.aio import AsyncClient
 from actd.calls import Call, Key, as_bytes
+from actd.client import Client
+from actd.errors import ActdError
 from actd.results import KeyValue, RangeResult, TxnResult
 from actd.txn import Delete, Operation, Put, TxnParts, mod_revision
 
+T = TypeVar("T")
 Isolation = Literal["serializable_snapshot", "serializable"]
 """`serializable`: keys that were read must be unchanged at the commit. `serializable_snapshot`: written keys too."""
 
@@ -70,3 +75,85 @@ class Attempt:
         parts.add(tuple(unchanged), tuple(writes), ())
         call = parts.call()
         return call if writes else call._replace(repeatable=True)
+
+
+class Memory:
+    """The keys that a function passed to `transact` reads and writes."""
+
+    def __init__(self, client: Client, attempt: Attempt) -> None:
+        self._client = client
+        self._attempt = attempt
+
+    def get(self, key: Key) -> bytes | None:
+        """Return the value of `key` in this transaction, or None."""
+        known, value = self._attempt.known(key)
+        if known:
+            return value
+        return self._attempt.record_read(key, self._client.submit(self._attempt.read_call(key)).result())
+
+    def put(self, key: Key, value: Key) -> None:
+        """Write `key`."""
+        self._attempt.put(key, value)
+
+    def delete(self, key: Key) -> None:
+        """Delete `key`."""
+        self._attempt.delete(key)
+
+
+def transact(
+    client: Client,
+    function: Callable[[Memory], T],
+    *,
+    isolation: Isolation = "serializable_snapshot",
+    attempts_max: int = 100,
+) -> T:
+    """Run `function` as a transaction and return its result. After a conflict, run it again.
+
+    Raises:
+        ActdError: each attempt had a conflict (`retryable`), or the outcome is unknown (`outcome_unknown`).
+    """
+    for _ in range(attempts_max):
+        attempt = Attempt(isolation)
+        result = function(Memory(client, attempt))
+        if client.submit(attempt.commit_call()).result().succeeded:
+            return result
+    raise ActdError(f"all {attempts_max} attempts had conflicts with other clients", retryable=True)
+
+
+class AsyncMemory:
+    """The keys that a function passed to `transact_async` reads and writes."""
+
+    def __init__(self, client: AsyncClient, attempt: Attempt) -> None:
+        self._client = client
+        self._attempt = attempt
+
+    async def get(self, key: Key) -> bytes | None:
+        """Return the value of `key` in this transaction, or None."""
+        known, value = self._attempt.known(key)
+        return (
+            value if known else self._attempt.record_read(key, await self._client.submit(self._attempt.read_call(key)))
+        )
+
+    def put(self, key: Key, value: Key) -> None:
+        """Write `key`."""
+        self._attempt.put(key, value)
+
+    def delete(self, key: Key) -> None:
+        """Delete `key`."""
+        self._attempt.delete(key)
+
+
+async def transact_async(
+    client: AsyncClient,
+    function: Callable[[AsyncMemory], Awaitable[T]],
+    *,
+    isolation: Isolation = "serializable_snapshot",
+    attempts_max: int = 100,
+) -> T:
+    """Run `function` as a transaction and return its result. After a conflict, run it again."""
+    for _ in range(attempts_max):
+        attempt = Attempt(isolation)
+        result = await function(AsyncMemory(client, attempt))
+        if (await client.submit(attempt.commit_call())).succeeded:
+            return result
+    raise ActdError(f"all {attempts_max} attempts had conflicts with other clients", retryable=True)

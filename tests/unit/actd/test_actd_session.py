@@ -7,17 +7,15 @@ import pytest
 
 from actd import calls
 from actd.calls import Call
-from actd.connection.connection_state import (
+from actd.connection.connection_state import ConnectionState, Session
+from actd.connection.endpoint_failover import (
     CALL_SILENCE_S,
     DRAIN_TIMEOUT_S,
     HELLO_TIMEOUT_S,
     IDLE_SILENCE_S,
-    OPEN_CALLS_SENT_MAX,
-    ConnectionState,
-    Session,
+    UNAVAILABLE_TIMEOUT_S,
 )
-from actd.connection.endpoint_failover import UNAVAILABLE_TIMEOUT_S
-from actd.connection.open_calls_and_retries import BATCH_BYTES_MAX, RETRY_DELAY_S
+from actd.connection.open_calls_and_retries import BATCH_BYTES_MAX, OPEN_CALLS_SENT_MAX, RETRY_DELAY_S
 from actd.errors import ActdError, CallTimedOut, ClientClosed, ProtocolFault, RequestRefused, Unavailable
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode
