@@ -27,7 +27,8 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from testing.simulator.faults.fault_plan import FAULT_KINDS, SETTING_VALUES
+from testing.simulator.cluster.size_and_settings import SETTING_VALUES
+from testing.simulator.faults.fault_plan import FAULT_KINDS
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
 from testing.simulator.runs.auth_run import run_auth_seed

@@ -20,9 +20,12 @@ from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.all_keys_watcher import FeedWatcher
 from testing.chaos.clients.clients import ChaosClient, repeat
 from testing.chaos.clients.transports_and_timeouts import GrpcTransport, Transport, ZmqTransport, call_once
-from testing.chaos.cluster.shared_machine import HostPauseMonitor, cluster_slot
+from testing.chaos.cluster.host_pauses import HostPauseMonitor
+from testing.chaos.cluster.shared_machine import cluster_slot
 from testing.chaos.cluster.targets import Target, await_leader, make_target
-from testing.chaos.faults import FAULTS, ClockJump, Fault, start_stopped_nodes
+from testing.chaos.faults.disk_and_clock_faults import ClockJump
+from testing.chaos.faults.fault_interface import Fault, start_stopped_nodes
+from testing.chaos.faults.fault_table import FAULTS
 from testing.chaos.scenarios import PlannedFault, Scenario, plan_faults
 from testing.chaos.verdict.history import History, now_us
 from testing.chaos.verdict.linearizability import checker_history, cross_check, linearizability

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Final
 
-from testing.chaos.faults import ACTD_ONLY, CHANGE_MEMBERS, FAULTS
+from testing.chaos.faults.fault_table import ACTD_ONLY, CHANGE_MEMBERS, FAULTS
 from testing.chaos.workloads.workload_table import WORKLOADS
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from testing.chaos.faults import CHANGE_MEMBERS
+from testing.chaos.faults.fault_table import CHANGE_MEMBERS
 from testing.chaos.run import RunVerdict, Settings, run
 from testing.chaos.scenarios import SCENARIOS
 

@@ -10,18 +10,15 @@ from protocol.errors import Corruption
 from protocol.types import Entry, EntryKind, HardState, Index, MemberId, Millis, Term
 from storage.wal.write_ahead_log import Wal, WalOwner
 from testing.simulator.cluster.node_parts import ProductionActorFactory
-from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import (
-    FAULT_KINDS,
-    FAULT_RATES,
-    NO_FAULTS,
+from testing.simulator.cluster.size_and_settings import (
     SETTING_VALUES,
     describe_config,
     draw_config,
     draw_extreme_settings,
-    draw_fault_plan,
     plain_config,
 )
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.fault_plan import FAULT_KINDS, FAULT_RATES, NO_FAULTS, draw_fault_plan
 from testing.simulator.runs.run import Options, Report, run_seed
 from testing.simulator.storage.bit_rot import flip_log_bit
 from testing.simulator.storage.faulty_disk import FaultyDisk

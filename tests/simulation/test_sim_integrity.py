@@ -14,8 +14,9 @@ from protocol.types import EntryKind, Incarnation
 from storage.mvcc.record_format import KV, KV_END, LOG, LOG_END
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import plain_config
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import FaultPlan, plain_config
+from testing.simulator.faults.fault_plan import FaultPlan
 
 CONFIG = plain_config(3)
 CONFIG = CONFIG.model_copy(update={"storage": CONFIG.storage.model_copy(update={"hash_check_interval_ms": 1000})})

@@ -17,8 +17,9 @@ from testing.simulator.clients.lease_clients import FENCED_KEY
 from testing.simulator.clients.workload import RESPONSES, Request
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import NO_FAULTS, draw_config
+from testing.simulator.faults.fault_plan import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run import Options
 from testing.simulator.runs.run_failures import SimulationFailed

@@ -14,7 +14,7 @@ from actors.wal.wal_actor import WalActor
 from protocol.node_identity import NodeIdentity
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.node_parts import ProductionActorFactory
-from testing.simulator.faults.fault_plan import draw_config
+from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.runs.auth_run import run_auth_seed
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.membership_run import run_member_seed

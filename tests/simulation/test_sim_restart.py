@@ -10,8 +10,9 @@ from testing.simulator.cluster.actor_process import MailboxItem
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import FaultPlan, draw_config
+from testing.simulator.faults.fault_plan import FaultPlan
 
 SECOND_US = 1_000_000
 ASK_EVERY_US = 500

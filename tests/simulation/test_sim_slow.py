@@ -4,10 +4,11 @@ import pytest
 
 from testing.simulator.cluster.node import RESTART_GROUP
 from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import plain_config
 from testing.simulator.cluster.watchdog import WATCHDOG_ELECTION_TIMEOUTS, StallReason
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.fault_injector import ACTORS, ENDLESS_US
-from testing.simulator.faults.fault_plan import NO_FAULTS, plain_config
+from testing.simulator.faults.fault_plan import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run import Options, run_seed
 

@@ -1,4 +1,4 @@
-"""Resources that test runs on one machine share: slots for clusters, ports, and a clock without host pauses.
+"""Resources that test runs on one machine share: slots for clusters, and ports.
 
 Slots and ports are lock files in the temporary directory. The kernel releases a lock when its process ends.
 """
@@ -8,7 +8,6 @@ import fcntl
 import os
 import random
 import socket
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,9 +16,6 @@ from typing import Final
 
 CORES_PER_CLUSTER: Final = 2
 SLOT_POLL_S: Final = 0.2
-TICK_S: Final = 0.05
-HOST_PAUSE_MIN_S: Final = 0.5
-"""A longer gap between two ticks means that the host ran no process, not that one process was slow."""
 PORTS: Final = (15_000, 32_000)
 _PORT_CLAIMS: Final[list[int]] = []
 
@@ -84,38 +80,3 @@ def free_ports(count: int) -> list[int]:
         _PORT_CLAIMS.append(claim)
         ports.append(port)
     return ports
-
-
-class HostPauseMonitor:
-    """Measures how long the host did not run this process, so that deadlines can exclude that time."""
-
-    def __init__(self) -> None:
-        self.host_pauses: list[tuple[float, float]] = []
-        """The start of each pause on the monotonic clock and its length, in seconds."""
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="host-pause-monitor", daemon=True)
-
-    def __enter__(self) -> "HostPauseMonitor":
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self._stop.set()
-        self._thread.join()
-
-    @property
-    def paused_s(self) -> float:
-        """Total length of all pauses so far, in seconds."""
-        return sum(length for _, length in self.host_pauses)
-
-    def _run(self) -> None:
-        before = time.monotonic()
-        while not self._stop.wait(TICK_S):
-            now = time.monotonic()
-            if now - before > HOST_PAUSE_MIN_S:
-                self.host_pauses.append((before, now - before - TICK_S))
-            before = now
-
-    def running_s(self) -> float:
-        """Return the monotonic time without host pauses, in seconds."""
-        return time.monotonic() - self.paused_s

@@ -19,9 +19,11 @@ from google.protobuf.message import Message
 
 from actors.gateway.rpc_table import METHODS, Route
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.shared_machine import HostPauseMonitor, cluster_slot
+from testing.chaos.cluster.host_pauses import HostPauseMonitor
+from testing.chaos.cluster.shared_machine import cluster_slot
 from testing.chaos.cluster.targets import Target, await_leader, make_target
-from testing.chaos.faults import KillNodes, start_stopped_nodes
+from testing.chaos.faults.fault_interface import start_stopped_nodes
+from testing.chaos.faults.process_faults import KillNodes
 from testing.chaos.random_requests.api import RPCS
 from testing.chaos.random_requests.generator import OPERATIONS_MAX, ROOT, RequestGenerator, Step, with_member_ids
 from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint, json_of

@@ -27,9 +27,9 @@ from testing.chaos.clients import requests
 from testing.chaos.clients.transports_and_timeouts import CallFailed, GrpcTransport, Transport, ZmqTransport, call_once
 from testing.chaos.clients.watch_streams import GrpcWatch
 from testing.chaos.cluster.targets import Target, await_leader, make_target
-from testing.chaos.faults import start_stopped_nodes
+from testing.chaos.faults.fault_interface import start_stopped_nodes
 from testing.chaos.run import START_S
-from testing.chaos.soak.trends import Tolerance, Trend, trend_of
+from testing.chaos.soak.trends import TOLERANCES, Trend, trend_of
 
 SAMPLE_S: Final = 10.0
 CLIENTS: Final = 8
@@ -50,13 +50,6 @@ SETTINGS: Final[dict[str, dict[str, object]]] = {
     "storage": {"wal_segment_bytes": 1 << 24, "block_cache_bytes": 1 << 23},
 }
 """Caches and log files are small, so that they reach their final size in the first half of the run."""
-TOLERANCES: Final = {
-    "memory, MiB": Tolerance(0.05, 2.0),
-    "descriptors": Tolerance(0.05, 5.0),
-    "latency, ms": Tolerance(0.5, 5.0),
-    "store, MiB": Tolerance(0.1, 5.0),
-}
-"""By measured quantity; each one has a panel in the plot."""
 
 
 @dataclass

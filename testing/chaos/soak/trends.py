@@ -16,6 +16,8 @@ POINTS_MIN: Final = 6
 """Minimum number of points in the second half for a trend."""
 POINTS_MAX: Final = 200
 """Longer series are thinned out, because the estimator compares all pairs of points."""
+NOISE_FACTOR: Final = 3.0
+"""A rise of up to this multiple of the noise counts as flat."""
 
 
 class Tolerance(NamedTuple):
@@ -23,6 +25,15 @@ class Tolerance(NamedTuple):
 
     share: float
     least: float
+
+
+TOLERANCES: Final = {
+    "memory, MiB": Tolerance(0.05, 2.0),
+    "descriptors": Tolerance(0.05, 5.0),
+    "latency, ms": Tolerance(0.5, 5.0),
+    "store, MiB": Tolerance(0.1, 5.0),
+}
+"""By measured quantity; each one has a panel in the plot."""
 
 
 class Trend(NamedTuple):
@@ -47,7 +58,3 @@ def trend_of(series: Series, tolerance: Tolerance) -> Trend | None:
     noise = median(abs(value - level - slope * (instant - middle)) for instant, value in half)
     growth = slope * (half[-1][0] - half[0][0])
     return Trend(level, growth, noise, growth <= max(NOISE_FACTOR * noise, tolerance.share * level, tolerance.least))
-
-
-NOISE_FACTOR: Final = 3.0
-"""A rise of up to this multiple of the noise counts as flat."""

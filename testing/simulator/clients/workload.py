@@ -36,7 +36,7 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from testing.simulator.faults.fault_plan import REQUEST_BYTES_MAX
+from testing.simulator.cluster.size_and_settings import REQUEST_BYTES_MAX
 
 RESPONSES: Final[dict[str, type[ProtoMessage]]] = {
     "range": RangeResponse,

@@ -26,12 +26,11 @@ from testing.simulator.checks.auth_model import UNIQUE_SUFFIX_BYTES, AuthModel
 from testing.simulator.cluster.actor_process import MailboxItem, Process
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import draw_config
 from testing.simulator.runs.run import (
     CONVERGED_WITHIN_TIMEOUTS,
     LIVE_WITHIN_TIMEOUTS,
-    NODE_COUNTS,
     SLACK_US,
     Options,
     Report,

@@ -15,10 +15,9 @@ from testing.simulator.checks.lease_times import LeaseChecker, LogTimes, count_f
 from testing.simulator.checks.log_replay import Replay, check_history
 from testing.simulator.clients.lease_clients import LeaseClient, ttl_s_min
 from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config, draw_extreme_settings
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import draw_config, draw_extreme_settings
 from testing.simulator.runs.run import (
-    NODE_COUNTS,
     SLACK_US,
     Options,
     Report,

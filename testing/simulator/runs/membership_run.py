@@ -21,8 +21,8 @@ from testing.simulator.clients.administrator import FIRST_CALL_ID, Administrator
 from testing.simulator.clients.clients import History, SimClient
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import draw_config
 from testing.simulator.runs.run import (
     LIVE_WITHIN_TIMEOUTS,
     Options,

@@ -16,14 +16,9 @@ from testing.simulator.checks.linearizability import check_linearizable
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.clients.clients import PROBES, SimClient
 from testing.simulator.cluster.node_parts import ActorFactory, ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import NODE_COUNTS, describe_config, draw_config, draw_extreme_settings
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import (
-    FaultPlan,
-    describe_config,
-    draw_config,
-    draw_extreme_settings,
-    draw_fault_plan,
-)
+from testing.simulator.faults.fault_plan import FaultPlan, draw_fault_plan
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import Show
 
@@ -31,8 +26,6 @@ LIVE_WITHIN_TIMEOUTS: Final = 60
 """Election timeouts after the end of the faults within which every node must serve writes."""
 CONVERGED_WITHIN_TIMEOUTS: Final = 60
 """Election timeouts after the last call within which all stores must be equal."""
-NODE_COUNTS: Final = (1, 3, 3, 3, 3, 3, 3, 5, 5, 7)
-"""A seed chooses its number of nodes from these."""
 SLACK_US: Final = 8_000_000
 """Added to both limits for slow disks, back-offs and background jobs, which do not depend on the election timeout."""
 

@@ -14,10 +14,9 @@ from testing.simulator.checks.v2_replay import V2Replay, check_waits
 from testing.simulator.clients.clients import SimClient
 from testing.simulator.clients.stream_clients import StreamClients
 from testing.simulator.clients.v2_clients import V2ActorFactory, V2Client, V2WaitClient, V3Client
+from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.fault_plan import draw_config
 from testing.simulator.runs.run import (
-    NODE_COUNTS,
     Options,
     Report,
     choose_faults,

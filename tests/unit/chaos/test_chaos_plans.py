@@ -2,7 +2,7 @@
 
 import pytest
 
-from testing.chaos.faults import FAULTS
+from testing.chaos.faults.fault_table import FAULTS
 from testing.chaos.scenarios import EVERYTHING, SCENARIOS, plan_faults
 
 

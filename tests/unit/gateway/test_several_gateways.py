@@ -26,7 +26,7 @@ from protocol.messages.several_gateways import BarrierPassed, RequestBarrier, To
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
-from testing.simulator.faults.fault_plan import plain_config
+from testing.simulator.cluster.size_and_settings import plain_config
 
 NOW = Millis(0)
 MEMBER = MemberId(1)

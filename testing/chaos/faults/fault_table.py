@@ -1,0 +1,54 @@
+"""The table of all faults of chaos runs. A new fault needs a row here."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from testing.chaos.faults.disk_and_clock_faults import ClockJump, DiskFault, FullFileSystem
+from testing.chaos.faults.fault_interface import Fault
+from testing.chaos.faults.membership_faults import ReplaceMember, ShrinkAndGrow
+from testing.chaos.faults.network_faults import (
+    DegradedNetwork,
+    Partition,
+    bridge,
+    halves,
+    isolated_leader,
+    one_way,
+    ring,
+)
+from testing.chaos.faults.process_faults import BrokenTransfer, KillActor, KillNodes, PauseActor, PauseNodes
+
+FAULTS: Final[dict[str, Callable[[], Fault]]] = {
+    **{f"kill-{role}": partial(KillActor, role) for role in ("raft", "wal", "applier", "gateway")},
+    **{f"pause-{role}": partial(PauseActor, role) for role in ("raft", "wal", "applier", "gateway")},
+    "kill-node": KillNodes,
+    "kill-all": lambda: KillNodes(all_nodes=True),
+    "pause-node": PauseNodes,
+    "pause-all": lambda: PauseNodes(all_nodes=True),
+    "halves": lambda: Partition("halves", halves),
+    "leader-alone": lambda: Partition("leader alone", isolated_leader),
+    "one-way": lambda: Partition("one way", one_way),
+    "ring": lambda: Partition("ring", ring),
+    "bridge": lambda: Partition("bridge", bridge),
+    "delay": lambda: DegradedNetwork({"delay_ms": 100.0, "jitter_ms": 200.0}),
+    "loss": lambda: DegradedNetwork({"loss": 0.2, "jitter_ms": 20.0}),
+    "fsync-delay": lambda: DiskFault("fsync_delay_ms", (20, 200, 1000)),
+    "fsync-error": lambda: DiskFault("fsync_fails", (1,)),
+    "disk-full": lambda: DiskFault("disk_full", (1,)),
+    "file-system-full": FullFileSystem,
+    "clock-jump": ClockJump,
+    "broken-transfer": BrokenTransfer,
+    "shrink-and-grow": ShrinkAndGrow,
+    "replace-voter": lambda: ReplaceMember(learner=False),
+    "replace-learner": lambda: ReplaceMember(learner=True),
+    "add-voter-first": lambda: ReplaceMember(learner=False, add_first=True),
+    "add-learner-first": lambda: ReplaceMember(learner=True, add_first=True),
+}
+"""Every fault by its name."""
+CHANGE_MEMBERS: Final = ("shrink-and-grow", "replace-voter", "replace-learner", "add-voter-first", "add-learner-first")
+"""Faults that change the members; they run alone, because the cluster has fewer voters meanwhile."""
+ACTD_ONLY: Final = frozenset(
+    {name for name in FAULTS if name.startswith(("kill-", "pause-")) and not name.endswith(("-node", "-all"))}
+    | {"loss", "fsync-delay", "fsync-error", "disk-full", "clock-jump", "broken-transfer", *CHANGE_MEMBERS}
+)
+"""Faults that need actd's actors, its peer protocol, or the fault switches."""
