@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import typer
 
-from testing.checker.history import InvalidHistory, read_history
+from testing.checker.history import InvalidHistory, read_history_file
 from testing.checker.history_page import render_page
 from testing.checker.linearization_search import SearchOutcome
 from testing.checker.revision_feed import InvalidFeed, read_feed
@@ -36,8 +36,7 @@ def main(
     Exit status: 0 linearizable, 1 not linearizable, 2 invalid file, 3 undecided: the search reached its limit.
     """
     try:
-        with history.open(encoding="utf-8") as lines:
-            recorded = read_history(lines)
+        recorded = read_history_file(history)
         changes = read_feed(feed.read_text(encoding="utf-8").splitlines()) if feed is not None else None
     except (InvalidHistory, InvalidFeed, OSError) as error:
         print(f"{feed if isinstance(error, InvalidFeed) else history}: {error}", file=sys.stderr)

@@ -20,6 +20,7 @@ import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
+from pathlib import Path
 from typing import Any, Final, TextIO
 
 from google.protobuf.message import Message
@@ -163,6 +164,17 @@ def write_history(file: TextIO, history: History) -> None:
 def header_line(unit: str = "us", leases: Iterable[int] = ()) -> str:
     """Return the first line of a history file with its newline, for programs that append operations."""
     return json.dumps({"history": FORMAT_VERSION, "unit": unit, "leases": sorted(leases)}) + "\n"
+
+
+def read_history_file(path: Path) -> History:
+    """Return the history in a file.
+
+    Raises:
+        InvalidHistory: see `read_history`.
+        OSError: the file cannot be read.
+    """
+    with path.open(encoding="utf-8") as lines:
+        return read_history(lines)
 
 
 def read_history(lines: Iterable[str]) -> History:
