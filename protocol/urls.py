@@ -1,9 +1,12 @@
 """URLs as in etcd's flags, and the socket addresses they stand for.
 
-Parses a URL and decides which hosts a node can listen on. Opens no socket and resolves no name.
+Parses a URL, and decides which hosts a node can listen on, which peer URLs are valid, and which one other members
+connect to. Opens no socket and resolves no name.
 Invariant: `Address.text` is the URL as given, because member ids are derived from it.
 """
 
+from collections.abc import Iterable
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -118,3 +121,20 @@ def parse_listen_url(text: str) -> Address:
     except ValueError:
         raise ValueError(f"expected IP in URL for binding ({text})") from None
     return address
+
+
+def parse_peer_urls(urls: Iterable[str]) -> tuple[str, ...] | None:
+    """Return peer URLs as etcd stores them, sorted and without duplicates, or None if etcd would refuse them."""
+    try:
+        return tuple(sorted({parse_url(url).text for url in urls})) or None
+    except ValueError:
+        return None
+
+
+def connect_url(peer_urls: Iterable[str]) -> str | None:
+    """Return the URL that other members connect to: the first one, socket files last. None: no URL is valid."""
+    valid = []
+    for url in peer_urls:
+        with suppress(ValueError):
+            valid.append(parse_url(url))
+    return min(valid, key=lambda address: address.is_unix).text if valid else None

@@ -23,6 +23,7 @@ from typing import Final, TextIO, cast
 from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
 from actors.supervisor.data_directory import IDENTITY_FILE
 from actors.supervisor.force_new_cluster import force_new_cluster
+from actors.supervisor.ports_in_use import check_ports
 from actors.supervisor.previous_process import wait_for_previous_process
 from actors.supervisor.rotating_log import RotatingLog
 from actors.supervisor.sigstop_and_sigcont import start_freezer
@@ -38,7 +39,7 @@ from config.flags.log_settings import LogPlan
 from config.flags.node_from_flags import NodePlan, data_dir_of, plan
 from config.flags.precedence import Settings, read_settings
 from protocol.errors import ActdError, ConfigError, StartRefused
-from tools.launch import PRODUCTION_ROLES, check_keys, check_ports, preload
+from tools.launch import PRODUCTION_ROLES, check_keys, preload
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory
 from tools.takeover.takeover_process import take_over_in_child
 

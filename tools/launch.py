@@ -15,7 +15,6 @@ import os
 import select
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -32,6 +31,7 @@ from actors.gateway.zmq.curve_authentication import check_curve
 from actors.runtime.logs import LEVELS, configure_logs, ignore_failed_output
 from actors.runtime.process_entry_points import ROLES, Role
 from actors.supervisor.child_process import die_with_parent
+from actors.supervisor.ports_in_use import check_ports
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from actors.tls.auto_tls import check_tls
@@ -42,7 +42,6 @@ from config.read_cluster_file import load_config
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError
 from protocol.messages import actor_lifecycle, gateway_raft
-from protocol.urls import Address
 
 EXIT_REFUSED = 2
 PRODUCTION_ROLES: Final[Mapping[str, Role]] = MappingProxyType({**ROLES, "gateway": run_gateway})
@@ -84,38 +83,6 @@ def preload() -> None:
     for module in (*ACTOR_MODULES, *HTTP_MODULES):
         importlib.import_module(module)
     gc.freeze()
-
-
-def check_ports(nodes: list[NodeConfig]) -> None:
-    """Check that no other process listens on the nodes' addresses.
-
-    Raises:
-        ConfigError: an address is in use; the message names the node, the key and the address.
-    """
-    for node in nodes:
-        for key, addresses in node.listeners().items():
-            for address in addresses:
-                check_port(node.name, key, address)
-
-
-def check_port(name: str, key: str, address: Address) -> None:
-    """Check that no other process listens on `address`. Unix sockets are not checked.
-
-    Raises:
-        ConfigError: the address is in use; the message names the node, the key and the address.
-    """
-    if address.is_unix:
-        return
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((address.host, address.port))
-        except OSError as error:
-            raise ConfigError(
-                f"{name}: {key} address {address.host_port}: {error.strerror}; stop what listens there or "
-                "use another port"
-            ) from error
 
 
 def check_keys(node: NodeConfig) -> None:

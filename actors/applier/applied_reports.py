@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from actors.applier.store_metrics import progress_updates
+from actors.applier.state_for_gateways import progress_updates
 from actors.runtime.effects import Effect, Send
 from config.cluster_settings import RaftConfig
 from protocol.messages.raft_applier import EntriesApplied

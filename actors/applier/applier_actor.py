@@ -19,7 +19,8 @@ from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
 from actors.applier.periodic_hash_check import HashChecks
 from actors.applier.read_queue import MESSAGE_ANSWERS_BYTES_MAX, ReadQueue
 from actors.applier.snapshot_exports import EXPORT_KINDS
-from actors.applier.store_metrics import auth_updates, measure_store
+from actors.applier.state_for_gateways import auth_updates
+from actors.applier.store_metrics import measure_store
 from actors.applier.v2_waits import V2_WAIT_KINDS
 from actors.runtime.actor import Source
 from actors.runtime.actor_metrics import ActorMetrics

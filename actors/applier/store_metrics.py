@@ -1,4 +1,4 @@
-"""The store's state, as messages to the gateway and as metrics."""
+"""The metrics of the store, of leases and of reads."""
 
 from typing import Final
 
@@ -6,45 +6,14 @@ from actors.applier.defragmentation import Defragmentation
 from actors.applier.lease_expiry import Lessor
 from actors.applier.read_queue import ReadQueue
 from actors.runtime.actor_metrics import ActorMetrics
-from actors.runtime.effects import Effect, Send
-from protocol.messages.applier_gateway import StoreProgressed
-from protocol.messages.authentication import AuthChanged
-from protocol.types import Revision
 from storage.cluster_state.alarms_and_refusals import alarm_name
 from storage.engine.timings import APPLY
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.status_response import BASE_BYTES
-from storage.v2.v2_records import next_expiry
 
 SLOW_APPLY_S: Final = 0.1
 """etcd's default of --warning-apply-duration."""
 _ALARM: Final = "etcd_debugging_server_alarms{"
-
-
-def progress_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
-    """Return the messages that give the gateways the store's revisions, size and alarms."""
-    progressed = StoreProgressed(
-        applied=store.applied,
-        revision=Revision(store.revision),
-        compacted=Revision(store.compacted),
-        logical_bytes=store.size,
-        alarms=tuple(store.alarms.raised),
-        v2_expiry_ns=next_expiry(store.engine),
-    )
-    return [Send(name, progressed) for name in gateways]
-
-
-def auth_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
-    """Return the messages that give the gateways the authentication state. They precede answers that depend on it."""
-    auth = store.auth
-    changed = AuthChanged(
-        applied=store.applied,
-        enabled=auth.enabled,
-        revision=auth.revision,
-        root_users=auth.root_users,
-        token_changes=tuple((change.user, change.token) for change in auth.take_token_changes()),
-    )
-    return [Send(name, changed) for name in gateways]
 
 
 def measure_store(

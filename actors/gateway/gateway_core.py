@@ -34,7 +34,7 @@ from actors.gateway.rpc_table import (
     Route,
 )
 from actors.gateway.services.client_list_service import ClientListService
-from actors.gateway.services.cluster_service import MembershipCalls, learner_refusal
+from actors.gateway.services.cluster_service import MembershipCalls
 from actors.gateway.services.cluster_service_messages import RaftRequestKind
 from actors.gateway.services.lease_grants import LeaseGrants
 from actors.gateway.services.lease_keep_alives import KeepAlives, answer_lease_requests
@@ -46,6 +46,7 @@ from actors.gateway.serving_clients import ServingClients
 from actors.gateway.siblings.barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
+from actors.gateway.validation.learner_restrictions import learner_refusal
 from actors.gateway.watch.delivery_and_catch_up import WatchHub
 from actors.gateway.watch.watch_service import FRAGMENT_OVERHEAD_BYTES, WatchService
 from actors.runtime.actor import Source

@@ -15,18 +15,17 @@ from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
-from actors.gateway.http.cors_and_allowed_hosts import (
+from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts
+from actors.gateway.http.health_checks import NodeView, grpc_samples
+from actors.gateway.http.metrics_page import MetricsPage, Sample
+from actors.gateway.http.pages_of_each_port import (
     JSON_PAGES,
     METRICS_PAGES,
     V2_PAGES,
-    AccessRules,
-    with_allowed_origins_and_hosts,
     with_only_pages,
     without_common_names,
     without_pages,
 )
-from actors.gateway.http.health_checks import NodeView, grpc_samples
-from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.http.request_paths import with_clean_paths
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_direct_api import V2DirectApi

@@ -15,11 +15,11 @@ from actors.gateway.services.cluster_service_messages import RaftRequestKind
 from actors.gateway.validation import request_validation
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.messages.membership import parse_peer_urls
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import LEASE_TTL_S_MAX
+from protocol.urls import parse_peer_urls
 from storage.mvcc.txns.guarded_put import guarded_put
 
 

@@ -15,8 +15,9 @@ from protocol.errors import ErrorCode
 from protocol.gateway_numbers import sender_of
 from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer, raft_wal
-from protocol.messages.membership import ChangeKind, MemberChange, MemberView, connect_url
+from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.urls import connect_url
 from raft.core import Raft
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration

@@ -11,8 +11,9 @@ from protocol.errors import Corruption, PeerFault
 from protocol.log_entries.caller_identity import decode_with_identity
 from protocol.log_entries.command_batch import CommandKind, ReadKind, check_forwarded_batch
 from protocol.messages import peer
-from protocol.messages.membership import ChangeKind, parse_peer_urls
+from protocol.messages.membership import ChangeKind
 from protocol.types import NO_MEMBER, MemberId
+from protocol.urls import parse_peer_urls
 
 _COMMANDS: Final = frozenset(int(kind) for kind in CommandKind)
 _LESSOR_CALLS: Final = frozenset((int(ReadKind.LEASE_KEEP_ALIVE), int(ReadKind.LEASE_TIME_TO_LIVE)))

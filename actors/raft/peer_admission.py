@@ -24,8 +24,8 @@ from protocol import codec
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import peer
-from protocol.messages.membership import connect_url
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, StoreId
+from protocol.urls import connect_url
 from raft.core import Raft
 from raft.membership import configuration_changes
 from raft.membership.configuration import MemberRecord

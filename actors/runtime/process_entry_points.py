@@ -24,10 +24,9 @@ from actors.supervisor.supervisor_link import SupervisorLink
 from actors.tls.peer_tls import PeerTls
 from config.cluster_settings import ClusterConfig
 from config.node_settings import NodeConfig
-from protocol.messages.membership import connect_url
 from protocol.node_identity import NodeIdentity
 from protocol.types import Incarnation, MemberId, Millis, StoreId
-from protocol.urls import parse_url
+from protocol.urls import connect_url, parse_url
 
 if TYPE_CHECKING:
     from storage.engine.posix_disk import PosixDisk

@@ -35,9 +35,9 @@ from config.node_settings import NodeConfig
 from protocol.errors import PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft
-from protocol.messages.membership import connect_url
 from protocol.node_identity import InitialCluster
 from protocol.types import Incarnation
+from protocol.urls import connect_url
 
 WATCH_INTERVAL_S: Final = 0.5
 PAUSE_S_MIN: Final = 3.0

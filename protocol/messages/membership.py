@@ -1,15 +1,9 @@
-"""Membership changes and descriptions of members, as gateway, raft and peers exchange them.
+"""Membership changes and descriptions of members, as gateway, raft and peers exchange them."""
 
-Decides which peer URLs are valid and which one other members connect to.
-"""
-
-from collections.abc import Iterable
-from contextlib import suppress
 from enum import IntEnum
 from typing import NamedTuple
 
 from protocol.types import MemberId
-from protocol.urls import parse_url
 
 
 class ChangeKind(IntEnum):
@@ -42,20 +36,3 @@ class MemberView(NamedTuple):
     peer_urls: tuple[str, ...]
     client_urls: tuple[str, ...]
     is_learner: bool
-
-
-def parse_peer_urls(urls: Iterable[str]) -> tuple[str, ...] | None:
-    """Return peer URLs as etcd stores them, sorted and without duplicates, or None if etcd would refuse them."""
-    try:
-        return tuple(sorted({parse_url(url).text for url in urls})) or None
-    except ValueError:
-        return None
-
-
-def connect_url(peer_urls: Iterable[str]) -> str | None:
-    """Return the URL that other members connect to: the first one, socket files last. None: no URL is valid."""
-    valid = []
-    for url in peer_urls:
-        with suppress(ValueError):
-            valid.append(parse_url(url))
-    return min(valid, key=lambda address: address.is_unix).text if valid else None

@@ -14,9 +14,10 @@ from typing import Annotated
 import typer
 
 from actors.runtime.logs import configure_logs
+from actors.supervisor.ports_in_use import check_ports
 from config.read_cluster_file import load_config
 from testing.chaos.cluster.actors_with_faults import faulty_roles
-from tools.launch import Launcher, check_ports, preload
+from tools.launch import Launcher, preload
 
 app = typer.Typer(add_completion=False, help=__doc__)
 

@@ -42,7 +42,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/http2": "connection control_frames flood_limits frames hpack responses send_flow_control",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service",
-    "actors/gateway/validation": "request_validation",
+    "actors/gateway/validation": "learner_restrictions request_validation",
     "actors/gateway/watch": "delivery_and_catch_up watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_streams",
     "actors/links": "links pull_socket push_socket zmtp",

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from actors.runtime.logs import configure_logs
+from actors.supervisor.ports_in_use import check_ports
 from config.cluster_settings import ClusterConfig
 from config.dashboard_section import DashboardConfig
 from config.node_settings import NodeConfig
@@ -28,7 +29,7 @@ from config.read_cluster_file import load_config
 from protocol.errors import ConfigError
 from protocol.messages import gateway_raft
 from tools.demo.breakable_links import LinkSwitches, with_breakable_links
-from tools.launch import EXIT_REFUSED, PRODUCTION_ROLES, Launcher, check_ports, preload
+from tools.launch import EXIT_REFUSED, PRODUCTION_ROLES, Launcher, preload
 
 SIGNALS: Final = {
     "kill": signal.SIGKILL,

@@ -1,25 +1,18 @@
-"""Access rules of the HTTP pages: allowed origins (CORS) and host names, and the pages of each port.
+"""Access rules of the HTTP pages: allowed origins (CORS) and host names.
 
 The rules are etcd's. Over TLS every host name is allowed, because the certificate has already authenticated the server.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any, Final
 
-from actors.gateway.http.asgi_over_http2 import COMMON_NAME, AsgiApp, Event, Receive, Send
+from actors.gateway.http.asgi_over_http2 import AsgiApp, Event, Receive, Send
+from actors.gateway.http.http_calls import send_text
 from actors.gateway.http.websockets import WEBSOCKET
 
 WILDCARD: Final = "*"
 METHODS_ALLOWED: Final = b"POST, GET, OPTIONS, PUT, DELETE"
 HEADERS_ALLOWED: Final = b"accept, content-type, authorization"
-METRICS_PAGES: Final = frozenset({"metrics", "health", "livez", "readyz", "version"})
-"""The first path segments that the metrics port serves."""
-JSON_PAGES: Final = frozenset({"v3", "v3beta"})
-V2_PAGES: Final = frozenset({"v2"})
-_TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff")]
-_NAME_IGNORED: Final = (
-    b"CommonName of client sending a request against gateway will be ignored and not used as expected\n"
-)
 
 
 class AccessRules:
@@ -55,59 +48,20 @@ def with_allowed_origins_and_hosts(app: AsgiApp, origins: Collection[str], hosts
         fields = dict(reversed(scope["headers"]))
         host = fields.get(b"host", b"")
         if scope.get("scheme") != "https" and not rules.allows_host(host):
-            await _answer(send, 421, _misdirected(_host_name(host)), [])
+            await send_text(send, 421, _misdirected(_host_name(host)), [])
             return
         origin = fields.get(b"origin", b"")
         if WEBSOCKET in scope and origin and not rules.allows_origin(origin):
             # Browsers protect other sites' HTTP responses from a page, but not the messages of a WebSocket.
-            await _answer(send, 403, b"this origin is not allowed\n", [])
+            await send_text(send, 403, b"this origin is not allowed\n", [])
             return
         cors = rules.cors_fields(origin)
         if scope["method"] == "OPTIONS":
-            await _answer(send, 200, b"", cors)
+            await send_text(send, 200, b"", cors)
             return
         await app(scope, receive, _with_fields(send, cors))
 
     return guarded
-
-
-def without_common_names(app: AsgiApp, is_auth_enabled: Callable[[], bool]) -> AsgiApp:
-    """Return `app` that refuses JSON requests of clients with a common name while authentication is enabled.
-
-    The JSON gateway ignores the common name, and such a client would expect it to be used.
-    """
-
-    async def answering(scope: Any, receive: Receive, send: Send) -> None:
-        if scope.get(COMMON_NAME) and _first_word(scope) in JSON_PAGES and is_auth_enabled():
-            await _answer(send, 400, _NAME_IGNORED, [])
-            return
-        await app(scope, receive, send)
-
-    return answering
-
-
-def with_only_pages(app: AsgiApp, pages: Collection[str]) -> AsgiApp:
-    """Return `app` with only the paths that begin with one of `pages`."""
-    return _limited(app, lambda page: page in pages)
-
-
-def without_pages(app: AsgiApp, pages: Collection[str]) -> AsgiApp:
-    """Return `app` without the paths that begin with one of `pages`."""
-    return _limited(app, lambda page: page not in pages)
-
-
-def _limited(app: AsgiApp, serves: Callable[[str], bool]) -> AsgiApp:
-    async def limited(scope: Any, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and not serves(_first_word(scope)):
-            await _answer(send, 404, b"404 page not found\n", [])
-            return
-        await app(scope, receive, send)
-
-    return limited
-
-
-def _first_word(scope: Any) -> str:
-    return str(scope.get("path", "")).removeprefix("/").partition("/")[0]
 
 
 def _is_allowed(value: str, allowed: Collection[str]) -> bool:
@@ -148,9 +102,3 @@ def _with_fields(send: Send, fields: list[tuple[bytes, bytes]]) -> Send:
         await send(event)
 
     return sending
-
-
-async def _answer(send: Send, status: int, body: bytes, fields: list[tuple[bytes, bytes]]) -> None:
-    length = [(b"content-length", str(len(body)).encode())]
-    await send({"type": "http.response.start", "status": status, "headers": [*_TEXT, *length, *fields]})
-    await send({"type": "http.response.body", "body": body})

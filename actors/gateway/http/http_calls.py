@@ -21,6 +21,7 @@ from protocol.types import Millis
 
 BODY_PIECE_BYTES: Final = 64 * 1024
 """The largest part of a response that is sent at a time."""
+_TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff")]
 
 
 class ClientDisconnected(Exception):
@@ -129,3 +130,10 @@ async def send_body(send: Send, body: bytes, *, more_body: bool = False) -> None
         await send({"type": "http.response.body", "body": body[begin:end], "more_body": True})
         await asyncio.sleep(0)
     await send({"type": "http.response.body", "body": body[end:], "more_body": more_body})
+
+
+async def send_text(send: Send, status: int, body: bytes, fields: list[tuple[bytes, bytes]]) -> None:
+    """Send a complete response of plain text, with the further header fields `fields`."""
+    length = [(b"content-length", str(len(body)).encode())]
+    await send({"type": "http.response.start", "status": status, "headers": [*_TEXT, *length, *fields]})
+    await send({"type": "http.response.body", "body": body})

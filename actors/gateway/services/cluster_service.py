@@ -1,6 +1,5 @@
 """The gateway's member table, and its requests to raft: membership changes, member lists, leadership transfers.
 
-Also decides what a learner refuses.
 Invariants: a change is sent to raft again only if it was certainly not made; a linearizable member list is requested
 after a linearizable read, so it has all changes that were committed when the call came.
 """
@@ -11,13 +10,12 @@ from typing import Final, Protocol
 from actors.gateway.core_interface import CallHandler
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import Batch, RequestBatcher
-from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, Method, Route
+from actors.gateway.rpc_table import Route
 from actors.gateway.services.cluster_service_messages import MembershipMessages, RaftRequestKind
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.gateway_numbers import number_base
-from protocol.log_entries.command_batch import ReadKind
 from protocol.messages import gateway_raft
 from protocol.messages.membership import MemberView
 from protocol.node_identity import NodeIdentity
@@ -26,7 +24,6 @@ from protocol.types import Index, MemberId, Millis, Term
 CALLS_IN_FLIGHT_MAX: Final = 64
 FIRST_BATCH_NUMBER: Final = 1 << 62
 """These requests have their own range of numbers, above those of all other batches."""
-_LEARNER_SERVES: Final = (ReadKind.RANGE, ReadKind.STATUS)
 
 
 class Core(CallHandler, Protocol):
@@ -45,12 +42,6 @@ def _promotion(code: int) -> str:
     if not code:
         return "etcd_server_learner_promote_successes"
     return f'etcd_server_learner_promote_failures{{Reason="{WIRE_ERRORS[ErrorCode(code)].text}"}}'
-
-
-def learner_refusal(method: Method, kind: int, *, own_state: bool) -> ErrorCode:
-    """Return OK or the refusal of a request to a learner (etcd-semantics, rule 68); `own_state`: it is serializable."""
-    served = method.number == INTERNAL_METHOD_NUMBER or (own_state and kind in _LEARNER_SERVES)
-    return ErrorCode.OK if served else ErrorCode.NOT_SUPPORTED_FOR_LEARNER
 
 
 class MembershipCalls:

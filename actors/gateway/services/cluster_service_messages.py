@@ -8,10 +8,11 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from protocol.messages import gateway_raft
-from protocol.messages.membership import ChangeKind, MemberChange, MemberView, parse_peer_urls
+from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.node_identity import NodeIdentity, member_id_of
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import MemberId, Term
+from protocol.urls import parse_peer_urls
 
 
 class RaftRequestKind(IntEnum):

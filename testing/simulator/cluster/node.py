@@ -17,9 +17,9 @@ from actors.runtime.joining_node import JoinedCluster
 from protocol.codec import decode, encode
 from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.messages.actor_lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
-from protocol.messages.membership import connect_url
 from protocol.node_identity import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis, StoreId
+from protocol.urls import connect_url
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 from testing.simulator.cluster.joining_node import JoiningNode
 from testing.simulator.cluster.watchdog import StallReason, Watchdog

@@ -6,12 +6,8 @@ from typing import Any
 import pytest
 
 from actors.gateway.http.asgi_over_http2 import with_common_name
-from actors.gateway.http.cors_and_allowed_hosts import (
-    METRICS_PAGES,
-    with_allowed_origins_and_hosts,
-    with_only_pages,
-    without_common_names,
-)
+from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
+from actors.gateway.http.pages_of_each_port import METRICS_PAGES, with_only_pages, without_common_names
 
 
 async def page(_scope: Any, _receive: Any, send: Any) -> None:

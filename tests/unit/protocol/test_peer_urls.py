@@ -2,8 +2,8 @@
 
 import pytest
 
-from protocol.messages.membership import connect_url, parse_peer_urls
 from protocol.node_identity import member_id_of
+from protocol.urls import connect_url, parse_peer_urls
 
 
 @pytest.mark.parametrize(

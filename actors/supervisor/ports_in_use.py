@@ -1,0 +1,39 @@
+"""Checks before a start that no other process listens on the addresses of a node."""
+
+import socket
+
+from config.node_settings import NodeConfig
+from protocol.errors import ConfigError
+from protocol.urls import Address
+
+
+def check_ports(nodes: list[NodeConfig]) -> None:
+    """Check that no other process listens on the nodes' addresses.
+
+    Raises:
+        ConfigError: an address is in use; the message names the node, the key and the address.
+    """
+    for node in nodes:
+        for key, addresses in node.listeners().items():
+            for address in addresses:
+                check_port(node.name, key, address)
+
+
+def check_port(name: str, key: str, address: Address) -> None:
+    """Check that no other process listens on `address`. Unix sockets are not checked.
+
+    Raises:
+        ConfigError: the address is in use; the message names the node, the key and the address.
+    """
+    if address.is_unix:
+        return
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((address.host, address.port))
+        except OSError as error:
+            raise ConfigError(
+                f"{name}: {key} address {address.host_port}: {error.strerror}; stop what listens there or "
+                "use another port"
+            ) from error
