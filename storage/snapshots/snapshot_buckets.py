@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from protocol.errors import Corruption
+from protocol.etcd_version import STORAGE_VERSION
 from protocol.protobuf.auth_pb2 import Role, User
 from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
@@ -72,7 +73,7 @@ _U64: Final = Struct(">Q")
 _AUTH_STATE: Final = Struct(">BBQ")
 _AUTH_FORMAT: Final = 1
 _NO_AUTH: Final = _AUTH_STATE.pack(_AUTH_FORMAT, False, 1)
-_STORAGE_VERSION: Final = b"3.7.0"
+_STORAGE_VERSION: Final = STORAGE_VERSION.encode()
 
 Bucket = tuple[bytes, Iterator[tuple[bytes, bytes]]]
 

@@ -11,6 +11,7 @@ from typing import Final
 from actors.gateway.open_streams import Stream, StreamHandler
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode
+from protocol.etcd_version import STORAGE_VERSION
 from protocol.gateway_numbers import number_base
 from protocol.message import LocalMessage
 from protocol.messages import maintenance
@@ -23,7 +24,6 @@ STREAMS_MAX: Final = 4
 PIECE_BYTES: Final = 256 * 1024
 BLOB_BYTES: Final = 32 * 1024
 """Bytes in one message, as in etcd."""
-STORAGE_VERSION: Final = "3.7.0"
 
 
 class SnapshotService:
