@@ -2,12 +2,12 @@
 
 The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.http2.connection`) or HTTP/1.1
 (`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
-This module owns the listening socket, the number of connections, their unsent output and the check for stalls.
+This module owns the listening socket, the unsent output of connections and the check for stalls.
+`actors.gateway.listener.connection_limits` limits their number.
 
 Invariants:
 * a connection writes once per turn of the loop;
 * the gateway does not read from a connection whose client does not read;
-* there are at most `max_connections` connections; idle ones are closed when a new client needs a place;
 * with TLS, plain-text requests are served only if the port also has an http URL.
 """
 
@@ -24,8 +24,8 @@ from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
 from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.frames import PREFACE
 from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
+from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX, ConnectionTable
 from actors.gateway.listener.shared_port import SharedPort
-from actors.gateway.listener.zmq_descriptor_limit import descriptors_max
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.runtime.listening_sockets import (
     BACKLOG_CONNECTIONS,
@@ -37,7 +37,6 @@ from actors.runtime.listening_sockets import (
 from actors.tls.client_port_handshake import Handshakes, TlsConnection
 from actors.tls.contexts_and_revocation_lists import ServerTls
 from config.cluster_settings import LimitsConfig
-from protocol.types import Millis
 
 DETECTION_BYTES: Final = len(b"PRI * HTTP/2.0\r\n")
 """The part of the HTTP/2 preface that selects the protocol; `Http2Connection` checks the rest."""
@@ -55,10 +54,6 @@ SILENT_SWEEPS_MAX: Final = 12
 WRITE_HIGH_BYTES: Final = 1024 * 1024
 """With more unsent bytes in a socket, we neither write to it nor read from it; output waits in the stream queues."""
 WRITE_LOW_BYTES: Final = 128 * 1024
-UNDETECTED_CONNECTIONS_MAX: Final = 2000
-"""Connections that have not shown their protocol. One more evicts the oldest of them."""
-LOCAL_CONNECTIONS_RESERVED: Final = 32
-"""Connections reserved for programs on this machine, so that operators and health checks can always connect."""
 
 
 class Http1Stack(ProtocolInspector, Protocol):
@@ -113,18 +108,14 @@ class ClientPort:
         self.shared = shared
         self.http1 = http1
         self.http2_limits = http2_limits or Http2Limits(max_concurrent_streams=limits.max_concurrent_streams)
-        self.connections: dict[Connection, Millis] = {}
-        """The connections, with the time at which they were registered."""
-        self.undetected_connections: dict[ProtocolDetector | TlsConnection, None] = {}
-        """The connections that have not shown their protocol, oldest first."""
-        self.idle_connections: dict[Connection, None] = {}
-        """The connections that had sent no request at the last check, oldest first."""
-        self._undetected_connections_max = undetected_connections_max
+        self.table: ConnectionTable[Connection] = ConnectionTable(
+            loop, limits.max_connections, undetected_connections_max, self._on_count_changed
+        )
+        self.connections = self.table.connections
         self._handshakes = None if tls is None else Handshakes(loop.loop, tls, loop.core.metrics)
         self._tls_is_optional = tls_is_optional
         self._address = address
         self._limits = limits
-        self._connections_max = min(limits.max_connections, descriptors_max() // 2)
         self._server: asyncio.Server | SharedPort | None = None
         self._inherited = inherited
         self._draining = False
@@ -203,49 +194,16 @@ class ClientPort:
 
     def admit(self, connection: "ProtocolDetector | TlsConnection", transport: asyncio.BaseTransport) -> bool:
         """Register a connection whose protocol is not known; return False if there is no place for it."""
-        if self._draining or not self._ensure_capacity(transport):
+        if self._draining or not self.table.admit(connection, transport):
             self.loop.core.metrics.count("actd_connections_refused_total")
             return False
-        if len(self.undetected_connections) >= self._undetected_connections_max:
-            self._evict(next(iter(self.undetected_connections)))
-        self.add(connection)
-        self.undetected_connections[connection] = None
         return True
-
-    def _ensure_capacity(self, transport: asyncio.BaseTransport) -> bool:
-        """Return whether there is a place for a connection; close idle connections to make room."""
-        places = self._connections_max
-        if not _is_local(transport):
-            places -= min(LOCAL_CONNECTIONS_RESERVED, places // 10)
-        while len(self.connections) >= places:
-            if not self.idle_connections:
-                return False
-            oldest = next(iter(self.idle_connections))
-            if oldest.has_sent_request:
-                del self.idle_connections[oldest]
-            else:
-                self._evict(oldest)
-        return True
-
-    def _evict(self, connection: "Connection") -> None:
-        """Close an idle connection to make room for another."""
-        self.loop.core.metrics.count("actd_idle_connections_evicted_total")
-        self.remove(connection)
-        connection.evict()
-
-    def add(self, connection: "Connection") -> None:
-        """Register a connection, also when a new protocol object takes over its socket."""
-        self.connections[connection] = self.loop.now_ms()
-        self.idle_connections[connection] = None
-        if isinstance(self._server, SharedPort):
-            self._server.update_count()
 
     def remove(self, connection: "Connection") -> None:
         """Remove a connection from the count."""
-        self.connections.pop(connection, None)
-        self.idle_connections.pop(connection, None)
-        if isinstance(connection, ProtocolDetector | TlsConnection):
-            self.undetected_connections.pop(connection, None)
+        self.table.remove(connection)
+
+    def _on_count_changed(self) -> None:
         if isinstance(self._server, SharedPort):
             self._server.update_count()
 
@@ -254,7 +212,7 @@ class ClientPort:
         now, stall_ms_max = self.loop.now_ms(), self.http2_limits.stall_ms_max
         connection = Http1Connection(self.loop, transport, now, stall_ms_max, self.http1, self.remove)
         transport.set_protocol(cast("asyncio.Protocol", connection))
-        self.add(connection)
+        self.table.add(connection)
         self.http1.serve_connection(cast("asyncio.Transport", connection), common_name)
         connection.data_received(data)
 
@@ -271,12 +229,6 @@ class ClientPort:
         for connection in list(self.connections):
             connection.sweep(now)
         self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
-
-
-def _is_local(transport: asyncio.BaseTransport) -> bool:
-    """Return whether the client runs on this machine: both ends have the same address, or it is a socket file."""
-    peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
-    return not isinstance(peer, tuple) or peer[0] == own[0]
 
 
 class ProtocolDetector(asyncio.Protocol):
@@ -384,7 +336,7 @@ class Http2Protocol(asyncio.Protocol):
         self.grpc = GrpcConnection(client_port.shared, other_http_requests, self._schedule_flush, common_name)
         self._core = Http2Connection(self.grpc, self._loop.now_ms(), client_port.http2_limits)
         self.grpc.responses = self._core
-        client_port.add(self)
+        client_port.table.add(self)
         transport.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
 
     def data_received(self, data: bytes) -> None:

@@ -26,7 +26,8 @@ from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_direct_api import V2DirectApi
 from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http2.flood_limits import Http2Limits
-from actors.gateway.listener.client_port import UNDETECTED_CONNECTIONS_MAX, ClientPort
+from actors.gateway.listener.client_port import ClientPort
+from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Method
 from actors.runtime.actor import Source

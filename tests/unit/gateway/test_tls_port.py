@@ -340,11 +340,11 @@ def test_unfinished_handshakes_do_not_block_new_clients(files: CertificateFiles)
             wait_until(
                 lambda: gateway.core.metrics.counters.get("actd_idle_connections_evicted_total", 0) >= 31, WAIT_S
             )
-            assert len(gateway.client_port.undetected_connections) <= 20
+            assert len(gateway.client_port.table.undetected) <= 20
         finally:
             for connection in idle:
                 connection.close()
-        wait_until(lambda: not gateway.client_port.undetected_connections, WAIT_S)
+        wait_until(lambda: not gateway.client_port.table.undetected, WAIT_S)
 
 
 def test_concurrent_handshakes_all_succeed(files: CertificateFiles) -> None:
