@@ -43,7 +43,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service",
     "actors/gateway/validation": "learner_restrictions request_validation",
-    "actors/gateway/watch": "delivery_and_catch_up watch_responses watch_service",
+    "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_streams",
     "actors/links": "links pull_socket push_socket zmtp",
     "actors/raft": "actor_effects cluster_members fitness_to_lead raft_actor log_cuts_and_snapshot_transfers",

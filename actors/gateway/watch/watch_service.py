@@ -1,11 +1,11 @@
 """etcd's Watch service: the requests and responses of watch streams (etcd-semantics, rules 31 to 43).
 
-`WatchHub` finds the events of all watchers; this module has the watch ids, cancellation and progress of each stream.
+`WatchHub` finds the events of all watchers; this module has the watch ids, cancellation and progress requests of each
+stream.
 Invariants: a watch id is unique on its stream; a watcher's first response has `created`, and its last one `canceled`;
 a progress response follows all events up to its revision.
 """
 
-import heapq
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
@@ -16,6 +16,7 @@ from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.internal_requests import OnAnswer
 from actors.gateway.open_streams import Stream, StreamHandler
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatcherState, WatchHub
+from actors.gateway.watch.periodic_progress_notifications import PROGRESS, SENT_SINCE_CHECK, ProgressNotifications
 from actors.gateway.watch.watch_responses import (
     CREATED,
     INVALID_WATCH_ID,
@@ -32,9 +33,6 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 
 FRAGMENT: Final = 8
-PROGRESS: Final = 16
-SENT_SINCE_CHECK: Final = 32
-"""Set when events are sent, and cleared at each progress notification, which is then left out."""
 FRAGMENT_OVERHEAD_BYTES: Final = 512 * 1024
 """A response is sent in fragments if it is larger than the largest request and this, as in etcd."""
 WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -73,7 +71,7 @@ class Permit(Protocol):
 
 
 class WatchService:
-    """Opens watch streams, and calls them when a progress notification is due."""
+    """Opens watch streams, and continues those whose requests wait."""
 
     def __init__(
         self,
@@ -97,11 +95,9 @@ class WatchService:
         self.header = header
         self.max_response_bytes = max_response_bytes
         self.streams = 0
-        self._interval_ms = progress_interval_ms
+        self.notifications = ProgressNotifications(hub, header, progress_interval_ms)
         self._resuming: dict[WatchStream, None] = {}
         """Streams with waiting requests that can be handled now."""
-        self._due: list[tuple[Millis, int]] = []
-        self._timed: dict[int, WatchStream] = {}
 
     def open(self, stream: Stream, _now: Millis) -> StreamHandler:
         """Serve one stream."""
@@ -113,7 +109,8 @@ class WatchService:
         """When a progress notification is due, or 0 if a stream has waiting requests to handle."""
         if self._resuming:
             return Millis(0)
-        return self._due[0][0] if self._due else None
+        due = self.notifications.due
+        return due[0][0] if due else None
 
     def wake(self, now: Millis) -> None:
         """Handle waiting requests of one stream, and send the progress notifications that are due."""
@@ -121,18 +118,9 @@ class WatchService:
             resumed = next(iter(self._resuming))
             del self._resuming[resumed]
             resumed.resume()
-        while self._due and self._due[0][0] <= now:
-            _, call_id = heapq.heappop(self._due)
-            timed = self._timed.get(call_id)
-            if timed is not None:
-                timed.notify_progress()
-                self._plan(call_id, now)
-
-    def time(self, call_id: int, stream: "WatchStream", now: Millis) -> None:
-        """Have `stream.notify_progress` called at intervals."""
-        if call_id not in self._timed:
-            self._timed[call_id] = stream
-            self._plan(call_id, now)
+        due = self.notifications.due
+        if due and due[0][0] <= now:
+            self.notifications.send_due(now)
 
     def resume_later(self, stream: "WatchStream") -> None:
         """Have `stream.resume` called in the next turn."""
@@ -141,15 +129,7 @@ class WatchService:
     def closed(self, call_id: int) -> None:
         """Forget a stream that has ended."""
         self.streams -= 1
-        self._timed.pop(call_id, None)
-        if len(self._due) > 2 * len(self._timed) + 64:
-            self._due = [entry for entry in self._due if entry[1] in self._timed]
-            heapq.heapify(self._due)
-
-    def _plan(self, call_id: int, now: Millis) -> None:
-        # Up to a tenth more, different for each stream, so that not all notifications are due at the same time.
-        jitter = self._interval_ms * (call_id * 37 % 100) // 1000
-        heapq.heappush(self._due, (Millis(now + self._interval_ms + jitter), call_id))
+        self.notifications.remove(call_id)
 
 
 class WatchStream:
@@ -276,7 +256,7 @@ class WatchStream:
         self.stream.send(self._service.header(current) + watch_id_field(watch_id) + CREATED)
         hub.add(watcher, request.start_revision or current + 1)
         if request.progress_notify:
-            self._service.time(self.stream.call_id, self, self._now)
+            self._service.notifications.add(self.stream, self._watchers, self._now)
         return True
 
     def _check_permission(self, key: bytes, range_end: bytes) -> ErrorCode | None:
@@ -361,17 +341,6 @@ class WatchStream:
         self._progress_from = 0
         hub.unsubscribe_progress(self)
         self.stream.send(self._service.header(hub.live) + watch_id_field(INVALID_WATCH_ID))
-
-    def notify_progress(self) -> None:
-        """Send the current revision to each watcher with `progress_notify` that got no events since the last call."""
-        hub = self._service.hub
-        if not self.stream.is_writable or not hub.live:
-            return
-        for watcher in self._watchers.values():
-            if watcher.flags & SENT_SINCE_CHECK:
-                watcher.flags &= ~SENT_SINCE_CHECK
-            elif watcher.flags & PROGRESS and hub.is_up_to_date(watcher):
-                self.stream.send(self._service.header(hub.live) + watch_id_field(watcher.watch_id))
 
     def check(self) -> None:
         """Assert that each watcher is open and listed under its id."""
