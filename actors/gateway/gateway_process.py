@@ -16,8 +16,8 @@ from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts
-from actors.gateway.http.health_checks import NodeView, grpc_samples
 from actors.gateway.http.metrics_page import MetricsPage, Sample
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView, grpc_samples
 from actors.gateway.http.pages_of_each_port import (
     JSON_PAGES,
     METRICS_PAGES,

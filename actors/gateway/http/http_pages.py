@@ -17,9 +17,10 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from actors.gateway.http.health_checks import CheckFailed, NodeView
+from actors.gateway.http.health_checks import CheckFailed
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 
 OPENAPI: Final = Path(__file__).with_name("openapi.json")
 """The OpenAPI description of the JSON gateway; created by `tools.generate.openapi`."""
@@ -82,7 +83,7 @@ def build_app(view: NodeView, json_gateway: JsonGateway, v2_routes: list[Route])
     async def health(request: Request) -> Response:
         serializable = request.query_params.get("serializable") == "true"
         excluded = request.query_params.getlist("exclude")
-        result = await view.health(serializable=serializable, excluded=excluded)
+        result = await view.health_checks.health(serializable=serializable, excluded=excluded)
         body = {"health": "true" if result.healthy else "false", "reason": result.reason}
         return _json(body, 200 if result.healthy else 503, "text/plain; charset=utf-8")
 
@@ -110,7 +111,7 @@ def build_app(view: NodeView, json_gateway: JsonGateway, v2_routes: list[Route])
 
     pages = {"/version": version, "/health": health, "/metrics": metrics, "/openapi.json": openapi}
     pages["/debug/vars"] = variables
-    for page in view.checks:
+    for page in view.health_checks.checks:
         pages |= {f"/{page}": checks, f"/{page}/{{check}}": checks}
     routes = [Route(path, page, methods=["GET"]) for path, page in pages.items()]
     for route in routes:
@@ -127,13 +128,13 @@ def _not_found() -> Response:
 
 async def _run_checks(view: NodeView, request: Request, page: str) -> Response:
     """Respond to a page of checks, or to one check, in the format of Kubernetes probes."""
-    known = view.checks[page]
+    known = view.health_checks.checks[page]
     asked = request.path_params.get("check")
     if asked is not None and asked not in known:
         return _not_found()
     excluded = set(request.query_params.getlist("exclude"))
     names = [asked] if asked is not None else [name for name in known if name not in excluded]
-    results = await view.run_checks(page, names)
+    results = await view.health_checks.run_checks(page, names)
     lines = [f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok" for name, reason in results.items()]
     if any(results.values()):
         return PlainTextResponse("\n".join([*lines, f"{page} check failed"]) + "\n", 503, headers=_PLAIN)

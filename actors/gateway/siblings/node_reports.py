@@ -12,8 +12,9 @@ from typing import Any, Final
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.http.health_checks import REPORTS_S_MAX, CheckFailed, NodeView
+from actors.gateway.http.health_checks import CheckFailed
 from actors.gateway.http.metrics_page import MetricsPage
+from actors.gateway.http.node_metrics_and_debug_vars import REPORTS_S_MAX, NodeView
 from actors.runtime.effects import Send
 from protocol import codec
 from protocol.gateway_numbers import number_base, sender_of

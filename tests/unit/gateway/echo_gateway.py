@@ -20,8 +20,8 @@ from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules
-from actors.gateway.http.health_checks import NodeView, grpc_samples
 from actors.gateway.http.metrics_page import MetricsPage
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView, grpc_samples
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_direct_api import V2DirectApi
 from actors.gateway.http1.http1_server import HttpStack

@@ -24,8 +24,8 @@ from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_counters import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
-from actors.gateway.http.health_checks import NodeView
 from actors.gateway.http.metrics_page import MetricsPage
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_port import ClientPort

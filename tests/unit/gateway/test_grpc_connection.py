@@ -11,7 +11,7 @@ from echo_gateway import HOLD, EchoGateway, echo_gateway
 from http2_peer import POST, Peer, frame, read_frames
 
 from actors.gateway.grpc.grpc_headers_and_framing import frame_message
-from actors.gateway.http.health_checks import grpc_samples
+from actors.gateway.http.node_metrics_and_debug_vars import grpc_samples
 from actors.gateway.http2 import frames as wire
 from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode

@@ -4,7 +4,7 @@ from starlette.convertors import PathConvertor, register_url_convertor
 from starlette.routing import Route
 
 from actors.gateway.http.asgi_over_http2 import AsgiApp
-from actors.gateway.http.health_checks import NodeView
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
 from actors.gateway.http.v2.v2_calls import V2Calls
 from actors.gateway.http.v2.v2_index_page import serve_index

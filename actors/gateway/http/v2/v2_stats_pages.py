@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from actors.gateway.http.health_checks import NodeView
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http.v2.v2_page_helpers import PageError, PageRequest, ServePage, json_text, not_found
 from protocol.log_entries.v2_command import V2Action
 from protocol.types import NO_MEMBER

@@ -1,0 +1,146 @@
+"""What the HTTP pages show of this node: its versions, `/debug/vars`, and the metrics that a scrape collects."""
+
+import asyncio
+import contextlib
+import platform
+import resource
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Final, Protocol
+
+from actors.gateway.core_interface import Core
+from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.grpc import method_counters
+from actors.gateway.grpc.grpc_connection import GrpcServerState
+from actors.gateway.http.health_checks import CheckFailed, HealthChecks
+from actors.gateway.http.metrics_page import MetricsPage, Sample
+from actors.gateway.services.cluster_service import MembershipCalls
+from config.feature_gates import FEATURE_GATES
+from protocol.messages.actor_lifecycle import MetricsReported
+from protocol.messages.membership import MemberView
+from protocol.node_identity import NodeIdentity
+from protocol.types import NO_MEMBER, MemberId, Millis
+
+REPORTS_S_MAX: Final = 1.0
+"""A scrape waits this long for the metrics of an actor that is busy or has ended."""
+
+
+class NodeCore(Core, Protocol):
+    """The part of `GatewayCore` that the pages use, besides that of the loop."""
+
+    leader: MemberId
+    members: MembershipCalls
+    leader_since: Millis
+    """When the leader became known."""
+
+
+class NodeView:
+    """The data of one node for its HTTP pages."""
+
+    def __init__(
+        self, loop: GatewayLoop, core: NodeCore, identity: NodeIdentity, page: MetricsPage, versions: tuple[str, str]
+    ) -> None:
+        """`versions` are those of the server and of the storage format."""
+        self._loop = loop
+        self._core = core
+        self.identity = identity
+        self._page = page
+        self.server_version, self.storage_version = versions
+        self._scrapes = 0
+        self._metrics_requests = 0
+        self._missing_reports: set[str] = set()
+        """The actors that have not answered the newest request for metrics."""
+        self._all_reported = asyncio.Event()
+        self.health_checks = HealthChecks(loop, lambda: core.leader != NO_MEMBER)
+
+    def members(self) -> tuple[Sequence[MemberView], MemberId]:
+        """Return the member table and the leader, as this member knows them."""
+        return self._core.members.views, self._core.leader
+
+    @property
+    def leadership_ms(self) -> int:
+        """For how long the leader has been known."""
+        return self._loop.now_ms() - self._core.leader_since
+
+    def measured(self) -> MetricsPage:
+        """Return the page with the newest metrics of the gateway."""
+        self._core.measure()
+        return self._page
+
+    @property
+    def cluster_version(self) -> str:
+        """The version that the whole cluster serves, if there is a leader."""
+        if self._core.leader == NO_MEMBER:
+            return "not_decided"
+        return self.server_version.rpartition(".")[0] + ".0"
+
+    async def variables(self) -> dict[str, object]:
+        """Return the content of `/debug/vars`: etcd's variables, where actd has an equivalent."""
+        raft: dict[str, object] | None = None
+        with contextlib.suppress(CheckFailed):  # no status before the store is open
+            status = await self.health_checks.status()
+            raft = {
+                "id": f"{self.identity.member:x}",
+                "term": status.raftTerm,
+                "commit": status.raftIndex,
+                "lead": f"{status.leader:x}",
+                "raftState": "StateLeader" if status.leader == self.identity.member else "StateFollower",
+                "applied": status.raftAppliedIndex,
+            }
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        return {"cmdline": sys.argv, "file_descriptor_limit": limit, "raft.status": raft}
+
+    # --- metrics ----------------------------------------------------------------------------------
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield the metrics of the node and its health checks."""
+        yield "etcd_server_id", {"server_id": f"{self.identity.member:x}"}, 1
+        yield "etcd_server_version", {"server_version": self.server_version}, 1
+        if self._core.leader != NO_MEMBER:
+            yield "etcd_cluster_version", {"cluster_version": self.cluster_version.rpartition(".")[0]}, 1
+        yield "etcd_server_go_version", {"server_go_version": f"none (Python {platform.python_version()})"}, 1
+        for name, gate in FEATURE_GATES.items():
+            yield "etcd_server_feature_enabled", {"name": name, "stage": gate.stage}, float(gate.is_enabled)
+        yield "promhttp_metric_handler_requests_total", {"code": "200"}, self._scrapes
+        yield "promhttp_metric_handler_requests_in_flight", {}, 1
+        yield from self.health_checks.samples()
+
+    def on_metrics(self, report: MetricsReported) -> None:
+        """Receive the metrics of another actor."""
+        self._page.report(report)
+        if report.request == self._metrics_requests:
+            self._missing_reports.discard(report.actor)
+            if not self._missing_reports:
+                self._all_reported.set()
+
+    async def _update_metrics(self) -> None:
+        """Get the current metrics of the other actors. After `REPORTS_S_MAX`, use their last ones."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REPORTS_S_MAX):
+                with contextlib.suppress(CheckFailed):
+                    # A put can be answered before it is applied. A read waits until it is, and so it is counted.
+                    await self.health_checks.read(serializable=True)
+                self._metrics_requests += 1
+                self._all_reported.clear()
+                self._missing_reports = set(self._loop.request_metrics(self._metrics_requests))
+                if self._missing_reports:
+                    await self._all_reported.wait()
+
+    async def metrics(self) -> bytes:
+        """Return the metrics page."""
+        from actors.gateway.http.process_metrics import node_pids, read_processes
+
+        await self._update_metrics()
+        self._core.measure()
+        processes = await self._loop.loop.run_in_executor(None, lambda: read_processes(node_pids()))
+        page = self._page.render(processes)
+        self._scrapes += 1
+        return page
+
+
+def grpc_samples(shared: GrpcServerState) -> Iterator[Sample]:
+    """Yield the metrics of the gRPC port."""
+    yield "etcd_network_client_grpc_received_bytes_total", {}, shared.received_bytes
+    yield "etcd_network_client_grpc_sent_bytes_total", {}, shared.sent_bytes
+    yield from shared.client_version_counts.samples()
+    yield from method_counters.samples(shared.methods)
