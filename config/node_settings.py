@@ -6,6 +6,7 @@ from typing import Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
+from config.plain_text_listeners import PlainTextListeners, find_plain_text, refuse_plain_text
 from config.tls_and_curve_settings import CurveConfig, PeerTlsConfig, TlsConfig
 from protocol.urls import Address, parse_listen_url, parse_url
 
@@ -102,27 +103,13 @@ class NodeConfig(BaseModel):
         for address in self.peer_listeners:
             if address.secure and not address.is_unix and not self.peer_transport_security.enabled:
                 raise ValueError(f"{address.text} needs TLS: peer_transport_security has no certificate")
-        for key, address in () if self.allow_insecure_listen else self.plain_text_listeners():
-            what = "set up curve (CURVE)" if key == "zmq" else f"use https and set up {key}_transport_security (TLS)"
-            raise ValueError(
-                f"{key} {address.host_port} is not a loopback address, and its traffic would be plain text: {what}, "
-                "listen on 127.0.0.1, ::1 or localhost, or set allow_insecure_listen = true"
-            )
+        if not self.allow_insecure_listen:
+            refuse_plain_text(self.plain_text_listeners())
         return self
 
-    def plain_text_listeners(self) -> tuple[tuple[str, Address], ...]:
-        """Return the addresses where the network can read and write data without encryption, with their settings.
-
-        Metrics and health pages contain no data, so their listeners are not included.
-        """
-        return tuple(
-            (key, address)
-            for key, addresses in self.listeners().items()
-            for address in addresses
-            if key != "listen_metrics_urls"
-            and not address.is_local
-            and not (self.curve.enabled if key == "zmq" else address.secure)
-        )
+    def plain_text_listeners(self) -> PlainTextListeners:
+        """Return the addresses where the network can read and write data without encryption, with their settings."""
+        return find_plain_text(self.listeners(), has_curve=self.curve.enabled)
 
     @property
     def peer_urls(self) -> tuple[str, ...]:
