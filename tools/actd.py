@@ -33,11 +33,12 @@ from actors.tls.auto_tls import check_tls
 from config.discovery.initial_members import find_initial_members
 from config.flags.command_line import CommandLineError, HelpRequested, read_command_line
 from config.flags.flag_table import FLAGS
+from config.flags.given_values import Settings, data_dir_of
 from config.flags.help_and_version import help_text, version_text
 from config.flags.initial_cluster import advertise_own_address
 from config.flags.log_settings import LogPlan
-from config.flags.node_from_flags import NodePlan, data_dir_of, plan
-from config.flags.precedence import Settings, read_settings
+from config.flags.node_from_flags import NodePlan, plan
+from config.flags.precedence import read_settings
 from protocol.errors import ActdError, ConfigError, StartRefused
 from tools.launch import PRODUCTION_ROLES, check_keys, preload
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory

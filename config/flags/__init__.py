@@ -1,1 +1,1 @@
-"""etcd's flags: their table and parsers, and their translation into a configuration."""
+"""etcd's flags: their table, their parsers and their precedence."""

@@ -3,7 +3,7 @@
 from config.feature_gates import FEATURE_GATES
 from config.flags import go_values
 from config.flags.deprecated_flags import GATE_FLAGS
-from config.flags.precedence import Settings
+from config.flags.given_values import Settings
 from protocol.errors import ConfigError
 
 

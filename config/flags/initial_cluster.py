@@ -6,7 +6,7 @@ Invariant: the result contains this node with the URLs that it advertises.
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from config.flags.precedence import Settings
+from config.flags.given_values import Settings
 from protocol.errors import ConfigError
 from protocol.node_identity import InitialCluster, InitialMember, cluster_id_of, member_id_of
 from protocol.urls import parse_listen_url, parse_url

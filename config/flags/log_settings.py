@@ -4,7 +4,7 @@ import json
 import os.path
 from typing import Final, NamedTuple
 
-from config.flags.precedence import Settings
+from config.flags.given_values import Settings
 from protocol.errors import ConfigError
 
 LOG_LEVELS: Final = {
