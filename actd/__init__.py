@@ -1,7 +1,7 @@
 """The client library of actd: what users import."""
 
-from actd.aio import AsyncClient
-from actd.client import Client, Pipeline
+from actd.asyncio_client import AsyncClient
+from actd.blocking_client import Client, Pipeline
 from actd.curve_keys import CurveKeys
 from actd.errors import (
     ActdError,
@@ -31,9 +31,9 @@ from actd.results import (
     TxnResult,
     WatchEvent,
 )
-from actd.streams.range_stream import AsyncRangeStream, RangeStream
-from actd.streams.watch_aio import AsyncCache, AsyncWatch
-from actd.streams.watch_blocking import Cache, Watch
+from actd.streams.range_stream_iterators import AsyncRangeStream, RangeStream
+from actd.streams.watch_asyncio_wrappers import AsyncCache, AsyncWatch
+from actd.streams.watch_blocking_wrappers import Cache, Watch
 from actd.txn import Delete, Get, Nested, Put, create_revision, lease, mod_revision, value, version
 
 __all__ = [

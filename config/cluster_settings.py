@@ -9,8 +9,8 @@ from typing import Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from config.auth_token_option import TokenOptions, parse_token_options
-from config.dashboard_section import DashboardConfig
-from config.node_settings import NodeConfig
+from config.dashboard_settings import DashboardConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.gateway_numbers import GATEWAYS_MAX
 from protocol.node_identity import InitialCluster, InitialMember, cluster_id_of, member_id_of
 from protocol.types import ClusterId, MemberId

@@ -21,8 +21,8 @@ from config.cluster_settings import (
     SupervisionConfig,
     WatchConfig,
 )
-from config.dashboard_section import DashboardConfig
-from config.node_settings import NodeConfig
+from config.dashboard_settings import DashboardConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.setting_errors import describe, errors_of
 from config.tls_and_curve_settings import CurveConfig, PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError

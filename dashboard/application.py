@@ -14,14 +14,14 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from actd import ActdError
-from dashboard import cluster_pages
+from dashboard import header_and_login_api
+from dashboard.command_options import DashboardSettings
 from dashboard.health.health_history import HealthHistory
 from dashboard.html_pages import LOGIN, page
 from dashboard.logins import LoginRequired, Logins
 from dashboard.raft.demo_controls import DemoControls
 from dashboard.request_checks import RequestChecks
 from dashboard.responses import BadRequest, on_error
-from dashboard.settings import DashboardSettings
 from dashboard.view_definition import View
 from dashboard.view_table import VIEWS
 
@@ -58,7 +58,7 @@ def build_app(settings: DashboardSettings, views: Sequence[View] = VIEWS) -> Sta
             Route("/", first_view),
             *(html(view) for view in (*views, LOGIN)),
             *(Mount(f"/api/{view.name}", routes=list(view.routes)) for view in views),
-            Mount("/api/cluster", routes=cluster_pages.ROUTES),
+            Mount("/api/cluster", routes=header_and_login_api.ROUTES),
             Mount("/static", StaticFiles(directory=STATIC)),
         ],
         middleware=[Middleware(RequestChecks, host_names=settings.host_names)],

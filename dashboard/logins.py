@@ -14,7 +14,7 @@ from typing import Final
 from starlette.requests import Request
 
 from actd import ActdError, AsyncClient
-from dashboard.settings import Connect
+from dashboard.command_options import Connect
 
 SESSION_HEADER: Final = "dashboard-session"
 """The token of a login, or empty. Each request to the API must have this header."""

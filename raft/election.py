@@ -15,9 +15,9 @@ from raft.member_state import FAR_FUTURE, MemberState
 from raft.membership.configuration_changes import sync_followers
 from raft.membership.membership_change_queue import MembershipChangeQueue
 from raft.proposals_and_forwarding import ProposalQueue
-from raft.quorum import VoteResult, vote_result
+from raft.quorum_arithmetic import VoteResult, vote_result
 from raft.read_index import ReadIndexQueue
-from raft.role_changes import Cause, Role
+from raft.role_transition_table import Cause, Role
 
 EARLY_ELECTIONS_MAX = 6
 """Attempts after a start that use a shorter timeout, because no leader is known."""

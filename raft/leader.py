@@ -16,9 +16,9 @@ from raft.leader_state import LeaderState
 from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import MemberState
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.quorum import VoteResult, committed_index, vote_result
+from raft.quorum_arithmetic import VoteResult, committed_index, vote_result
 from raft.read_index import ReadIndexQueue
-from raft.role_changes import Cause
+from raft.role_transition_table import Cause
 
 
 class Replication:

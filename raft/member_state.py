@@ -26,7 +26,7 @@ from raft.log.pending_writes import OutboundMessage, PendingWrites
 from raft.log.raft_log import Log
 from raft.membership.configuration import Configuration
 from raft.membership.logged_configurations import LoggedConfigurations
-from raft.role_changes import Cause, Role, role_after
+from raft.role_transition_table import Cause, Role, role_after
 
 FAR_FUTURE = Millis(1 << 62)
 """A deadline that is never reached."""

@@ -17,7 +17,7 @@ from protocol.messages.peer import ForwardLeaseRequestsReply, PeerMessage, ReadI
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from raft.leader_state import LeaderState
 from raft.member_state import FAR_FUTURE, MemberState
-from raft.quorum import VoteResult, vote_result
+from raft.quorum_arithmetic import VoteResult, vote_result
 
 READS_QUEUED_MAX = 10_000
 """Limit of read batches queued here. The gateway limits its own requests, but forgets them when it restarts."""

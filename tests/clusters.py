@@ -16,7 +16,7 @@ import psutil
 
 from actd import Client, CurveKeys
 from actd.errors import ActdError, Unavailable
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 
 ROOT = Path(__file__).parent.parent
 RESTART_GROUP = ("raft", "wal", "applier")

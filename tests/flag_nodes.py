@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 from clusters import START_S, wait_until
 
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 
 ACTD = Path(sys.executable).with_name("actd")
 READY = "ready to serve client requests"

@@ -6,7 +6,7 @@ election can lose it.
 
 import random
 
-from actors.applier.lease_expiry import Lessor
+from actors.applier.lease_expiry_and_checkpoints import Lessor
 from config.cluster_settings import LeasesConfig
 from protocol.log_entries.lease_upkeep import LeaseUpkeep, encode_upkeep
 from protocol.types import EntryKind, Millis, Term

@@ -22,7 +22,7 @@ from protocol.log_entries.command_batch import CommandKind
 from protocol.messages.raft_applier import EntriesApplied
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import Index
-from storage.mvcc import record_format, response_bytes
+from storage.mvcc import record_format, response_encoding
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = sorted(path.parent.name for path in ROOT.glob("*/__init__.py"))
@@ -75,7 +75,7 @@ def test_values_in_examples_are_those_of_the_encoders() -> None:
     fields = repr(msgpack.unpackb(v2_command.encode_v2_command(command)))
     assert fields.replace("'", '"').replace("False", "false") in shown_in(v2_command)
     assert auth_token_option.parse_token_options(shown_in(auth_token_option)[0]).ttl_s == 600
-    assert f"varint(300) == {response_bytes.varint(300)!r}".replace("'", '"') in shown_in(response_bytes)
+    assert f"varint(300) == {response_encoding.varint(300)!r}".replace("'", '"') in shown_in(response_encoding)
 
 
 def test_record_in_example_is_read_as_described() -> None:

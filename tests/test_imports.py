@@ -28,8 +28,8 @@ EDGE = {"time", "random", "os", "socket", "asyncio", "zmq", "threading", "subpro
 PURE = ("raft", "storage", "actors", "testing.checker")
 AT_THE_EDGE = {
     "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/actor_loop.py",
-    "actors/runtime/process_entry_points.py", "actors/runtime/logs.py", "actors/runtime/joining_node.py",
-    "actors/runtime/listening_sockets.py",
+    "actors/runtime/process_entry_points.py", "actors/runtime/log_format_and_output.py",
+    "actors/runtime/joining_node.py", "actors/runtime/listening_sockets.py",
     "storage/engine/posix_disk.py", "storage/engine/rocksdb_engine.py",
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""
@@ -42,8 +42,10 @@ ZMQ_FILES = {
 }  # fmt: skip
 
 CYCLES_LEFT = {
-    "testing.simulator.clients": "alarm_client clients",
-    "testing.simulator.cluster": "actor_process joining_node node node_parts peer_packets watchdog world",
+    "testing.simulator.clients": "alarm_client calls_and_history",
+    "testing.simulator.cluster": (
+        "actor_factory actor_process joining_node node_and_supervisor peer_packets watchdog world_and_virtual_time"
+    ),
     "testing.simulator.faults": "fault_injector",
     "testing.simulator.runs": "status_lines",
 }

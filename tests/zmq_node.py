@@ -21,10 +21,10 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.rpc_table import Method
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Send
 from config.cluster_settings import ClusterConfig, LimitsConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch

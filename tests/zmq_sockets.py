@@ -5,7 +5,7 @@ from typing import Any
 
 import zmq
 
-from actors.links.links import LocalLinks, PeerListener
+from actors.links.local_and_peer_links import LocalLinks, PeerListener
 from actors.links.pull_socket import SocketPoller
 from protocol.messages.peer import PEER_HEADER_BYTES
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, TextIO, cast
 
-from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
+from actors.runtime.log_format_and_output import configure_logs, get_logger, ignore_failed_output, open_log
 from actors.supervisor.data_directory import IDENTITY_FILE
 from actors.supervisor.force_new_cluster import force_new_cluster
 from actors.supervisor.ports_in_use import check_ports
@@ -35,10 +35,10 @@ from config.flags.command_line import CommandLineError, HelpRequested, read_comm
 from config.flags.flag_table import FLAGS
 from config.flags.given_values import Settings, data_dir_of
 from config.flags.help_and_version import help_text, version_text
-from config.flags.initial_cluster import advertise_own_address
-from config.flags.log_settings import LogPlan
 from config.flags.node_from_flags import NodePlan, plan
 from config.flags.precedence import read_settings
+from config.flags.translation.initial_cluster_flags import advertise_own_address
+from config.flags.translation.log_flags import LogPlan
 from protocol.errors import ActdError, ConfigError, StartRefused
 from tools.launch import PRODUCTION_ROLES, check_keys, preload
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory

@@ -15,8 +15,8 @@ import uvicorn
 
 from actd import CurveKeys
 from dashboard.application import build_app
+from dashboard.command_options import DashboardSettings
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
-from dashboard.settings import DashboardSettings
 
 EXIT_REFUSED: Final = 2
 STOP_TIMEOUT_S: Final = 1

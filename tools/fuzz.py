@@ -17,9 +17,9 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from testing.fuzz.limits import InputFailed, InputRunner
+from testing.fuzz.cpu_and_memory_limits import InputFailed, InputRunner
+from testing.fuzz.libfuzzer_worker import REPORT
 from testing.fuzz.target_table import TARGETS
-from testing.fuzz.worker import REPORT
 
 CACHE: Final = Path.home() / ".cache" / "actd" / "fuzz"
 FOUND: Final = Path("fuzz-found")
@@ -75,7 +75,7 @@ def main(
 def _work(name: str, engine: str, seconds: float, seed: int, corpus: Path, found: Path) -> dict[str, Any]:
     """Fuzz one target in its own process. Return its results, with a failure if the process ended abnormally."""
     command = [
-        sys.executable, "-m", "testing.fuzz.worker", name, f"--engine={engine}", f"--seconds={seconds}",
+        sys.executable, "-m", "testing.fuzz.libfuzzer_worker", name, f"--engine={engine}", f"--seconds={seconds}",
         f"--seed={seed}", f"--corpus={corpus}", f"--found={found}",
     ]  # fmt: skip
     results: dict[str, Any] = {"inputs": 0, "peak_mib": 0.0, "slowest_s": 0.0, "failure": ""}

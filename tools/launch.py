@@ -28,7 +28,7 @@ import typer
 
 from actors.gateway.gateway_process import run_gateway
 from actors.gateway.zmq.curve_authentication import check_curve
-from actors.runtime.logs import LEVELS, configure_logs, ignore_failed_output
+from actors.runtime.log_format_and_output import LEVELS, configure_logs, ignore_failed_output
 from actors.runtime.process_entry_points import ROLES, Role
 from actors.supervisor.child_process import die_with_parent
 from actors.supervisor.ports_in_use import check_ports
@@ -36,8 +36,8 @@ from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from actors.tls.auto_tls import check_tls
 from config.cluster_settings import ClusterConfig
-from config.dashboard_section import DashboardConfig
-from config.node_settings import NodeConfig
+from config.dashboard_settings import DashboardConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError

@@ -1,6 +1,6 @@
 """Checks whether a recorded history of an etcd-compatible store is linearizable: `python -m tools.linearize HISTORY`.
 
-The checker is `testing.checker.verdict`.
+The checker is `testing.checker.entry_point`.
 """
 
 import sys
@@ -10,11 +10,11 @@ from typing import Annotated, Final
 
 import typer
 
-from testing.checker.history import InvalidHistory, read_history_file
-from testing.checker.history_page import render_page
+from testing.checker.entry_point import CheckResult, check_linearizability
+from testing.checker.history_file import InvalidHistory, read_history_file
+from testing.checker.html_diagram import render_page
 from testing.checker.linearization_search import SearchOutcome
 from testing.checker.revision_feed import InvalidFeed, read_feed
-from testing.checker.verdict import CheckResult, check_linearizability
 
 INVALID_STATUS: Final = 2
 GAVE_UP_STATUS: Final = 3
@@ -24,7 +24,7 @@ app = typer.Typer(add_completion=False, help=__doc__)
 
 @app.command()
 def main(
-    history: Annotated[Path, typer.Argument(help="JSON lines in the format of testing/checker/history.py.")],
+    history: Annotated[Path, typer.Argument(help="JSON lines in the format of testing/checker/history_file.py.")],
     html: Annotated[Path | None, typer.Option(help="Write a page with a diagram of the history.")] = None,
     feed: Annotated[Path | None, typer.Option(help="JSON lines with the changes of every revision.")] = None,
     steps: Annotated[

@@ -22,11 +22,11 @@ from typing import Annotated, Final
 import typer
 from rich.console import Console
 
-from testing.chaos.cluster.targets import TargetFailed
-from testing.chaos.random_requests import survival
-from testing.chaos.random_requests.comparison import compare, replay, shorten, start_node_pair
-from testing.chaos.random_requests.generator import Step
-from testing.chaos.random_requests.survival import command
+from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
+from testing.chaos.random_requests import survival_under_kills
+from testing.chaos.random_requests.comparison_with_etcd import compare, replay, shorten, start_node_pair
+from testing.chaos.random_requests.requests_to_all_rpcs import Step
+from testing.chaos.random_requests.survival_under_kills import command
 
 PARTS: Final = ("comparison", "survival")
 SURVIVAL_S: Final = 60.0
@@ -102,7 +102,7 @@ def _compare(console: Console, seed: int, steps: int, directory: Path, totals: C
 
 def _survive(console: Console, seed: int, seconds: float, directory: Path, totals: Counter[str]) -> list[str]:
     """Send requests to members that are killed. Return the failures with the latest requests."""
-    verdict = survival.run(seed, seconds, directory, console.print)
+    verdict = survival_under_kills.run(seed, seconds, directory, console.print)
     answered = sum(amount for (_, status), amount in verdict.answers.items() if status == "OK")
     totals["requests to killed members"] += sum(verdict.answers.values())
     totals["members killed"] += verdict.kills

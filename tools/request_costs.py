@@ -25,7 +25,7 @@ import zmq
 from actd import Client
 from actors.gateway.http2 import frames as wire
 from actors.supervisor.child_process import die_with_parent
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 from testing.fuzz.expensive_requests import EXPENSIVE_REQUESTS, REQUEST_BYTES, ExpensiveRequest
 
 START_S: Final = 60.0

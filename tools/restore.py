@@ -17,7 +17,7 @@ import typer
 
 from actors.supervisor.data_directory import DataDirectory
 from config.cluster_settings import ClusterConfig, StorageConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
 from protocol.errors import ConfigError, Corruption, DiskFailed, StartRefused
 from protocol.types import NO_MEMBER, HardState, Index, LogMark, Term
@@ -26,9 +26,9 @@ from storage.cluster_state.hash_kv import hash_slices
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.snapshots.bbolt_file import BoltFile
-from storage.snapshots.snapshot_buckets import RestoredStore, StoreBuilder
 from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.snapshots.snapshot_file_contents import RestoredStore, StoreBuilder
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 
 FIRST_POSITION: Final = (Term(1), Index(1))
 """The position of the only entry in the log of a restored cluster: the snapshot."""

@@ -25,7 +25,7 @@ from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import STATE_KEY, unpack_state
 from storage.snapshots.snapshot_directories import STORE_DIR, finish_staged_install
-from tools.inspect.write_ahead_log import read_log
+from tools.inspect.show_wal import read_log
 
 KNOWN_COMMANDS: Final = {kind.value: kind.name.lower() for kind in CommandKind}
 

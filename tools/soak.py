@@ -16,8 +16,8 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from testing.chaos.cluster.targets import TargetFailed
-from testing.chaos.soak.soak import Measurements, run
+from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
+from testing.chaos.soak.load_and_measurements import Measurements, run
 
 app = typer.Typer(add_completion=False, help=__doc__)
 

@@ -15,7 +15,6 @@ from enum import Enum
 from typing import Any, Final
 
 from actd.calls import Call
-from actd.connection.client_streams import StreamingCalls
 from actd.connection.endpoint_failover import (
     CALL_SILENCE_S,
     DRAIN_TIMEOUT_S,
@@ -26,6 +25,7 @@ from actd.connection.endpoint_failover import (
 )
 from actd.connection.login import LOGIN_TIMEOUT_S, LOGINS_PER_CALL_MAX, TOKEN_ERRORS, Login, is_watch_refused_for_token
 from actd.connection.open_calls_and_retries import OPEN_CALLS_SENT_MAX, RETRY_DELAY_S, DoneCallback, OpenCall, OpenCalls
+from actd.connection.open_streams_and_reopening import StreamingCalls
 from actd.errors import ActdError, ClientClosed, ProtocolFault, Unavailable, error_of
 from protocol import codec
 from protocol.errors import PeerFault

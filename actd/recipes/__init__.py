@@ -1,6 +1,6 @@
 """Locks, semaphores, elections, barriers, queues and transactional memory (docs/recipes.md)."""
 
-from actd.recipes.aio import (
+from actd.recipes.asyncio_wrappers import (
     AsyncBarrier,
     AsyncDoubleBarrier,
     AsyncElection,
@@ -10,8 +10,8 @@ from actd.recipes.aio import (
     AsyncSemaphore,
 )
 from actd.recipes.barriers_and_queues import Taken
-from actd.recipes.blocking import Barrier, DoubleBarrier, Election, Lock, PriorityQueue, Queue, Semaphore
-from actd.recipes.flows import NotHeld
+from actd.recipes.blocking_wrappers import Barrier, DoubleBarrier, Election, Lock, PriorityQueue, Queue, Semaphore
+from actd.recipes.flow_steps import NotHeld
 from actd.recipes.transactional_memory import AsyncMemory, Memory, transact, transact_async
 
 __all__ = [

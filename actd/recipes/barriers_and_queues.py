@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from actd import calls
 from actd.calls import Key, as_bytes, prefix_end
 from actd.errors import ActdError, WatchCompacted
-from actd.recipes.flows import Ask, Await, Flow, NotHeld, ask, ask_txn, wait_for_event
+from actd.recipes.flow_steps import Ask, Await, Flow, NotHeld, ask, ask_txn, wait_for_event
 from actd.recipes.locks_and_elections import LockQueue
 from actd.results import KeyValue, RangeResult
 from actd.txn import Delete, Operation, Put, TxnParts, create_revision, mod_revision

@@ -10,7 +10,7 @@ from actd import calls
 from actd.calls import Key, as_bytes, prefix_end
 from actd.errors import ActdError, WatchCompacted
 from actd.leases import AsyncLease, Lease, LeaseLost
-from actd.recipes.flows import Await, Flow, NotHeld, ask, ask_txn, wait_for_event
+from actd.recipes.flow_steps import Await, Flow, NotHeld, ask, ask_txn, wait_for_event
 from actd.results import KeyValue, RangeResult, WatchEvent
 from actd.txn import Condition, Delete, Operation, Put, create_revision
 

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Literal, TypeVar
 
 from actd import calls
-from actd.aio import AsyncClient
+from actd.asyncio_client import AsyncClient
+from actd.blocking_client import Client
 from actd.calls import Call, Key, as_bytes
-from actd.client import Client
 from actd.errors import ActdError
 from actd.results import KeyValue, RangeResult, TxnResult
 from actd.txn import Delete, Operation, Put, TxnParts, mod_revision

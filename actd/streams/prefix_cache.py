@@ -101,7 +101,7 @@ class CacheState:
     # --- methods of `StreamHandler` ---------------------------------------------------------------
 
     def opening(self) -> tuple[bytes, ...]:
-        """See `actd.connection.client_streams.StreamHandler`."""
+        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
         assert self._queue is not None, "the watch starts after the listing"
         return self._queue.opening()
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Generic, Protocol, Self, TypeVar
 
-from actd.connection.client_streams import StreamHandler
 from actd.connection.connection_state import Session
+from actd.connection.open_streams_and_reopening import StreamHandler
 from actd.errors import ActdError
 from actd.streams.received_queue import ReceiveQueue
 
@@ -63,12 +63,12 @@ class Reader(_AnyReader[T]):
     # --- called on the session's thread ------------------------------------------------------------
 
     def opening(self) -> tuple[bytes, ...]:
-        """See `actd.connection.client_streams.StreamHandler`."""
+        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
         with self._changed:
             return self._queue.opening()
 
     def on_messages(self, messages: Sequence[bytes]) -> None:
-        """See `actd.connection.client_streams.StreamHandler`."""
+        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
         with self._changed:
             self._queue.on_messages(messages)
             empty, epoch = self._queue.take_empty_bytes(), self._queue.epoch
@@ -76,7 +76,7 @@ class Reader(_AnyReader[T]):
         self._report_consumed(empty, epoch)
 
     def on_end(self, error: ActdError | None) -> bool:
-        """See `actd.connection.client_streams.StreamHandler`."""
+        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
         with self._changed:
             again = self._queue.on_end(error)
             self._changed.notify_all()
@@ -119,17 +119,17 @@ class AsyncReader(_AnyReader[T]):
         runner.run_soon(lambda session: session.streams.add(self))
 
     def opening(self) -> tuple[bytes, ...]:
-        """See `actd.connection.client_streams.StreamHandler`."""
+        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
         return self._queue.opening()
 
     def on_messages(self, messages: Sequence[bytes]) -> None:
-        """See `actd.connection.client_streams.StreamHandler`."""
+        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
         self._queue.on_messages(messages)
         self._report_consumed(self._queue.take_empty_bytes(), self._queue.epoch)
         self._changed.set()
 
     def on_end(self, error: ActdError | None) -> bool:
-        """See `actd.connection.client_streams.StreamHandler`."""
+        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
         self._changed.set()
         return self._queue.on_end(error)
 

@@ -13,16 +13,16 @@ from typing import Final
 from actors.applier.applied_reports import AppliedReports
 from actors.applier.defragmentation import Defragmentation
 from actors.applier.event_publisher import WATCH_KINDS
+from actors.applier.events_per_gateway import AllV2Waits, EventPublishers
 from actors.applier.flushes_and_checkpoints import Checkpoints
-from actors.applier.gateway_sessions import AllV2Waits, EventPublishers
+from actors.applier.hash_check_steps import HashChecks
 from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
-from actors.applier.periodic_hash_check import HashChecks
 from actors.applier.read_queue import MESSAGE_ANSWERS_BYTES_MAX, ReadQueue
-from actors.applier.snapshot_exports import EXPORT_KINDS
+from actors.applier.snapshot_export_jobs import EXPORT_KINDS
 from actors.applier.state_for_gateways import auth_updates
 from actors.applier.store_metrics import measure_store
-from actors.applier.v2_waits import V2_WAIT_KINDS
-from actors.runtime.actor import Source
+from actors.applier.v2_wait_matching import V2_WAIT_KINDS
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send
 from config.cluster_settings import ClusterConfig
@@ -61,8 +61,8 @@ from protocol.messages.snapshot_transfer import (
 )
 from protocol.node_identity import NodeIdentity
 from protocol.types import Entry, Incarnation, Index, Millis, Revision
-from storage.engine.disk import Disk
-from storage.engine.engine import Engine
+from storage.engine.disk_interface import Disk
+from storage.engine.engine_interface import Engine
 from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.range_read import SLICE_ROWS

@@ -6,8 +6,8 @@ The read queue answers the client. Invariant: one job rewrites one table, so oth
 from actors.runtime.effects import RunInBackground
 from protocol.message import Message
 from protocol.messages.maintenance import TableDefragmented
-from storage.engine.engine import Engine
-from storage.engine.timings import DEFRAGMENT
+from storage.engine.duration_metrics import DEFRAGMENT
+from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import TABLES
 
 

@@ -21,9 +21,9 @@ from protocol.messages.event_subscription import (
     UnsubscribeEvents,
 )
 from protocol.types import Incarnation, Revision
-from storage.mvcc.event_history import ranges_of, read_history, replaced_pairs
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import LOG, trailer
+from storage.mvcc.watch_event_history import ranges_of, read_history, replaced_pairs
 
 WATCH_KINDS: Final = ("SubscribeEvents", "UnsubscribeEvents", "EventsConsumed", "ReadEvents")
 EVENT_CREDIT_BYTES: Final = 8 * 1024 * 1024

@@ -3,14 +3,14 @@
 Invariant: an index that is reported as durable was applied before the flush began.
 """
 
-from actors.applier.snapshot_exports import SnapshotExports, is_export
+from actors.applier.snapshot_export_jobs import SnapshotExports, is_export
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from protocol.errors import DiskFailed
 from protocol.message import Message
 from protocol.messages.raft_applier import StoreFlushed
 from protocol.messages.snapshot_transfer import BuildSnapshot, SnapshotBuilt
 from protocol.types import Index
-from storage.engine.disk import Disk
+from storage.engine.disk_interface import Disk
 from storage.mvcc.mvcc_store import MvccStore
 from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, snapshot_path
 

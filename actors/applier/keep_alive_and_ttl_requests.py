@@ -1,12 +1,12 @@
 """Lease requests: connect the lessor with the store, with raft and with client requests.
 
-The rules of expiry are in `actors.applier.lease_expiry`.
+The rules of expiry are in `actors.applier.lease_expiry_and_checkpoints`.
 Invariant: the lessor receives every lease change in log order, from the first entry of the leader's term on.
 """
 
 from google.protobuf.message import DecodeError
 
-from actors.applier.lease_expiry import Lessor
+from actors.applier.lease_expiry_and_checkpoints import Lessor
 from actors.runtime.effects import Effect, Log, Send
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ClientError, ErrorCode

@@ -5,7 +5,7 @@ from protocol.messages.applier_gateway import StoreProgressed
 from protocol.messages.authentication import AuthChanged
 from protocol.types import Revision
 from storage.mvcc.mvcc_store import MvccStore
-from storage.v2.v2_records import next_expiry
+from storage.v2.v2_record_format import next_expiry
 
 
 def progress_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:

@@ -3,11 +3,11 @@
 from typing import Final
 
 from actors.applier.defragmentation import Defragmentation
-from actors.applier.lease_expiry import Lessor
+from actors.applier.lease_expiry_and_checkpoints import Lessor
 from actors.applier.read_queue import ReadQueue
 from actors.runtime.actor_metrics import ActorMetrics
 from storage.cluster_state.alarms_and_refusals import alarm_name
-from storage.engine.timings import APPLY
+from storage.engine.duration_metrics import APPLY
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.status_response import BASE_BYTES
 

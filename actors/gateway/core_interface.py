@@ -7,7 +7,7 @@ from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import Method
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity
 from protocol.types import Millis
 

@@ -16,7 +16,7 @@ from protocol.messages.early_replies import AwaitEntry, BatchCommitted
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, Millis, Revision
 from storage.mvcc.early_put_replies import can_reply_early, early_put_results
-from storage.mvcc.response_bytes import header_prefix
+from storage.mvcc.response_encoding import header_prefix
 
 EARLY_REPLY_BYTES_MAX: Final = 64 * 1024
 EARLY_REPLY_COMMANDS_MAX: Final = 128

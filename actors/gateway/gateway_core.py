@@ -11,6 +11,7 @@ from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credent
 from actors.gateway.auth.identity_from_credentials import Authorization
 from actors.gateway.auth.login_and_password_calls import Authentication, Authenticator
 from actors.gateway.auth.root_only_streams import root_only
+from actors.gateway.catch_up_after_start import CatchUp
 from actors.gateway.core_interface import PendingCall
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
@@ -19,8 +20,7 @@ from actors.gateway.maintenance.snapshot_save_service import SnapshotService
 from actors.gateway.open_calls import Body, OpenCalls, ResponseStep, join_body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.proposed_batches import ProposedBatches
-from actors.gateway.read_batches import ReadBatches
-from actors.gateway.readiness_after_start import CatchUp
+from actors.gateway.read_answers_and_slow_reads import ReadBatches
 from actors.gateway.request_batcher import Batch, RequestBatcher, check_no_call_is_lost
 from actors.gateway.request_timeouts import LONG_TIMEOUTS_MS, REQUEST_TIMEOUT_BASE_MS
 from actors.gateway.rpc_table import (
@@ -35,7 +35,7 @@ from actors.gateway.rpc_table import (
 )
 from actors.gateway.services.client_list_service import ClientListService
 from actors.gateway.services.cluster_service import MembershipCalls
-from actors.gateway.services.cluster_service_messages import RaftRequestKind
+from actors.gateway.services.cluster_service_encoding import RaftRequestKind
 from actors.gateway.services.lease_grants import LeaseGrants
 from actors.gateway.services.lease_keep_alives import KeepAlives, answer_lease_requests
 from actors.gateway.services.raft_trace_service import RaftTraceService
@@ -43,13 +43,13 @@ from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
 from actors.gateway.serving_clients import ServingClients
-from actors.gateway.siblings.barriers import Barriers
+from actors.gateway.siblings.read_order_barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
 from actors.gateway.validation.learner_restrictions import learner_refusal
 from actors.gateway.watch.delivery_and_catch_up import WatchHub
 from actors.gateway.watch.watch_service import FRAGMENT_OVERHEAD_BYTES, WatchService
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Send
 from config.cluster_settings import ClusterConfig
@@ -63,7 +63,7 @@ from protocol.messages.gateway_raft import RequestReads, SendLeaseRequests
 from protocol.node_identity import NodeIdentity
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision, Term
 from storage.mvcc.reads.status_response import complete_status
-from storage.mvcc.response_bytes import header_bytes, plain_put
+from storage.mvcc.response_encoding import header_bytes, plain_put
 
 CONSUMED_REPORT_BYTES: Final = 4 * 1024 * 1024
 """The gateways of a node together acknowledge the pieces of large answers to the applier in steps of this size."""

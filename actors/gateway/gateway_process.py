@@ -13,7 +13,7 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts
 from actors.gateway.http.metrics_page import MetricsPage, Sample
@@ -26,15 +26,15 @@ from actors.gateway.http.pages_of_each_port import (
     without_common_names,
     without_pages,
 )
-from actors.gateway.http.request_paths import with_clean_paths
-from actors.gateway.http.v2.v2_calls import V2Calls
-from actors.gateway.http.v2.v2_direct_api import V2DirectApi
+from actors.gateway.http.path_normalization import with_clean_paths
+from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
+from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
 from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.zmq_descriptor_limit import ZmqConnectionLimiter, descriptors_max
 from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS
-from actors.gateway.siblings.node_reports import SharedNodeView
+from actors.gateway.siblings.merged_metrics_and_clients import SharedNodeView
 from actors.gateway.siblings.shared_limits import share_of_one_gateway
 from actors.gateway.zmq.curve_authentication import open_curve
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint

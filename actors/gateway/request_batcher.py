@@ -48,7 +48,7 @@ class Batch:
         self.has_answers = False
         self.sent_at = now
         self.unconfirmed_answers: list[ReadsServed] | None = None
-        """A list while answers to reads must wait for `ReadsConfirmed` (`read_batches`)."""
+        """A list while answers to reads must wait for `ReadsConfirmed` (`ReadBatches`)."""
         self.is_confirmed = False
 
     def complete(self, position: int, last: bytes) -> Body:

@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError, Message
 
 from actors.gateway.auth.identity_from_credentials import RequiredAccess
 from actors.gateway.open_streams import StreamMethod
-from actors.gateway.services.cluster_service_messages import RaftRequestKind
+from actors.gateway.services.cluster_service_encoding import RaftRequestKind
 from actors.gateway.validation import request_validation
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind
@@ -20,7 +20,7 @@ from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import LEASE_TTL_S_MAX
 from protocol.urls import parse_peer_urls
-from storage.mvcc.txns.guarded_put import guarded_put
+from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
 
 
 class Route(Enum):

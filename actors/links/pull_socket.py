@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from actors.links.connection import Connection
+from actors.links.connection_interface import Connection
 from actors.links.zmtp import ZmtpParser, handshake
 from protocol.errors import PeerFault
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from actors.links.connection import Connect, Connection
+from actors.links.connection_interface import Connect, Connection
 from actors.links.pull_socket import SocketPoller, enable_keepalive, try_send
 from actors.links.zmtp import ZmtpParser, frame_head, handshake
 from protocol.errors import PeerFault

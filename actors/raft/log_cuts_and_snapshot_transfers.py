@@ -7,7 +7,7 @@ durable before the store is replaced; while a snapshot is installed the applier 
 from typing import Final, NamedTuple
 
 from actors.raft.actor_effects import ActorEffects
-from actors.raft.cluster_members import MembershipRequests
+from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.raft_metrics import Direction, SnapshotTransferMetrics
 from actors.runtime.effects import Send, SendPeer, SpawnHelper
 from protocol import codec

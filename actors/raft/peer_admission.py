@@ -17,8 +17,8 @@ Invariant: a refused message changes nothing except this object, whose size is b
 from typing import Final
 
 from actors.raft.actor_effects import ActorEffects
-from actors.raft.cluster_members import MembershipRequests
-from actors.runtime.actor import Source
+from actors.raft.member_requests_and_joins import MembershipRequests
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Log, SendPeer, UpdatePeers
 from protocol import codec
 from protocol.errors import PeerFault
@@ -29,7 +29,7 @@ from protocol.urls import connect_url
 from raft.core import Raft
 from raft.membership import configuration_changes
 from raft.membership.configuration import MemberRecord
-from raft.quorum import majority
+from raft.quorum_arithmetic import majority
 
 PEER_WARNING_INTERVAL_MS: Final = 5000
 """Minimum time between log lines, or refusals, about one member's packets."""

@@ -16,13 +16,13 @@ from typing import Final
 
 from actors.raft import raft_metrics
 from actors.raft.actor_effects import ActorEffects
-from actors.raft.cluster_members import MembershipRequests
 from actors.raft.fitness_to_lead import NodeHealth
 from actors.raft.forwarded_batch_checks import CHECKS
 from actors.raft.log_cuts_and_snapshot_transfers import LogCutsAndSnapshots
+from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.peer_admission import PeerAdmission
 from actors.raft.raft_trace import RaftTrace
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
 from protocol import codec

@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from actors.links.links import HEADERS_CACHED_MAX, LocalLinks, PeerLinks, PeerListener
-from actors.runtime.actor import Actor, Source
+from actors.links.local_and_peer_links import HEADERS_CACHED_MAX, LocalLinks, PeerLinks, PeerListener
+from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.base_actor_loop import METRICS_INTERVAL_MS, BaseActorLoop
 from actors.runtime.effects import DialPeer, Effect, Halt, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink

@@ -9,11 +9,11 @@ from typing import Final
 
 import structlog
 
-from actors.links.links import LocalLinks
-from actors.runtime.actor import Actor, Source
+from actors.links.local_and_peer_links import LocalLinks
+from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, Send
-from actors.runtime.free_memory import MemoryTrimmer
-from actors.supervisor.progress import Progress
+from actors.runtime.memory_trimming import MemoryTrimmer
+from actors.supervisor.progress_counters import Progress
 from actors.supervisor.supervisor_link import SupervisorLink
 from protocol import codec
 from protocol.errors import Corruption, DiskFailed, InvariantViolation

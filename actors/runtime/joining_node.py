@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from actors.links.links import PEER_RETRY_MS, pack_packet, unpack_packet
+from actors.links.local_and_peer_links import PEER_RETRY_MS, pack_packet, unpack_packet
 from actors.links.pull_socket import PullSocket, SocketPoller
 from actors.links.push_socket import PushSocket
 from actors.tls.peer_tls import PeerTls

@@ -15,7 +15,7 @@ from typing import Final
 import structlog
 
 from config.cluster_settings import LimitsConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import StartRefused
 from protocol.urls import Address, parse_listen_url
 

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, cast
 
 import zmq
 
-from actors.links.connection import Connect
-from actors.links.links import LocalLinks, PeerLinks, PeerListener
+from actors.links.connection_interface import Connect
+from actors.links.local_and_peer_links import LocalLinks, PeerLinks, PeerListener
 from actors.links.pull_socket import SocketPoller
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from actors.runtime.actor_loop import ActorLoop, now_ms
 from actors.runtime.listening_sockets import SharedListeners
 from actors.supervisor.supervisor_link import SupervisorLink
 from actors.tls.peer_tls import PeerTls
 from config.cluster_settings import ClusterConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import Incarnation, MemberId, Millis, StoreId
 from protocol.urls import connect_url, parse_url

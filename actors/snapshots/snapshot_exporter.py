@@ -7,18 +7,18 @@ rows and one buffer. Only this node reads the file, so it is not synced.
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send
 from protocol.errors import Corruption, DiskFailed
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, maintenance
 from protocol.types import Millis
-from storage.engine.disk import Disk, DiskFile
-from storage.engine.engine import Engine
+from storage.engine.disk_interface import Disk, DiskFile
+from storage.engine.engine_interface import Engine
 from storage.snapshots.bbolt_file import BoltWriter
-from storage.snapshots.snapshot_buckets import etcd_buckets
 from storage.snapshots.snapshot_directories import export_path, snapshot_path
+from storage.snapshots.snapshot_file_contents import etcd_buckets
 
 ROWS_PER_SLICE: Final = 2000
 BUFFER_BYTES: Final = 1024 * 1024

@@ -8,7 +8,7 @@ from typing import Final, cast
 
 import google_crc32c
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
 from protocol import codec
@@ -17,7 +17,7 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, snapshot_transfer
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, MemberId, Millis, Term
-from storage.engine.disk import Disk, DiskFile
+from storage.engine.disk_interface import Disk, DiskFile
 from storage.snapshots.snapshot_directories import STAGE_DIR, partial_path, safe_name, stage_path
 
 SENDER_TIMEOUT_MS: Final = 15_000

@@ -9,7 +9,7 @@ from typing import Final, cast
 
 import google_crc32c
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
 from protocol import codec
@@ -18,7 +18,7 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, snapshot_transfer
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, MemberId, Millis, Term
-from storage.engine.disk import Disk
+from storage.engine.disk_interface import Disk
 from storage.snapshots.snapshot_directories import snapshot_path
 
 CHUNK_BYTES: Final = 256 * 1024

@@ -19,7 +19,7 @@ from actors.supervisor.data_directory import DataDirectory
 from actors.supervisor.hang_detection import Watchdog
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from config.cluster_settings import ClusterConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import PeerFault
 from protocol.gateway_numbers import GATEWAY_BY_NAME, GATEWAY_NAMES
 from protocol.message import Message

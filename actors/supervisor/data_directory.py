@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import structlog
 
-from actors.links.links import RUN_DIR
+from actors.links.local_and_peer_links import RUN_DIR
 from actors.runtime.joining_node import JoinedCluster
 from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused
@@ -26,7 +26,7 @@ from protocol.node_identity import InitialCluster, InitialMember
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
 from storage.wal.wal_reader_and_checks import WAL_DIR
-from storage.wal.write_ahead_log import PARTIAL_DIR
+from storage.wal.wal_writer_and_repair import PARTIAL_DIR
 
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"

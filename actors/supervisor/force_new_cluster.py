@@ -11,7 +11,7 @@ from raft.membership.configuration import Configuration, founding_configuration
 from raft.membership.logged_configurations import LoggedConfigurations
 from storage.engine.posix_disk import PosixDisk
 from storage.wal.wal_reader_and_checks import WAL_DIR
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 
 
 def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: InitialCluster) -> tuple[MemberId, ...]:

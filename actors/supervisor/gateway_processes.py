@@ -12,7 +12,7 @@ from actors.runtime.process_entry_points import RESTART_GROUP
 from actors.supervisor.actor_processes import ActorProcess, ActorProcesses
 from actors.supervisor.data_directory import DataDirectory
 from config.cluster_settings import ClusterConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.messages.actor_lifecycle import ActorStalled, ActorStarted
 from protocol.types import Incarnation

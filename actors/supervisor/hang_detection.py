@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from actors.supervisor.progress import Progress
+from actors.supervisor.progress_counters import Progress
 
 TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 BUSY_STATES: Final = frozenset("RD")

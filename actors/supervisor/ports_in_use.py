@@ -2,7 +2,7 @@
 
 import socket
 
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ConfigError
 from protocol.urls import Address
 

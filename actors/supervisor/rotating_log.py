@@ -11,8 +11,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from actors.runtime.logs import open_log
-from config.flags.log_settings import LogRotation
+from actors.runtime.log_format_and_output import open_log
+from config.flags.translation.log_flags import LogRotation
 
 TIME_FORMAT: Final = "%Y-%m-%dT%H-%M-%S.%f"
 """The time in the names of old files, as in etcd's, but with microseconds."""

@@ -31,7 +31,7 @@ from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from actors.tls.auto_tls import is_self_signed, make_client_certificate, make_peer_certificate
 from actors.tls.peer_tls import PeerTls
 from config.cluster_settings import ClusterConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft

@@ -6,7 +6,7 @@ Invariant: end-of-file means that the process at the other end is gone; then thi
 import socket
 from typing import Final
 
-from actors.supervisor.progress import Progress
+from actors.supervisor.progress_counters import Progress
 from protocol import codec
 from protocol.message import Message
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import structlog
 
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft
 

@@ -14,7 +14,7 @@ from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.contexts_and_revocation_lists import ServerTls, make_client_context, make_context
 from actors.tls.peer_tls import SELF_SIGNED_DIR as PEER_SELF_SIGNED_DIR
 from actors.tls.peer_tls import client_certificate_files
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError
 from protocol.urls import Address

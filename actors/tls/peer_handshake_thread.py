@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from actors.links.connection import Connection
+from actors.links.connection_interface import Connection
 from actors.links.pull_socket import ACCEPT_PAUSE_S
 from actors.tls.peer_tls_socket import HANDSHAKE_READ_BYTES, TlsSocket
 

@@ -19,7 +19,7 @@ from typing import Final
 
 import structlog
 
-from actors.links.connection import Connection
+from actors.links.connection_interface import Connection
 from actors.links.push_socket import connect
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.certificate_names import Certificate, CertificateRefused, check_names

@@ -1,6 +1,7 @@
 """`TlsSocket`, a connection between members whose data is encrypted, without an event loop.
 
-It has the interface `actors.links.connection.Connection`. `actors.tls.client_port_handshake` does the same for asyncio.
+It has the interface `actors.links.connection_interface.Connection`. `actors.tls.client_port_handshake` does the
+same for asyncio.
 Invariant: all data that has arrived is decrypted and returned in one call, because epoll signals only the arrival.
 """
 

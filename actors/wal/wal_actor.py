@@ -7,7 +7,7 @@ the messages of that ticket leave; tickets are acknowledged in order, each withi
 from collections import deque
 from collections.abc import Callable
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
 from config.cluster_settings import StorageConfig
@@ -17,9 +17,9 @@ from protocol.messages import actor_lifecycle, raft_wal
 from protocol.messages.raft_wal import PeerReached
 from protocol.node_identity import NodeIdentity
 from protocol.types import Entry, HardState, Millis
-from storage.engine.disk import Disk
+from storage.engine.disk_interface import Disk
 from storage.engine.progress_reports import ProgressCallback, no_report
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 
 RECOVERED_BYTES_MAX = 4 * 1024 * 1024
 """Bytes of entries in one `LogRecovered`."""

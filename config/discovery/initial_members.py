@@ -12,7 +12,7 @@ from config.discovery.srv_records import SrvRecord, lookup_srv
 from config.discovery.v2_registry import V2Registry
 from config.discovery.v3_registry import JsonClient, V3Registry
 from config.flags.given_values import Settings
-from config.flags.initial_cluster import Resolve, advertised_peer_urls
+from config.flags.translation.initial_cluster_flags import Resolve, advertised_peer_urls
 from protocol.errors import ConfigError
 from protocol.node_identity import member_id_of
 from protocol.urls import parse_url

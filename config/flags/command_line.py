@@ -6,8 +6,8 @@ is used.
 
 from collections.abc import Mapping, Sequence
 
-from config.flags import go_values
-from config.flags.flag import Flag, Kind
+from config.flags import go_value_parsers
+from config.flags.flag_definition import Flag, Kind
 
 
 class CommandLineError(Exception):
@@ -63,6 +63,6 @@ def check_value(flag: Flag, value: str) -> None:
     if not value.isprintable() and any("\ud800" <= character <= "\udfff" for character in value):
         # Undecodable bytes arrive as surrogates, which cannot be encoded later.
         raise ValueError("not valid UTF-8")
-    go_values.check(flag.kind, value)
+    go_value_parsers.check(flag.kind, value)
     if flag.choices and flag.choice(value) not in flag.choices:
         raise ValueError(f"must be one of {', '.join(repr(choice) for choice in flag.choices)}")

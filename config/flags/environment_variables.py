@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from config.flags.flag import Flag
+from config.flags.flag_definition import Flag
 
 CONFIG_FILE_VARIABLE: Final = "ETCD_CONFIG_FILE"
 NO_SETTINGS: Final = frozenset({"ETCD_UNSUPPORTED_ARCH", CONFIG_FILE_VARIABLE})

@@ -7,9 +7,9 @@ Invariant: the table contains every flag of etcd. Each flag that is ignored or r
 
 from typing import Final
 
-from config.flags.deprecated_flags import OLD_FLAGS
-from config.flags.flag import Flag, FlagGroup, FlagSupport, Kind
-from config.flags.tls_and_auth_flags import SECURITY_FLAGS
+from config.flags.flag_definition import Flag, FlagGroup, FlagSupport, Kind
+from config.flags.flag_table_deprecated import OLD_FLAGS
+from config.flags.flag_table_tls_and_auth import SECURITY_FLAGS
 
 _S, _I = FlagSupport.SUPPORTED, FlagSupport.IGNORED
 

@@ -4,8 +4,8 @@ import os.path
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from config.flags import go_values
-from config.flags.flag import Flag, Kind
+from config.flags import go_value_parsers
+from config.flags.flag_definition import Flag, Kind
 from config.flags.flag_table import FLAGS
 from protocol.errors import ConfigError
 
@@ -56,19 +56,19 @@ class Settings:
 
     def boolean(self, name: str) -> bool:
         """Return the value of a boolean flag."""
-        return go_values.boolean(self.text(name) or "false")
+        return go_value_parsers.boolean(self.text(name) or "false")
 
     def number(self, name: str) -> int:
         """Return the value of a numeric flag."""
-        return go_values.number(self.text(name))
+        return go_value_parsers.number(self.text(name))
 
     def milliseconds(self, name: str) -> int:
         """Return the value of a duration in milliseconds, rounded."""
-        return round(go_values.nanoseconds(self.text(name) or "0") / 1e6)
+        return round(go_value_parsers.nanoseconds(self.text(name) or "0") / 1e6)
 
     def parts(self, name: str) -> tuple[str, ...]:
         """Return the distinct elements of a list, in the given order."""
-        return tuple(dict.fromkeys(part for part in go_values.split(self.text(name)) if part))
+        return tuple(dict.fromkeys(part for part in go_value_parsers.split(self.text(name)) if part))
 
     def is_non_default(self, name: str) -> bool:
         """Return whether the given value means something other than the default."""
@@ -82,11 +82,11 @@ class Settings:
 def _parsed_value(flag: Flag, value: str) -> object:
     """Return the parsed value, which is equal for different spellings."""
     if flag.kind is Kind.BOOLEAN:
-        return go_values.boolean(value or "false")
+        return go_value_parsers.boolean(value or "false")
     if flag.kind in (Kind.NUMBER, Kind.COUNT):
-        return go_values.number(value or "0")
+        return go_value_parsers.number(value or "0")
     if flag.kind is Kind.TIME:
-        return go_values.nanoseconds(value or "0")
+        return go_value_parsers.nanoseconds(value or "0")
     return value
 
 

@@ -4,7 +4,7 @@ import platform
 from importlib.metadata import version
 from typing import Final
 
-from config.flags.flag import Flag, FlagSupport
+from config.flags.flag_definition import Flag, FlagSupport
 from config.flags.flag_table import GROUPS
 from protocol.etcd_version import ETCD_VERSION
 

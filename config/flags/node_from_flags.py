@@ -10,18 +10,18 @@ from typing import Any, NamedTuple
 from pydantic import ValidationError
 
 from config.cluster_settings import ClusterConfig
-from config.flags.feature_gate_flag import check_feature_gates
 from config.flags.given_values import Settings, adjusted, data_dir_of
-from config.flags.initial_cluster import Resolve, advertised_peer_urls, founding_of
-from config.flags.log_settings import LogPlan, log_plan
 from config.flags.translation.auto_compaction_flags import compaction_table
+from config.flags.translation.feature_gate_flags import check_feature_gates
 from config.flags.translation.flag_names_in_errors import error_text
 from config.flags.translation.ignored_and_refused_flags import check_support
+from config.flags.translation.initial_cluster_flags import Resolve, advertised_peer_urls, founding_of
 from config.flags.translation.limit_and_quota_flags import limits_table, storage_table
 from config.flags.translation.listen_url_flags import check_advertised_urls, node_table, warn_about_plain_text
+from config.flags.translation.log_flags import LogPlan, log_plan
 from config.flags.translation.raft_and_timing_flags import check_timing, raft_table
 from config.flags.translation.tls_and_auth_flags import auth_table
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.setting_errors import errors_of
 from protocol.errors import ConfigError
 from protocol.node_identity import InitialCluster

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from config.flags.command_line import check_value, read_command_line
 from config.flags.environment_variables import CONFIG_FILE_VARIABLE, read_variables
-from config.flags.flag import Flag
+from config.flags.flag_definition import Flag
 from config.flags.flag_table import FLAGS
 from config.flags.given_values import Settings
 from config.flags.yaml_file import read_config_file

@@ -7,8 +7,8 @@ Go, or texts as for flags.
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from config.flags.flag import Flag, Kind
-from config.flags.go_values import UINT64_MAX
+from config.flags.flag_definition import Flag, Kind
+from config.flags.go_value_parsers import UINT64_MAX
 from protocol.errors import ConfigError
 
 _TLS: Final = (

@@ -6,7 +6,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dashboard.clients import leases as lease_lists
+from dashboard.clients import leases_and_locks as lease_lists
 from dashboard.clients import users_and_permissions as access_rules
 from dashboard.clients.connections import list_members
 from dashboard.keys.key_text import key_bytes

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from actd import ActdError, AsyncClient, Member
-from dashboard.health.metrics_text import Metrics, Unreachable, read_metrics
+from dashboard.health.metrics_scraping import Metrics, Unreachable, read_metrics
 from dashboard.health.rates_and_latencies import WANTED, make_point
 
 INTERVAL_S: Final = 10.0

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from dashboard.health.metrics_text import Labels, Metrics
+from dashboard.health.metrics_scraping import Labels, Metrics
 
 RATES: Final = {
     "puts": "etcd_mvcc_put_total",

@@ -7,7 +7,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from actd import KeyValue, RequestRefused
-from dashboard.keys import key_search, key_writes
+from dashboard.keys import key_search_and_live_changes, key_writes
 from dashboard.keys.key_history import oldest_revision, read_events, read_versions
 from dashboard.keys.key_text import key_bytes, key_text
 from dashboard.keys.key_tree import Entry, read_level
@@ -118,13 +118,13 @@ async def search(request: Request) -> Response:
     if not text:
         raise BadRequest("enter a part of a key")
     prefix, revision = _key(request, "prefix"), _number(request, "revision")
-    return live(key_search.search(client_of(request), prefix, text, revision))
+    return live(key_search_and_live_changes.search(client_of(request), prefix, text, revision))
 
 
 async def changes(request: Request) -> Response:
     """Stream the changes of a key, or else below a prefix."""
     client, key = await client_at_leader(request), _key(request)
-    return live(key_search.changes(client, key or _key(request, "prefix"), is_prefix=not key))
+    return live(key_search_and_live_changes.changes(client, key or _key(request, "prefix"), is_prefix=not key))
 
 
 def _field(body: dict[str, Any], name: str, kind: type) -> Any:

@@ -10,7 +10,7 @@ from raft.follower import acknowledge
 from raft.follower_progress import ProgressState
 from raft.member_state import MemberState
 from raft.membership.configuration import Configuration
-from raft.role_changes import Cause
+from raft.role_transition_table import Cause
 
 SLOW_CUTS_MAX = 4
 """The number of cuts that an active follower can be behind before it needs a snapshot."""

@@ -10,7 +10,7 @@ from protocol.types import MemberId, Millis
 from raft.member_state import MemberState
 from raft.membership import learner_promotion
 from raft.membership.configuration import Configuration
-from raft.quorum import majority
+from raft.quorum_arithmetic import majority
 
 
 def refusal(state: MemberState, change: MemberChange) -> ErrorCode:

@@ -19,8 +19,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission, Role, User, UserAddOptions
 from protocol.types import Index
 from storage.auth.range_permissions import PermittedRanges
-from storage.engine.engine import Engine
-from storage.key_ranges import KeyRange
+from storage.engine.engine_interface import Engine
+from storage.key_range_index import KeyRange
 from storage.mvcc.record_format import AUTH_KEY, ROLE, ROLE_END, USER, USER_END, request_bounds
 from storage.mvcc.unwritten_changes import UnwrittenChanges
 

@@ -7,7 +7,7 @@ Implements docs/reference/etcd-semantics.md, rule 59. `end` is None for a range 
 from bisect import bisect_right
 from collections.abc import Iterable
 
-from storage.key_ranges import KeyRange, merge_ranges
+from storage.key_range_index import KeyRange, merge_ranges
 
 
 class PermittedRanges:

@@ -8,11 +8,11 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import ROOT, Identity
 from protocol.log_entries.v2_command import V2Action, V2Command, V2Read
 from storage.auth.auth_store import AuthStore, Grants
-from storage.key_ranges import KeyRange, prefix_end
+from storage.key_range_index import KeyRange, prefix_end
 from storage.mvcc.record_format import request_bounds
 from storage.mvcc.unwritten_changes import Reader
-from storage.v2.v2_nodes import find_node
-from storage.v2.v2_records import range_below
+from storage.v2.v2_node_lookup import find_node
+from storage.v2.v2_record_format import range_below
 
 
 def check_v2_command(auth_store: AuthStore, identity: Identity, command: V2Command, reader: Reader) -> None:

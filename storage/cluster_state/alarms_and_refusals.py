@@ -11,7 +11,7 @@ from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind
 from protocol.protobuf.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
 from protocol.types import MemberId
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import META
 
 ALARM_PREFIX: Final = META + b"alarm/"

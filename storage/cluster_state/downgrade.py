@@ -9,7 +9,7 @@ from typing import Final
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import DowngradeInfo, DowngradeRequest, DowngradeResponse
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import META
 
 DOWNGRADE_KEY: Final = META + b"downgrade"

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import (
     META,
     TOMBSTONE,
@@ -30,7 +30,7 @@ from storage.mvcc.record_format import (
     trailer,
     unpack_old_version,
 )
-from storage.mvcc.response_bytes import varint
+from storage.mvcc.response_encoding import varint
 
 COMPACTED_CHANGES_KEY: Final = META + b"compacted"
 _BUCKET: Final = b"key"

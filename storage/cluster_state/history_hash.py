@@ -15,7 +15,7 @@ import google_crc32c
 
 from protocol.log_entries.hash_check import INCONSISTENT_STORE
 from protocol.types import Index
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import (
     KV,
     META,

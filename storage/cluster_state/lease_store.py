@@ -1,7 +1,7 @@
 """Leases as all members store them: grants, attached keys, and ends.
 
 A log entry ends a lease, so this uses no clock. The leader's lessor decides when a lease expires
-(`actors/applier/lease_expiry.py`).
+(`actors/applier/lease_expiry_and_checkpoints.py`).
 
 Invariants: a key is attached to a lease exactly if its record names the lease; the end of a lease deletes its keys in
 order in one main revision, or makes no revision if it has no keys.
@@ -26,7 +26,7 @@ from storage.mvcc.record_format import (
     unpack_lease,
 )
 from storage.mvcc.unwritten_changes import Reader
-from storage.v2.v2_records import lease_expiry_key
+from storage.v2.v2_record_format import lease_expiry_key
 
 LEASE_COST_BYTES: Final = 64
 """Size of a lease in etcd's quota (etcd-semantics, rule 52)."""

@@ -11,7 +11,7 @@ from typing import Final
 from protocol.errors import Corruption, DiskFailed, InvariantViolation
 from protocol.log_entries.command_batch import Origin, decode_kinds_and_bodies
 from protocol.types import Entry, EntryKind, entry_kind_name
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import META
 
 SKIP_PREFIX: Final = META + b"skip/"

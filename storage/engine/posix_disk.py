@@ -1,4 +1,4 @@
-"""`storage.engine.disk` on a real file system.
+"""`storage.engine.disk_interface` on a real file system.
 
 Converts `OSError` to `DiskFailed` with the path in its text.
 Invariant: a file whose sync failed is neither written nor synced again, because the page cache can differ from the
@@ -30,7 +30,7 @@ def _failed(action: str, path: Path, error: OSError) -> DiskFailed:
 
 
 class PosixFile:
-    """One open file; see `storage.engine.disk.DiskFile`."""
+    """One open file; see `storage.engine.disk_interface.DiskFile`."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class PosixFile:
 
 
 class PosixDisk:
-    """A directory tree below `root`; see `storage.engine.disk.Disk`.
+    """A directory tree below `root`; see `storage.engine.disk_interface.Disk`.
 
     `observe_sync` and `observe_write` are called with the seconds that each sync and each write of a file took.
     `system` has the calls that change files, like module `os`; tests replace it.

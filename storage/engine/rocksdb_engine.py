@@ -30,9 +30,9 @@ from rocksdict import (
 
 from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption, DiskFailed
+from storage.engine.duration_metrics import SNAPSHOT, Timings
 from storage.engine.posix_disk import DISK_HINTS
 from storage.engine.progress_reports import PROGRESS_ROWS, ProgressCallback, no_report
-from storage.engine.timings import SNAPSHOT, Timings
 
 _BACKGROUND_JOBS_MAX: Final = 3
 """One flush and two compactions. RocksDB starts the second compaction only when it falls behind."""

@@ -15,8 +15,8 @@ from protocol.errors import Corruption
 from protocol.node_identity import InitialMember
 from protocol.protobuf.etcd_log_pb2 import LogEntry, MemberChange, MemberSnapshot, SnapshotFile, V2Request
 from protocol.types import MemberId
+from storage.etcd_log.etcd_request_translation import NORMAL_ENTRY, decode_request
 from storage.etcd_log.etcd_v2_store import EtcdV2Store
-from storage.etcd_log.logged_requests import NORMAL_ENTRY, decode_request
 
 _MEMBER_CHANGE: Final = 1
 _ADD, _REMOVE, _UPDATE, _ADD_LEARNER = range(4)

@@ -22,7 +22,7 @@ from protocol.v2_errors import V2Error, V2ErrorCode
 from storage.etcd_log.etcd_v2_store import EtcdV2Store
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.unwritten_changes import Reader
-from storage.v2.v2_nodes import need_node
+from storage.v2.v2_node_lookup import need_node
 from storage.v2.v2_writes import EXPIRATION_NS_MIN
 
 COMMANDS_PER_ENTRY: Final = 500

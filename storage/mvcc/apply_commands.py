@@ -38,11 +38,11 @@ from storage.cluster_state.downgrade import DowngradeState
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChanges
 from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.lease_store import LeaseStore
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
-from storage.mvcc.response_bytes import (
+from storage.mvcc.response_encoding import (
     header_frame,
     header_prefix,
     plain_put,
@@ -50,8 +50,8 @@ from storage.mvcc.response_bytes import (
     value_and_lease_fields,
     varint,
 )
-from storage.mvcc.txns.guarded_put import guarded_put, guarded_put_response
-from storage.mvcc.txns.txn import TxnRun, check_path, choose, has_put
+from storage.mvcc.txns.kubernetes_guarded_put import guarded_put, guarded_put_response
+from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose, has_put
 from storage.v2.v2_dispatch import V2Commands
 
 Result = tuple[int, bytes]

@@ -11,7 +11,7 @@ Results of reads and HashKV do not depend on the progress of the walk.
 from typing import NamedTuple
 
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.record_format import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.v2.v2_compaction import delete_events

@@ -10,7 +10,7 @@ from typing import Final
 
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import Revision
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.record_format import (
     KV,
@@ -27,7 +27,7 @@ from storage.mvcc.record_format import (
     pack_trailer,
     trailer,
 )
-from storage.mvcc.response_bytes import (
+from storage.mvcc.response_encoding import (
     key_value_frame,
     mod_revision_field,
     tombstone_frame,

@@ -3,7 +3,7 @@
 `storage.mvcc.apply_commands` applies the commands of an entry. Apply uses no clock and no random source, so members
 that applied the same entries have equal stores.
 Invariants: an entry is applied completely or not at all. Its last write has the applied index; versions written before
-it are undone if the store opens without that write (`storage.mvcc.unfinished_entries`).
+it are undone if the store opens without that write (`storage.mvcc.undo_unfinished_entries`).
 """
 
 from collections.abc import Callable
@@ -15,8 +15,8 @@ from protocol.log_entries.lease_upkeep import decode_upkeep
 from protocol.types import ClusterId, Entry, EntryKind, MemberId, Revision
 from storage.cluster_state.batch_deduplication import AppliedBatches
 from storage.cluster_state.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
-from storage.engine.engine import Engine
-from storage.engine.timings import COMPACTION_MS, COMPACTION_PAUSE_MS
+from storage.engine.duration_metrics import COMPACTION_MS, COMPACTION_PAUSE_MS
+from storage.engine.engine_interface import Engine
 from storage.mvcc.apply_commands import CommandHandlers, PendingPhysicalCompaction, Result
 from storage.mvcc.compaction import compaction_slice
 from storage.mvcc.key_count import KeyCount
@@ -36,7 +36,7 @@ from storage.mvcc.record_format import (
     trailer,
     unpack_state,
 )
-from storage.mvcc.unfinished_entries import EarlyWrites, undo_unfinished_entry
+from storage.mvcc.undo_unfinished_entries import EarlyWrites, undo_unfinished_entry
 
 COUNTS_SAVED_EVERY_REVISIONS: Final = 100_000
 """Key counts are saved at least this often, which limits the revisions to scan when the store opens."""

@@ -7,7 +7,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.record_format import KV, TRAILER_BYTES, frame, key_value_bytes, request_bounds
-from storage.mvcc.response_bytes import varint
+from storage.mvcc.response_encoding import varint
 
 
 def check_put_shape(put: PutRequest) -> None:

@@ -12,7 +12,7 @@ Tables (prefix, key -> value):
 * ``l`` lease id (8) -> `LeaseRecord`: the granted time, and the remaining time that the leader recorded.
 * ``u`` user name -> ``authpb.User``; ``p`` role name -> ``authpb.Role`` with its permissions.
 * ``y`` applied index (8), key of a row -> `REPLACED` and its value, or `NEW`: what an incomplete entry has replaced in
-  a table without versions; see `storage.mvcc.unfinished_entries`.
+  a table without versions; see `storage.mvcc.undo_unfinished_entries`.
 * ``m`` name -> the store's own state: `StoreState`, applied batches, key counts, authentication state.
 
 A record is an ``mvccpb.KeyValue`` framed as protobuf field 2, then a trailer of `TRAILER_BYTES`: kind, main and
@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 from protocol.errors import Corruption
 from protocol.types import Index, LeaseId, Revision, Term
-from storage.mvcc.response_bytes import read_varint, varint
+from storage.mvcc.response_encoding import read_varint, varint
 
 FORMAT_VERSION: Final = 2
 """Format 1 has all key counts in one row, which is also a valid first section."""

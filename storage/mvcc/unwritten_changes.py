@@ -9,7 +9,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final, Protocol
 
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 
 
 class Reader(Protocol):

@@ -9,7 +9,7 @@ It becomes the store only after a durable mark in the log names it.
 from typing import Final
 
 from protocol.errors import PeerFault
-from storage.engine.disk import Disk
+from storage.engine.disk_interface import Disk
 
 STORE_DIR: Final = "store"
 SNAPSHOT_DIR: Final = "snapshots"

@@ -3,9 +3,9 @@
 Invariant: the event of a version exists as long as the version, because it has the node's `createdIndex` and expiry.
 """
 
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import LOG, parse_log_key
-from storage.v2.v2_records import EVENT, EVENT_END, event_key, lease_expiry_key, row_bytes, unpack_event
+from storage.v2.v2_record_format import EVENT, EVENT_END, event_key, lease_expiry_key, row_bytes, unpack_event
 
 
 def delete_events(engine: Engine, changes: dict[bytes, bytes | None], begin: int, end: int) -> int:

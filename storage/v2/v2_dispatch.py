@@ -15,7 +15,7 @@ from storage.mvcc.record_format import log_key, parse_log_key
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_index import INDEXES_PER_REVISION, SUB_MAX, index_of
 from storage.v2.v2_json import ACTION_NAMES, error_json, event_json
-from storage.v2.v2_records import event_key, next_expiry
+from storage.v2.v2_record_format import event_key, next_expiry
 from storage.v2.v2_writes import V2Writer
 
 _HEAD: Final = Struct(">HQQQ")

@@ -11,8 +11,8 @@ from storage.mvcc.record_format import PUT, log_key, parse_log_key, record_key, 
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_index import index_of
 from storage.v2.v2_json import Event
-from storage.v2.v2_nodes import Node, file_node
-from storage.v2.v2_records import EventRecord, event_key, lease_expiry_key, parse_event_key, unpack_event
+from storage.v2.v2_node_lookup import Node, file_node
+from storage.v2.v2_record_format import EventRecord, event_key, lease_expiry_key, parse_event_key, unpack_event
 
 
 def concerns(event: Event, path: bytes, *, recursive: bool) -> bool:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from protocol.log_entries.v2_command import V2Action
 from protocol.v2_errors import MESSAGES, V2Error
-from storage.v2.v2_nodes import Node, is_root, parent_of, path_in_space
+from storage.v2.v2_node_lookup import Node, is_root, parent_of, path_in_space
 
 ACTION_NAMES: Final = {
     V2Action.SET: "set",

@@ -10,7 +10,7 @@ from typing import Final
 from protocol.errors import Corruption
 from storage.mvcc.record_format import log_key
 from storage.mvcc.unwritten_changes import Reader
-from storage.v2.v2_records import (
+from storage.v2.v2_record_format import (
     DIRECTORY,
     EVENT,
     EXPIRY,

@@ -16,8 +16,17 @@ from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.record_format import KV
 from storage.v2.v2_index import index_of
 from storage.v2.v2_json import Event
-from storage.v2.v2_nodes import Node, file_node, find_node, is_root, need_node, parent_of, path_error, path_in_space
-from storage.v2.v2_records import (
+from storage.v2.v2_node_lookup import (
+    Node,
+    file_node,
+    find_node,
+    is_root,
+    need_node,
+    parent_of,
+    path_error,
+    path_in_space,
+)
+from storage.v2.v2_record_format import (
     DIRECTORY,
     EXPIRY,
     DirectoryRecord,

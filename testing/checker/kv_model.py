@@ -1,7 +1,7 @@
 """A model of etcd's KV semantics on dicts, with undo: the store that the search uses.
 
 `evaluate` returns the response and the changes of a request without applying them; `commit` applies them as one
-revision; `undo` reverts the last commit. Requests and responses have the format of `testing.checker.plain_messages`.
+revision; `undo` reverts the last commit. Requests and responses have the format of `testing.checker.messages_as_dicts`.
 `testing.simulator.checks.store_model` is a simpler and slower model on protobuf messages; tests compare the two.
 Invariant: two states of a store have the same `fingerprint` exactly if no request at the current revision or at one of
 the `observed` revisions can distinguish them.
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from protocol.errors import ClientError, ErrorCode
-from testing.checker.plain_messages import MessageDict
+from testing.checker.messages_as_dicts import MessageDict
 
 Pair = MessageDict
 """A KeyValue; immutable."""

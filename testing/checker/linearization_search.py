@@ -7,7 +7,7 @@ remove most choices:
 * A response contains its revision. Each revision has one writer; if a successful write has revision r + 1, it is next.
 * An operation that changes nothing is placed as soon as its response matches: any linearization allows this position.
 * A revision without a successful write comes from a write of unknown outcome. The search tries each candidate, except
-  those that contradict a later response (`testing.checker.observations`). It never visits a failed state again.
+  those that contradict a later response (`testing.checker.search_pruning`). It never visits a failed state again.
 
 A compaction of unknown outcome is placed only directly before a refusal that needs it: at any earlier position it only
 adds restrictions.
@@ -21,12 +21,12 @@ from typing import Any, Final, NamedTuple
 
 from protocol.errors import ClientError, ErrorCode
 from testing.checker import quick_contradictions, unknown_writes
-from testing.checker.contradiction import Conflict
+from testing.checker.conflict_type import Conflict
 from testing.checker.kv_model import Store, Undo, fingerprint_of
-from testing.checker.observations import Observations
-from testing.checker.operations import BEGINNING, END, Item, Problem, Role, may_put
-from testing.checker.plain_messages import MessageDict
+from testing.checker.messages_as_dicts import MessageDict
 from testing.checker.revision_feed import resolve_by_feed
+from testing.checker.search_items import BEGINNING, END, Item, Problem, Role, may_put
+from testing.checker.search_pruning import Observations
 
 STEPS_PER_ITEM: Final = 200
 STEPS_MIN: Final = 200_000

@@ -6,9 +6,9 @@ Invariant: every reported conflict is a contradiction.
 
 from collections.abc import Iterable
 
-from testing.checker.contradiction import Conflict
-from testing.checker.observations import Observations, ObservedPair
-from testing.checker.operations import Item, Role, may_put
+from testing.checker.conflict_type import Conflict
+from testing.checker.search_items import Item, Role, may_put
+from testing.checker.search_pruning import Observations, ObservedPair
 
 
 def revision_order(items: list[Item]) -> Conflict | None:

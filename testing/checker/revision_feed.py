@@ -13,8 +13,8 @@ from dataclasses import replace
 from typing import TextIO
 
 from testing.checker.kv_model import branch_of, operation_of
-from testing.checker.operations import Item, Role
-from testing.checker.plain_messages import MessageDict
+from testing.checker.messages_as_dicts import MessageDict
+from testing.checker.search_items import Item, Role
 from testing.checker.unknown_writes import assign_unique_candidates
 
 Feed = Mapping[int, Mapping[str, str | None]]

@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from testing.checker.contradiction import Conflict
-from testing.checker.history import Operation
+from testing.checker.conflict_type import Conflict
+from testing.checker.history_file import Operation
 from testing.checker.linearization_search import SearchOutcome, SearchVerdict, find_linearization
-from testing.checker.operations import BEGINNING, END, Item, Problem, Role
+from testing.checker.search_items import BEGINNING, END, Item, Problem, Role
 
 SEARCHED_ITEMS_MAX: Final = 4_000_000
 """Default budget: the number of items in all searches together; it is used up after some minutes at most."""

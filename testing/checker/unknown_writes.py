@@ -7,8 +7,8 @@ Invariant: every linearization of the original items is one of the resolved item
 
 from dataclasses import replace
 
-from testing.checker.observations import observed_pairs_with_revision
-from testing.checker.operations import Item, Role, may_put, operations_of
+from testing.checker.search_items import Item, Role, may_put, operations_of
+from testing.checker.search_pruning import observed_pairs_with_revision
 
 
 def resolve(items: list[Item]) -> list[Item]:

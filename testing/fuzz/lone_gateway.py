@@ -10,14 +10,14 @@ from typing import Final
 
 import uvloop
 
-from actors.applier.v2_waits import V2Waits
+from actors.applier.v2_wait_matching import V2Waits
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http.asgi_over_http2 import AsgiApp, Event
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Send
 from config.cluster_settings import ClusterConfig, LimitsConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import decode_batch
 from protocol.message import Message
@@ -26,7 +26,7 @@ from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait
 from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId
 from storage.mvcc.mvcc_store import MvccStore
-from testing.fuzz.target import CheckFailed
+from testing.fuzz.target_interface import CheckFailed
 from testing.simulator.cluster.lone_gateway import apply_batch, elect_own_node, serve_reads
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable, Iterator
 from random import Random
 
-from testing.fuzz.limits import InputRunner
+from testing.fuzz.cpu_and_memory_limits import InputRunner
 from testing.fuzz.mutation import Mutator
-from testing.fuzz.target import FuzzTarget
+from testing.fuzz.target_interface import FuzzTarget
 
 
 def run_random_inputs(

@@ -10,10 +10,10 @@ import pytest
 from clusters import ROOT, wait_until
 from etcd_server import ETCD, need_etcd
 
+from testing.chaos.cluster.actd_and_etcd_clusters import ActdTarget, EtcdTarget, await_leader
+from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
 from testing.chaos.cluster.process_cleanup import processes_in
-from testing.chaos.cluster.shared_machine import cluster_slot
-from testing.chaos.cluster.targets import ActdTarget, EtcdTarget, await_leader
-from testing.chaos.run import Settings, run
+from testing.chaos.run_phases import Settings, run
 from testing.chaos.scenarios import SCENARIOS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from testing.chaos.run import Settings, run
+from testing.chaos.run_phases import Settings, run
 from testing.chaos.scenarios import SCENARIOS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from testing.chaos.faults.fault_table import CHANGE_MEMBERS
-from testing.chaos.run import RunVerdict, Settings, run
+from testing.chaos.run_phases import RunVerdict, Settings, run
 from testing.chaos.scenarios import SCENARIOS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]

@@ -27,7 +27,7 @@ from clusters import (
 
 from actors.supervisor.data_directory import sockets_directory
 from storage.mvcc.record_format import STATE_KEY, unpack_state
-from tools.inspect.store import open_read_only
+from tools.inspect.show_store import open_read_only
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 MakeCluster = Callable[..., Cluster]

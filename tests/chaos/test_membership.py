@@ -10,7 +10,7 @@ from clusters import Cluster, put_until_acknowledged, running, wait_until
 
 from actd.errors import ActdError
 from actd.results import Member
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from testing.chaos.cluster.targets import etcd_binary
-from testing.chaos.random_requests import survival
-from testing.chaos.random_requests.comparison import compare, start_node_pair
-from testing.chaos.random_requests.survival import command
+from testing.chaos.cluster.actd_and_etcd_clusters import etcd_binary
+from testing.chaos.random_requests import survival_under_kills
+from testing.chaos.random_requests.comparison_with_etcd import compare, start_node_pair
+from testing.chaos.random_requests.survival_under_kills import command
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = int(os.environ["ACTD_RANDOM_SEEDS_FROM"])
@@ -35,7 +35,7 @@ def test_responses_equal_those_of_etcd(seed: int, tmp_path: Path) -> None:
 
 def test_members_survive_random_requests(tmp_path: Path) -> None:
     """Only killed processes end, every member serves at the end, and all stores are equal."""
-    verdict = survival.run(NEW, SECONDS, tmp_path)
+    verdict = survival_under_kills.run(NEW, SECONDS, tmp_path)
     assert not verdict.failures, "\n".join([*verdict.failures, *verdict.latest_requests, AGAIN.format("survival", NEW)])
     assert verdict.kills
     assert len(verdict.answers) > 20, verdict.answers

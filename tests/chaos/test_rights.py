@@ -10,8 +10,8 @@ from clusters import ACTORS, Cluster, running, wait_until
 from actd import Client
 from actd.errors import ActdError
 from protocol.errors import ErrorCode
-from testing.chaos.verdict.history import now_us
-from testing.chaos.verdict.permissions import Change, KeyPermission, PermissionLog
+from testing.chaos.verdict.call_records import now_us
+from testing.chaos.verdict.permission_checks import Change, KeyPermission, PermissionLog
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 USERS = ("u0", "u1", "u2")

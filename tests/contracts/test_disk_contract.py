@@ -1,4 +1,4 @@
-"""The contract of `storage.engine.disk.Disk`, for PosixDisk and SimDisk."""
+"""The contract of `storage.engine.disk_interface.Disk`, for PosixDisk and SimDisk."""
 
 import os
 import random
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from protocol.errors import DiskFailed
-from storage.engine.disk import Disk
+from storage.engine.disk_interface import Disk
 from storage.engine.posix_disk import PosixDisk, PosixFile
 from testing.simulator.storage.power_cut_disk import SimDisk
 

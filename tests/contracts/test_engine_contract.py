@@ -1,4 +1,4 @@
-"""The contract of `storage.engine.engine.Engine`, for RocksDB and the simulated engine."""
+"""The contract of `storage.engine.engine_interface.Engine`, for RocksDB and the simulated engine."""
 
 import gc
 import os
@@ -11,7 +11,7 @@ import pytest
 
 from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption, DiskFailed
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.progress_reports import PROGRESS_ROWS
 from storage.engine.rocksdb_engine import RocksEngine

@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 
 from config.cluster_settings import StorageConfig
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.engine.rocksdb_engine import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
 

@@ -25,12 +25,12 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
 from protocol.types import Index, Term
 from storage.cluster_state.hash_kv import hash_slices
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import STATE_KEY, unpack_state
 from storage.snapshots.bbolt_file import BoltFile
-from storage.snapshots.snapshot_buckets import StoreBuilder, etcd_buckets
 from storage.snapshots.snapshot_directories import STORE_DIR
+from storage.snapshots.snapshot_file_contents import StoreBuilder, etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from tools.takeover.new_directory import needs_takeover, take_over

@@ -17,7 +17,7 @@ from conftest import MakeCluster
 from grpc_endpoint import GrpcEndpoint, answer_of
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench.loads import busy_processes
+from tools.bench.load_runners import busy_processes
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(1800)]
 LONG_CALL_S = 600

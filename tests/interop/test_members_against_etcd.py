@@ -13,8 +13,8 @@ from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
 from grpc_endpoint import GrpcEndpoint
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.shared_machine import free_ports
-from testing.chaos.cluster.targets import Target, await_leader, make_target
+from testing.chaos.cluster.actd_and_etcd_clusters import Target, await_leader, make_target
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -15,12 +15,12 @@ from typer.testing import CliRunner
 from config.flags.node_from_flags import plan
 from config.flags.precedence import read_settings
 from protocol.log_entries.v2_command import is_v2_path
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import KV, KV_END
 from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.v2.v2_nodes import find_node
-from storage.v2.v2_records import DIRECTORY, EVENT
+from storage.v2.v2_node_lookup import find_node
+from storage.v2.v2_record_format import DIRECTORY, EVENT
 from testing.chaos.random_requests.v2_requests import random_v2_request
 from tools.import_v2 import Node, V2Server, app
 from tools.takeover.etcd_directory import find_etcd_data, read_member

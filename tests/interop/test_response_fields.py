@@ -19,7 +19,7 @@ from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import health_pb2 as health
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.api import RPCS
+from testing.chaos.random_requests.rpc_list import RPCS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CALL_S = 30.0

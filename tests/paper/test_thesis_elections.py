@@ -7,7 +7,7 @@ import pytest
 from config.cluster_settings import RaftConfig
 from protocol.messages.peer import AppendEntries, Heartbeat, HeartbeatReply, RequestVote, RequestVoteReply, TimeoutNow
 from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, MemberId, Millis, Term
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)

@@ -8,7 +8,7 @@ from protocol.messages.peer import AppendEntries, TimeoutNow
 from protocol.types import Entry, EntryKind, Index, LogPosition, MemberId, Millis, StoreId, Term
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, MemberRecord
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster
 
 N1, N2, N3, N4, N5 = (MemberId(number) for number in range(1, 6))

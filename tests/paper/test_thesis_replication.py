@@ -7,7 +7,7 @@ from protocol.errors import PeerFault
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, RequestReadIndex
 from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, MemberId, Millis, Term
 from raft.follower_progress import ProgressState
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)

@@ -21,9 +21,9 @@ from protocol.protobuf.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from testing.checker.history import History, Operation, Outcome, answered, lost, refused
-from testing.checker.operations import is_serializable
-from testing.checker.plain_messages import CALLS, message_to_dict
+from testing.checker.history_file import History, Operation, Outcome, answered, lost, refused
+from testing.checker.messages_as_dicts import CALLS, message_to_dict
+from testing.checker.search_items import is_serializable
 from testing.simulator.checks.store_model import KvModel
 
 LEASES = {7: 1}

@@ -10,10 +10,10 @@ from kv_requests import admitted, requests
 from random_histories import LEASES, HistoryMaker, ask, falsified
 
 from protocol.errors import ErrorCode
-from testing.checker.history import History, Operation, Outcome
+from testing.checker.history_file import History, Operation, Outcome
 from testing.checker.linearization_search import SearchOutcome, find_linearization
-from testing.checker.operations import STATE_ERRORS, is_serializable, problem_of
-from testing.checker.plain_messages import REQUESTS, message_from_dict, message_to_dict
+from testing.checker.messages_as_dicts import REQUESTS, message_from_dict, message_to_dict
+from testing.checker.search_items import STATE_ERRORS, is_serializable, problem_of
 from testing.simulator.checks.store_model import KvModel
 
 INFINITY = 1 << 60

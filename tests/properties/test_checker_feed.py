@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 from random_histories import BusyClients, HistoryMaker, falsified
 
-from testing.checker.history import History, Outcome
+from testing.checker.entry_point import check_linearizability
+from testing.checker.history_file import History, Outcome
 from testing.checker.linearization_search import SearchOutcome, find_linearization
-from testing.checker.operations import problem_of
 from testing.checker.revision_feed import Feed
-from testing.checker.verdict import check_linearizability
+from testing.checker.search_items import problem_of
 
 
 def recorded(seed: int, total: int, lost: float, *, values: int = 0, keys: int = 20) -> tuple[History, Feed]:

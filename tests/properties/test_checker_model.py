@@ -10,7 +10,7 @@ from kv_requests import admitted, requests
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import CompactionRequest, RangeRequest
 from testing.checker.kv_model import Store
-from testing.checker.plain_messages import ANSWERS, CALLS, REQUESTS, message_from_dict, message_to_dict
+from testing.checker.messages_as_dicts import ANSWERS, CALLS, REQUESTS, message_from_dict, message_to_dict
 from testing.simulator.checks.store_model import KvModel
 
 LEASES = {7: 1}

@@ -5,10 +5,10 @@ import random
 import pytest
 from random_histories import busy_history, falsified
 
-from testing.checker.history import History, Outcome
+from testing.checker.entry_point import check_linearizability
+from testing.checker.history_file import History, Outcome
 from testing.checker.linearization_search import SearchOutcome, find_linearization
-from testing.checker.operations import problem_of
-from testing.checker.verdict import check_linearizability
+from testing.checker.search_items import problem_of
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import Index, LeaseId, Term
 from storage.cluster_state.lease_store import leases_from
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
 from testing.simulator.checks.store_model import KvModel

@@ -16,7 +16,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId
 from storage.cluster_state.lease_store import lease_record
 from storage.mvcc.record_format import COUNTS_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
-from storage.mvcc.unfinished_entries import undo_unfinished_entry
+from storage.mvcc.undo_unfinished_entries import undo_unfinished_entry
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import Request, StoreDriver

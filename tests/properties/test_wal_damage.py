@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from protocol.errors import Corruption
 from protocol.types import Entry, HardState, Index, MemberId, Term
 from storage.wal.wal_reader_and_checks import scan_segment
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 OWNER = WalOwner(1, 2, 3)

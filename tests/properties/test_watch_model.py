@@ -13,7 +13,7 @@ from actors.applier import event_publisher
 from actors.gateway import open_streams
 from actors.gateway.watch import delivery_and_catch_up, watch_responses
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest
-from storage.mvcc import event_history
+from storage.mvcc import watch_event_history
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "unit" / "gateway"))
 from watch_world import WatchClient, WatchWorld
@@ -24,8 +24,8 @@ ends = st.sampled_from([b"", b"", b"\x00", b"aa", b"b", b"c", b"d"])
 values = st.sampled_from([b"1", b"22", b"\xff" * 60])
 
 TIGHT = (
-    (event_history, "HISTORY_ROWS_MAX", 3),
-    (event_history, "HISTORY_BYTES_MAX", 150),
+    (watch_event_history, "HISTORY_ROWS_MAX", 3),
+    (watch_event_history, "HISTORY_BYTES_MAX", 150),
     (event_publisher, "EVENT_MESSAGE_BYTES", 150),
     (event_publisher, "TURN_BYTES_MAX", 600),
     (event_publisher, "TURN_EVENTS_MAX", 8),

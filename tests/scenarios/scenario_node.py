@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from scenario_words import effect_line, position_word, text_of
 
 from actors.raft.raft_actor import RaftActor
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from protocol import codec
 from protocol.message import Message

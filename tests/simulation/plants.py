@@ -10,13 +10,13 @@ from typing import NamedTuple, Protocol
 
 import pytest
 
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
-from testing.simulator.cluster.node_parts import ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import draw_config, draw_extreme_settings
 from testing.simulator.faults.fault_plan import FaultPlan
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_schedule import RandomSchedule
-from testing.simulator.runs.run import Options, Report, run_seed
+from testing.simulator.runs.run_phases import Options, Report, run_seed
 from testing.simulator.runs.watch_run import run_watch_seed
 
 TICKS = 60

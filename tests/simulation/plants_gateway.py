@@ -9,7 +9,7 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.proposed_batches import ProposedBatches
 from actors.gateway.request_batcher import Batch
 from actors.raft.raft_actor import RaftActor
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft
@@ -18,9 +18,9 @@ from protocol.node_identity import NodeIdentity
 from protocol.protobuf.rpc_pb2 import PutResponse
 from protocol.types import Index, Millis, Revision
 from raft.core import Raft
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.node_and_supervisor import SimNode
 
 
 def _factory_with_gateway(gateway: type[GatewayCore]) -> type[ProductionActorFactory]:

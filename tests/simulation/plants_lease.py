@@ -10,15 +10,15 @@ from lease_model import LEASES, TTLS_S, LeaseModel
 from lease_world import LeaseWorld
 from plants import planted, with_one_gateway
 
-from actors.applier.lease_expiry import Lessor
+from actors.applier.lease_expiry_and_checkpoints import Lessor
 from protocol.log_entries.lease_upkeep import decode_upkeep
 from protocol.types import Entry, Millis
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import LeaseRecord
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run import Options, Report
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import Options, Report
 
 STEPS = 150
 

@@ -6,7 +6,7 @@ import pytest
 from plants import FLUSHES, FREQUENT_LOG_CUTS, POWER_CUTS, Nodes, planted
 
 from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
 from actors.snapshots.snapshot_receiver import SnapshotReceiver
 from actors.wal.wal_actor import WalActor
@@ -18,12 +18,12 @@ from protocol.types import NO_MEMBER, HardState, MemberId, Millis
 from raft.core import Raft
 from raft.log.pending_writes import PendingWrites
 from raft.log.raft_log import Log
-from storage.engine.disk import Disk, DiskFile
+from storage.engine.disk_interface import Disk, DiskFile
 from storage.wal import wal_reader_and_checks
 from storage.wal.wal_format import FRAME_HEAD_BYTES, RawFrame, frame_head
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.storage.memory_engine import SimEngine
 
 SNAPSHOTS = Nodes(

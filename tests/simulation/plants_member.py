@@ -10,13 +10,13 @@ from plants import planted, with_one_gateway
 from actors.gateway.rpc_table import Route
 from actors.gateway.services.cluster_service import MembershipCalls
 from protocol.types import Index, MemberId
-from raft import leader, quorum
+from raft import leader, quorum_arithmetic
 from raft.core import Raft
 from raft.membership import learner_promotion, membership_rules
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.runs.membership_run import run_member_seed
-from testing.simulator.runs.run import Options, Report
+from testing.simulator.runs.run_phases import Options, Report
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,9 @@ def counts_learners(monkeypatch: pytest.MonkeyPatch) -> None:
         learners = set(durable) - {*voters, *outgoing}
         halves = [half for half in (voters, outgoing) if half]
         ranked = [sorted((durable.get(member, 0) for member in {*half, *learners}), reverse=True) for half in halves]
-        return Index(min(each[quorum.majority(len(half)) - 1] for each, half in zip(ranked, halves, strict=True)))
+        return Index(
+            min(each[quorum_arithmetic.majority(len(half)) - 1] for each, half in zip(ranked, halves, strict=True))
+        )
 
     monkeypatch.setattr(leader, "committed_index", committed)
 
@@ -87,7 +89,7 @@ def leaves_joint_with_old_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     def committed(
         voters: Collection[MemberId], outgoing: Collection[MemberId], durable: Mapping[MemberId, Index]
     ) -> Index:
-        return quorum.committed_index(outgoing or voters, (), durable)
+        return quorum_arithmetic.committed_index(outgoing or voters, (), durable)
 
     monkeypatch.setattr(leader, "committed_index", committed)
 

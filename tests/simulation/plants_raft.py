@@ -8,14 +8,14 @@ import pytest
 from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.read_batches import ReadBatches
+from actors.gateway.read_answers_and_slow_reads import ReadBatches
 from actors.raft.peer_admission import PeerAdmission
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from config.cluster_settings import RaftConfig
 from protocol.messages.peer import AppendEntries, RequestVote
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, LogMark, LogPosition, Millis
-from raft import leader, quorum
+from raft import leader, quorum_arithmetic
 from raft.core import Raft
 from raft.election import Elections
 from raft.follower import Follower
@@ -23,14 +23,14 @@ from raft.leader import Replication
 from raft.log import log_cuts
 from raft.membership import configuration_changes
 from raft.read_index import ReadIndexQueue
-from raft.role_changes import Role
-from testing.simulator.clients.clients import Call
+from raft.role_transition_table import Role
+from testing.simulator.clients.calls_and_history import Call
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
-from testing.simulator.runs.run import Options, Report
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import Options, Report
 
 CORE = "core safety"
 BAD_NETWORK = NetworkFaults(delay_us_mean=2000, loss=0.05, duplicate=0.1, late=0.1, late_us_max=300_000, reorder=True)
@@ -170,7 +170,7 @@ def counts_old_terms(monkeypatch: pytest.MonkeyPatch) -> None:
         durable = {member: progress.matched for member, progress in leading.progress.items()}
         durable[raft.member] = raft.log.durable
         configuration = raft.configuration
-        index = quorum.committed_index(configuration.voters, configuration.outgoing, durable)
+        index = quorum_arithmetic.committed_index(configuration.voters, configuration.outgoing, durable)
         if index > raft.commit:
             raft.commit = index
             leader._reads.own_term_committed()
@@ -225,7 +225,7 @@ def truncates_always(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("a joint commit by the new majority alone", CORES, CORE, 60, first=4)
 def commits_by_the_new_half(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both majorities of a joint configuration must have an entry (thesis 4.3)."""
-    original = quorum.committed_index
+    original = quorum_arithmetic.committed_index
     monkeypatch.setattr(leader, "committed_index", lambda voters, _outgoing, durable: original(voters, (), durable))
 
 

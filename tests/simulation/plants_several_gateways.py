@@ -7,14 +7,14 @@ import pytest
 from plants import TICKS, planted
 
 from actors.gateway.early_replies import EarlyReplies
-from actors.gateway.siblings.barriers import Barriers
+from actors.gateway.siblings.read_order_barriers import Barriers
 from actors.runtime.effects import Effect
 from storage.cluster_state import batch_deduplication
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
-from testing.simulator.cluster.node_parts import ProductionActorFactory
 from testing.simulator.faults.fault_plan import FaultPlan
 from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run import Options, Report, run_seed
+from testing.simulator.runs.run_phases import Options, Report, run_seed
 from testing.simulator.runs.watch_run import run_watch_seed
 
 RUNS: dict[str, Any] = {"": run_seed, "watch": run_watch_seed, "lease": run_lease_seed}

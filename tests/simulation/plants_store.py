@@ -9,7 +9,7 @@ from plants import FLUSHES, PARTITIONS, WITHOUT_FAULTS, planted
 
 from actors.applier.applier_actor import ApplierActor
 from actors.gateway.gateway_core import GatewayCore
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.raft_applier import ApplyEntries, OpenStore
@@ -22,9 +22,9 @@ from storage.mvcc.apply_commands import PendingPhysicalCompaction
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads import range_read
 from storage.mvcc.record_format import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
-from storage.mvcc.txns import txn
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from storage.mvcc.txns import txn_execution
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.storage.memory_engine import SimEngine
 
 REST_MS = 500
@@ -261,12 +261,12 @@ class _CompactsLate(ProductionActorFactory):
 )
 def checks_txns_by_compaction_progress(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """Members with different compaction progress give different results (etcd#18667)."""
-    original = txn._check_ranges
+    original = txn_execution._check_ranges
 
     def check_ranges(path: Any, store: Any) -> None:
         original(path, SimpleNamespace(revision=store.revision, compacted=getattr(store, "finished", store.compacted)))
 
-    monkeypatch.setattr(txn, "_check_ranges", check_ranges)
+    monkeypatch.setattr(txn_execution, "_check_ranges", check_ranges)
     return _CompactsLate
 
 

@@ -5,15 +5,15 @@ from dataclasses import dataclass
 import pytest
 from plants import TICKS, planted, with_one_gateway
 
-from actors.applier import v2_waits
-from actors.applier.v2_waits import V2Waits
+from actors.applier import v2_wait_matching
+from actors.applier.v2_wait_matching import V2Waits
 from protocol.message import Message
 from protocol.messages.v2_waits import BeginV2Wait
 from storage.mvcc.mvcc_store import MvccStore
-from storage.v2 import v2_listing
+from storage.v2 import v2_reads
 from testing.simulator.clients import v2_clients
-from testing.simulator.cluster.node_parts import ProductionActorFactory
-from testing.simulator.runs.run import Options, Report
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.runs.run_phases import Options, Report
 from testing.simulator.runs.v2_run import run_v2_seed
 
 
@@ -34,8 +34,8 @@ V2_CLIENTS = V2Clients()
 
 def tighten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cut reads and waits into slices of a few rows."""
-    monkeypatch.setattr(v2_listing, "SLICE_ROWS", 1)
-    monkeypatch.setattr(v2_waits, "SLICE_ROWS", 2)
+    monkeypatch.setattr(v2_reads, "SLICE_ROWS", 1)
+    monkeypatch.setattr(v2_wait_matching, "SLICE_ROWS", 2)
 
 
 @planted("a v2 wait that ignores events before its request", V2_CLIENTS, "v2 waits miss nothing", 4)

@@ -11,7 +11,7 @@ from actors.gateway import open_streams
 from actors.gateway.watch import delivery_and_catch_up, watch_responses
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from protocol.messages import event_subscription
-from storage.mvcc import event_history
+from storage.mvcc import watch_event_history
 
 RELIABLE = {"watch reliable", "watch resumable", "watch bookmarkable"}
 
@@ -20,7 +20,7 @@ def tighten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set limits that a few events reach: few events are published, streams are full, slices are short."""
     monkeypatch.setattr(event_publisher, "TURN_EVENTS_MAX", 1)
     monkeypatch.setattr(open_streams, "HIGH_WATER_BYTES", 500)
-    monkeypatch.setattr(event_history, "HISTORY_ROWS_MAX", 5)
+    monkeypatch.setattr(watch_event_history, "HISTORY_ROWS_MAX", 5)
 
 
 @planted("an event lost on its way to watchers", WATCHERS, RELIABLE | {"watch atomic"}, 4)

@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 import pytest
 
 from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor import Actor, Source
+from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Halt, RunInBackground, Send, SendPeer
 from actors.snapshots.snapshot_receiver import SnapshotReceiver
 from actors.snapshots.snapshot_sender import SnapshotSender
 from actors.wal.wal_actor import WalActor
 from config.cluster_settings import ClusterConfig, StorageConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol import codec
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
 from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, encode_upkeep

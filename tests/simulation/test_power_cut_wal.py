@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from protocol.types import Entry, HardState, Index, LogMark, MemberId, Term
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.runs.run_failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk

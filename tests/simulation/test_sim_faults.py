@@ -8,8 +8,8 @@ import pytest
 
 from protocol.errors import Corruption
 from protocol.types import Entry, EntryKind, HardState, Index, MemberId, Millis, Term
-from storage.wal.write_ahead_log import Wal, WalOwner
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import (
     SETTING_VALUES,
     describe_config,
@@ -17,9 +17,9 @@ from testing.simulator.cluster.size_and_settings import (
     draw_extreme_settings,
     plain_config,
 )
-from testing.simulator.cluster.world import World
+from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_plan import FAULT_KINDS, FAULT_RATES, NO_FAULTS, draw_fault_plan
-from testing.simulator.runs.run import Options, Report, run_seed
+from testing.simulator.runs.run_phases import Options, Report, run_seed
 from testing.simulator.storage.bit_rot import flip_log_bit
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import DiskFull, SimDisk

@@ -3,7 +3,7 @@
 import pytest
 
 from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Origin, ReadKind, encode_batch
@@ -12,10 +12,10 @@ from protocol.messages.raft_applier import ServeReads
 from protocol.protobuf.rpc_pb2 import CORRUPT, RangeRequest
 from protocol.types import EntryKind, Incarnation
 from storage.mvcc.record_format import KV, KV_END, LOG, LOG_END
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
-from testing.simulator.cluster.node_parts import ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import plain_config
-from testing.simulator.cluster.world import World
+from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_plan import FaultPlan
 
 CONFIG = plain_config(3)

@@ -12,17 +12,17 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.cluster_state.lease_store import attached_keys, leases_from
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes
 from testing.simulator.checks.log_replay import Replay
-from testing.simulator.clients.clients import Call, SimClient
+from testing.simulator.clients.calls_and_history import Call, SimClient
+from testing.simulator.clients.kv_workload import RESPONSES, Request
 from testing.simulator.clients.lease_clients import FENCED_KEY
-from testing.simulator.clients.workload import RESPONSES, Request
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config
-from testing.simulator.cluster.world import World
+from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_plan import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run import Options
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import Options
 
 SHORT = Options(nodes=3)
 SEEDS = range(1, 9)

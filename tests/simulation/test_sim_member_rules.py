@@ -13,12 +13,12 @@ from protocol.messages.raft_wal import EntriesPersisted, PersistEntries
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, MemberId, Revision, StoreId, Term
 from raft.membership.configuration import Configuration, MemberRecord
-from testing.simulator.checks.configurations import PlacedConfiguration
 from testing.simulator.checks.member_lists import check_members
-from testing.simulator.checks.safety import Checkers
-from testing.simulator.clients.administrator import make_request
-from testing.simulator.clients.clients import History
-from testing.simulator.clients.workload import Request
+from testing.simulator.checks.safety_rules import Checkers
+from testing.simulator.checks.tracked_configurations import PlacedConfiguration
+from testing.simulator.clients.calls_and_history import History
+from testing.simulator.clients.kv_workload import Request
+from testing.simulator.clients.membership_administrator import make_request
 from testing.simulator.runs.run_failures import SimulationFailed
 
 if TYPE_CHECKING:

@@ -9,18 +9,18 @@ from dataclasses import replace
 
 import pytest
 
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from actors.wal.wal_actor import WalActor
 from protocol.node_identity import NodeIdentity
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.runs.auth_run import run_auth_seed
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.membership_run import run_member_seed
 from testing.simulator.runs.minimize import RUNS_MAX, minimize, pinned
-from testing.simulator.runs.run import Options, Report, run_seed
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import Options, Report, run_seed
 from testing.simulator.runs.watch_run import run_watch_seed
 from testing.simulator.storage.power_cut_disk import SimDisk
 

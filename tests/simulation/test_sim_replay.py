@@ -7,8 +7,8 @@ from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse
 from protocol.types import Entry, EntryKind, Incarnation, Index, MemberId, Term
 from testing.simulator.checks.log_replay import check_history
-from testing.simulator.clients.clients import Call, History
-from testing.simulator.clients.workload import Request
+from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.kv_workload import Request
 from testing.simulator.runs.run_failures import SimulationFailed
 
 GATEWAY = ("n1", 1)

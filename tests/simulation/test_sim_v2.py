@@ -6,10 +6,10 @@ from plants_v2 import tighten
 from protocol.log_entries.v2_command import V2Action
 from storage.v2.v2_dispatch import V2Response
 from storage.v2.v2_json import Event, event_json
-from storage.v2.v2_nodes import Node
+from storage.v2.v2_node_lookup import Node
 from testing.simulator.checks.v2_replay import V2Replay, V2WaitRecord, check_waits
-from testing.simulator.runs.run import Options
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import Options
 from testing.simulator.runs.v2_run import run_v2_seed
 
 SHORT = Options(nodes=3, ticks=60)

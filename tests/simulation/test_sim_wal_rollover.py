@@ -3,7 +3,7 @@
 import random
 
 from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, LogMark, MemberId, Term
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.runs.run_failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -18,13 +18,13 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from tools.bench import loads, million_keys
+from tools.bench import load_runners, million_keys
+from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, Tls, cpu_seconds, pss_bytes
 from tools.bench.clients.api_server import start_api_server
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import default_etcd, has_go
 from tools.bench.load_table import CASES, Case
 from tools.bench.report import Report, million_table, table_of, write
-from tools.bench.targets import Actd, Etcd, Target, Tls, cpu_seconds, pss_bytes
 
 app = typer.Typer(add_completion=False, help=__doc__)
 console = Console(width=max(Console().width, 150))
@@ -61,11 +61,17 @@ def measure_case(target: Target, case: Case, report: Report, api_server_url: str
     pids = target.pids()
     revision = target.revision()
     cpu = cpu_seconds(pids)
-    with loads.busy_processes(loads.BUSY_PROCESSES if case.busy else 0):
+    with load_runners.busy_processes(load_runners.BUSY_PROCESSES if case.busy else 0):
         if case.in_go:
-            figure = loads.go(api_server_url if case.load.startswith("kubernetes") else target.load_url(leader), case)
+            figure = load_runners.go(
+                api_server_url if case.load.startswith("kubernetes") else target.load_url(leader), case
+            )
         else:
-            figure = loads.varied(leader, case) if case.varied else loads.h2load(leader, target.load_url(leader), case)
+            figure = (
+                load_runners.varied(leader, case)
+                if case.varied
+                else load_runners.h2load(leader, target.load_url(leader), case)
+            )
     cpu = cpu_seconds(pids) - cpu
     report.usage[target.name].add(cpu, pss_bytes(pids))
     written = target.revision() - revision
@@ -113,7 +119,7 @@ def run_rounds(cases: list[Case], targets: list[Target], report: Report, api_ser
             target.wipe()
             running.callback(target.stop)
             target.start()
-            loads.prepare(target.leader(), cases)
+            load_runners.prepare(target.leader(), cases)
         for case in cases:
             if case.needs_api_server and not api_server_urls:
                 api_server_urls = {target: start_api_server(api_server, target) for target in targets}
@@ -123,7 +129,7 @@ def run_rounds(cases: list[Case], targets: list[Target], report: Report, api_ser
                     measure_case(target, case, report, api_server_urls.get(target, ""))
                     if with_zmq and target.name == "actd" and not (case.busy or case.in_go):
                         endpoint = target.zmq[target.clients.index(target.leader())]
-                        report.add("actd zmq", case, loads.zmq(endpoint, case))
+                        report.add("actd zmq", case, load_runners.zmq(endpoint, case))
             console.print(f"measured {case.name}")
     for target in targets:
         target.wipe()

@@ -23,11 +23,11 @@ import typer
 from actd import AsyncClient
 from dashboard.logins import SESSION_HEADER
 from testing.browser import Page, running_browser
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from tools.bench.actd_and_etcd_clusters import Actd, cpu_seconds
 from tools.bench.clients.grpc_load import BenchFailed
+from tools.bench.load_runners import PUT_PATH, body_of
 from tools.bench.load_table import Case
-from tools.bench.loads import PUT_PATH, body_of
-from tools.bench.targets import Actd, cpu_seconds
 
 CONNECTIONS: Final = 64
 WARM_UP_S: Final = 2.0

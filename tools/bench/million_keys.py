@@ -20,10 +20,10 @@ import uvloop
 from rich.console import Console
 
 from protocol.protobuf import rpc_pb2 as rpc
+from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, pss_bytes
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
-from tools.bench.loads import PUT_PATH, RANGE_PATH
-from tools.bench.targets import Actd, Etcd, Target, pss_bytes
+from tools.bench.load_runners import PUT_PATH, RANGE_PATH
 
 KEYS: Final = 1_000_000
 VALUE_BYTES: Final = 256

@@ -9,9 +9,9 @@ from typing import Any
 
 from rich.table import Table
 
+from tools.bench.actd_and_etcd_clusters import Tls
+from tools.bench.load_runners import Measurement
 from tools.bench.load_table import Case
-from tools.bench.loads import Measurement
-from tools.bench.targets import Tls
 
 TARGETS = ("etcd", "actd", "actd zmq")
 COLUMNS = ("case, in flight", "etcd/s", "actd/s", "ratio", "etcd p50/p99 ms", "actd p50/p99 ms", "etcd CPU µs",

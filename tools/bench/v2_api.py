@@ -19,8 +19,8 @@ from rich.console import Console
 from rich.table import Table
 
 from storage.v2.v2_index import INDEXES_PER_REVISION
+from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, cpu_seconds
 from tools.bench.clients.grpc_load import BenchFailed
-from tools.bench.targets import Actd, Etcd, Target, cpu_seconds
 
 PATH: Final = "/v2/keys/bench/fixed-key"
 FORM: Final = b"value=" + b"v" * 256

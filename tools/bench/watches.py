@@ -18,12 +18,12 @@ import uvloop
 from rich.console import Console
 
 from protocol.protobuf import rpc_pb2 as rpc
+from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, pss_bytes
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.clients.watching_clients import Watchers
 from tools.bench.go_programs import default_etcd
 from tools.bench.lease_expiry import expiry
-from tools.bench.targets import Actd, Etcd, Target, pss_bytes
 
 app = typer.Typer(add_completion=False, help=__doc__)
 console = Console(width=max(Console().width, 120))

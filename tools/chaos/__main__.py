@@ -16,10 +16,10 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from testing.chaos.cluster.targets import TargetFailed
-from testing.chaos.run import RunVerdict, Settings, run
+from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
+from testing.chaos.run_phases import RunVerdict, Settings, run
 from testing.chaos.scenarios import SCENARIOS
-from testing.chaos.verdict.report import HISTORY, PLOT, summary, write
+from testing.chaos.verdict.report_and_plot import HISTORY, PLOT, summary, write
 
 app = typer.Typer(add_completion=False, help=__doc__)
 TARGETS = ("actd", "etcd")

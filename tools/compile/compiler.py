@@ -29,48 +29,51 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors/applier": (
-        "applied_reports applier_actor event_publisher gateway_sessions keep_alive_and_ttl_requests lease_expiry "
-        "periodic_hash_check read_queue"
+        "applied_reports applier_actor event_publisher events_per_gateway keep_alive_and_ttl_requests "
+        "lease_expiry_and_checkpoints hash_check_steps read_queue"
     ),
     "actors/gateway": (
         "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches request_batcher "
-        "read_batches serving_clients"
+        "read_answers_and_slow_reads serving_clients"
     ),
-    "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_counters",
-    "actors/gateway/http/v2": "v2_direct_api v2_key_calls v2_keys_parameters",
-    "actors/gateway/http1": "http1_messages http1_connection http1_socket",
-    "actors/gateway/http2": "connection control_frames flood_limits frames hpack responses send_flow_control",
+    "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",
+    "actors/gateway/http/v2": "v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
+    "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
+    "actors/gateway/http2": (
+        "request_frames control_frames size_and_flood_limits frames hpack responses_and_goaway send_flow_control"
+    ),
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service",
     "actors/gateway/validation": "learner_restrictions request_validation",
     "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_streams",
-    "actors/links": "links pull_socket push_socket zmtp",
-    "actors/raft": "actor_effects cluster_members fitness_to_lead raft_actor log_cuts_and_snapshot_transfers",
-    "actors/runtime": "actor actor_loop actor_metrics base_actor_loop effects free_memory",
+    "actors/links": "local_and_peer_links pull_socket push_socket zmtp",
+    "actors/raft": "actor_effects member_requests_and_joins fitness_to_lead raft_actor log_cuts_and_snapshot_transfers",
+    "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
     "actors/wal": "wal_actor",
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
     "protocol/log_entries": "command_batch v2_command",
     "raft": (
         "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "
-        "leadership_transfer member_state proposals_and_forwarding quorum read_index leader role_changes"
+        "leadership_transfer member_state proposals_and_forwarding quorum_arithmetic read_index leader "
+        "role_transition_table"
     ),
     "raft/log": "log_cuts raft_log pending_writes",
     "raft/membership": (
         "configuration configuration_changes learner_promotion logged_configurations membership_change_queue "
         "membership_rules"
     ),
-    "storage": "key_ranges",
+    "storage": "key_range_index",
     "storage/cluster_state": "batch_deduplication lease_store",
-    "storage/engine": "disk engine posix_disk rocksdb_engine",
+    "storage/engine": "disk_interface engine_interface posix_disk rocksdb_engine",
     "storage/mvcc": (
-        "apply_commands early_put_replies event_history key_count key_writer mvcc_store puts_and_deletions "
-        "record_format response_bytes unwritten_changes"
+        "apply_commands early_put_replies watch_event_history key_count key_writer mvcc_store puts_and_deletions "
+        "record_format response_encoding unwritten_changes"
     ),
-    "storage/mvcc/txns": "compares_in_one_pass guarded_put txn txn_compares",
-    "storage/mvcc/reads": "range_read range_stream_page read_requests",
-    "storage/v2": "v2_dispatch v2_index v2_json v2_listing v2_nodes v2_records v2_writes",
-    "storage/wal": "wal_format write_ahead_log",
+    "storage/mvcc/txns": "compares_in_one_pass kubernetes_guarded_put txn_execution txn_compares",
+    "storage/mvcc/reads": "range_read range_stream_page read_dispatch",
+    "storage/v2": "v2_dispatch v2_index v2_json v2_reads v2_node_lookup v2_record_format v2_writes",
+    "storage/wal": "wal_format wal_writer_and_repair",
 }
 """The modules on the path of puts, ranges, keep-alives, watch events and v2 requests.
 

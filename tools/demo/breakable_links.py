@@ -8,7 +8,7 @@ import mmap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from actors.links.connection import Connect, Connection
+from actors.links.connection_interface import Connect, Connection
 from actors.runtime.process_entry_points import ProcessContext, Role
 
 

@@ -20,11 +20,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from actors.runtime.logs import configure_logs
+from actors.runtime.log_format_and_output import configure_logs
 from actors.supervisor.ports_in_use import check_ports
 from config.cluster_settings import ClusterConfig
-from config.dashboard_section import DashboardConfig
-from config.node_settings import NodeConfig
+from config.dashboard_settings import DashboardConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
 from protocol.errors import ConfigError
 from protocol.messages import gateway_raft

@@ -2,8 +2,8 @@
 
 import typer
 
-from tools.inspect.store import db
-from tools.inspect.write_ahead_log import wal
+from tools.inspect.show_store import db
+from tools.inspect.show_wal import wal
 
 app = typer.Typer(add_completion=False, help=__doc__)
 app.command("wal")(wal)

@@ -17,8 +17,8 @@ from protocol.errors import Corruption, StartRefused
 from protocol.protobuf.etcd_log_pb2 import MemberSnapshot
 from protocol.types import LOG_START, Index, LogPosition, MemberId, Term
 from storage.etcd_log.etcd_members import EtcdMembers, read_snapshot
-from storage.etcd_log.etcd_store import consistent_index
 from storage.etcd_log.etcd_wal import EtcdLog, LogFile
+from storage.etcd_log.store_from_etcd import consistent_index
 from storage.snapshots.bbolt_file import BoltFile
 from storage.wal.wal_format import begins_segment
 from storage.wal.wal_reader_and_checks import WAL_DIR

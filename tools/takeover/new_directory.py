@@ -28,7 +28,7 @@ from protocol.types import LogMark, LogPosition, MemberId, Term
 from raft.membership.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
-from storage.etcd_log.etcd_store import AppliedRules, build_store
+from storage.etcd_log.store_from_etcd import AppliedRules, build_store
 from storage.etcd_log.v2_takeover import V2Takeover
 from storage.snapshots.snapshot_directories import STORE_DIR
 from storage.wal.wal_reader_and_checks import WAL_DIR

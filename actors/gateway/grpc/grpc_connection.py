@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, read_credentials
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.client_versions import (
+from actors.gateway.grpc.client_version_metrics import (
     INVALID_VERSION,
     STREAM,
     UNARY,
@@ -45,9 +45,9 @@ from actors.gateway.grpc.grpc_headers_and_framing import (
 )
 from actors.gateway.grpc.grpc_streams import GrpcStream, GrpcStreams
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_counters import HEALTH_SERVICE, GrpcMethod, unknown_method
+from actors.gateway.grpc.method_metrics import HEALTH_SERVICE, GrpcMethod, unknown_method
 from actors.gateway.http2.hpack import RequestHead
-from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
+from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead
 from config.cluster_settings import LimitsConfig

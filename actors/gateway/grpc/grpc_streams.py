@@ -21,8 +21,8 @@ from actors.gateway.grpc.grpc_headers_and_framing import (
     error_block,
     trailers_block,
 )
-from actors.gateway.grpc.method_counters import GrpcMethod
-from actors.gateway.http2.responses import Http2Responses
+from actors.gateway.grpc.method_metrics import GrpcMethod
+from actors.gateway.http2.responses_and_goaway import Http2Responses
 from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 

@@ -21,7 +21,7 @@ import structlog
 
 from actors.gateway.http2.frames import Http2ErrorCode
 from actors.gateway.http2.hpack import RequestHead, encode_fields
-from actors.gateway.http2.responses import Http2Responses
+from actors.gateway.http2.responses_and_goaway import Http2Responses
 
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 ALL_BODIES_BYTES_MAX: Final = 64 * 1024 * 1024

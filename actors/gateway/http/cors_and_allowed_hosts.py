@@ -6,8 +6,8 @@ The rules are etcd's. Over TLS every host name is allowed, because the certifica
 from collections.abc import Collection
 from typing import Any, Final
 
+from actors.gateway.http.asgi_bodies_and_calls import send_text
 from actors.gateway.http.asgi_over_http2 import AsgiApp, Event, Receive, Send
-from actors.gateway.http.http_calls import send_text
 from actors.gateway.http.websockets import WEBSOCKET
 
 WILDCARD: Final = "*"

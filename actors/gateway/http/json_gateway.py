@@ -19,8 +19,7 @@ from typing import Any, Final, TypeVar
 from actors.gateway.auth.credentials_from_headers import read_credentials
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, parse_timeout, too_large
-from actors.gateway.http.asgi_over_http2 import Receive, Send
-from actors.gateway.http.http_calls import (
+from actors.gateway.http.asgi_bodies_and_calls import (
     ClientDisconnected,
     begin_wait,
     body_pieces,
@@ -30,6 +29,7 @@ from actors.gateway.http.http_calls import (
     send_head,
     wait_for_disconnect,
 )
+from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, message_steps, parts_of, quoted
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX, JsonRoute, json_routes
 from actors.gateway.open_calls import Body, join_body

@@ -11,7 +11,7 @@ from google.protobuf.descriptor_pool import Default
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from actors.gateway.grpc.method_counters import GrpcMethod
+from actors.gateway.grpc.method_metrics import GrpcMethod
 from actors.gateway.http.json_encoding import JsonCodec, json_codec
 
 API_PREFIX: Final = "/v3"

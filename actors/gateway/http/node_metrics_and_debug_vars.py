@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from actors.gateway.core_interface import Core
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc import method_counters
+from actors.gateway.grpc import method_metrics
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http.health_checks import CheckFailed, HealthChecks
 from actors.gateway.http.metrics_page import MetricsPage, Sample
@@ -143,4 +143,4 @@ def grpc_samples(shared: GrpcServerState) -> Iterator[Sample]:
     yield "etcd_network_client_grpc_received_bytes_total", {}, shared.received_bytes
     yield "etcd_network_client_grpc_sent_bytes_total", {}, shared.sent_bytes
     yield from shared.client_version_counts.samples()
-    yield from method_counters.samples(shared.methods)
+    yield from method_metrics.samples(shared.methods)

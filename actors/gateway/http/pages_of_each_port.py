@@ -3,8 +3,8 @@
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
+from actors.gateway.http.asgi_bodies_and_calls import send_text
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME, AsgiApp, Receive, Send
-from actors.gateway.http.http_calls import send_text
 
 METRICS_PAGES: Final = frozenset({"metrics", "health", "livez", "readyz", "version"})
 """The first path segments that the metrics port serves."""

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, cast
 import structlog
 
 from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, AsgiApp, AsgiBridge, PageQueue, with_common_name
-from actors.gateway.http.request_paths import with_absolute_urls
+from actors.gateway.http.path_normalization import with_absolute_urls
 from actors.gateway.http.websockets import with_websockets
-from actors.gateway.http1.http1_connection import DirectApi, Http1Protocol, Http1Server
-from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
+from actors.gateway.http1.http1_parser_and_keep_alive import DirectApi, Http1Protocol, Http1Server
+from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 
 if TYPE_CHECKING:
     from uvicorn.config import Config

@@ -6,7 +6,6 @@ Limits how many of them, and how many cancelled requests, a client can send.
 from typing import Final
 
 from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.flood_limits import Http2Limits, TokenBucket
 from actors.gateway.http2.frames import (
     ACK,
     FRAME_BYTES_DEFAULT,
@@ -16,7 +15,8 @@ from actors.gateway.http2.frames import (
     Http2ErrorCode,
     Http2StreamError,
 )
-from actors.gateway.http2.responses import DRAIN_PING, Http2Handler, Http2Responses
+from actors.gateway.http2.responses_and_goaway import DRAIN_PING, Http2Handler, Http2Responses
+from actors.gateway.http2.size_and_flood_limits import Http2Limits, TokenBucket
 
 BANDWIDTH_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
 """grpc-go sends this ping to size its windows: after every response, unless the last one is unanswered."""

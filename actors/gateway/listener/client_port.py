@@ -1,6 +1,6 @@
 """The client port: gRPC and HTTP on one listening socket.
 
-The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.http2.connection`) or HTTP/1.1
+The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.http2.request_frames`) or HTTP/1.1
 (`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
 This module owns the listening socket, the unsent output of connections and the check for stalls.
 `actors.gateway.listener.connection_limits` limits their number.
@@ -18,12 +18,12 @@ from typing import Final, Protocol, cast
 
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
-from actors.gateway.http1.http1_socket import Http1Connection, ProtocolInspector
-from actors.gateway.http2.connection import Http2Connection
+from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection, ProtocolInspector
 from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
-from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.frames import PREFACE
-from actors.gateway.http2.responses import Http2Responses, RequestPartsHandler
+from actors.gateway.http2.request_frames import Http2Connection
+from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
+from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX, ConnectionTable
 from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection

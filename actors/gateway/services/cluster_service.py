@@ -11,7 +11,7 @@ from actors.gateway.core_interface import CallHandler
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import Batch, RequestBatcher
 from actors.gateway.rpc_table import Route
-from actors.gateway.services.cluster_service_messages import MembershipMessages, RaftRequestKind
+from actors.gateway.services.cluster_service_encoding import MembershipMessages, RaftRequestKind
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from protocol.errors import WIRE_ERRORS, ErrorCode

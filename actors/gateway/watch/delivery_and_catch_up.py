@@ -30,7 +30,7 @@ from protocol.messages.event_subscription import (
     UnsubscribeEvents,
 )
 from protocol.types import Incarnation, Revision
-from storage.key_ranges import KeyRanges
+from storage.key_range_index import KeyRanges
 from storage.mvcc.record_format import record_key
 
 JOB_WATCHERS_MAX: Final = 512

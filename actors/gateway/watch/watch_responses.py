@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from storage.mvcc.record_format import PUT, frame, trailer
-from storage.mvcc.response_bytes import varint
+from storage.mvcc.response_encoding import varint
 
 CHUNK_BYTES: Final = 1024 * 1024
 """Events of several revisions share a response up to this size; the events of one revision always do."""

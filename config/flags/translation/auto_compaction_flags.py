@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from config.flags import go_values
+from config.flags import go_value_parsers
 from config.flags.given_values import Settings
 from protocol.errors import ConfigError
 
@@ -17,7 +17,7 @@ def compaction_table(settings: Settings) -> dict[str, Any]:
     if mode == "revision" and plain:
         return {"auto_mode": mode, "auto_retention_revisions": int(retention)} if int(retention) else {}
     try:
-        kept_ms = int(retention) * 3_600_000 if plain else go_values.nanoseconds(retention) // 1_000_000
+        kept_ms = int(retention) * 3_600_000 if plain else go_value_parsers.nanoseconds(retention) // 1_000_000
     except ValueError:
         raise ConfigError(f"{source}: must be a duration such as 30m, or a number of hours") from None
     if kept_ms < 0:

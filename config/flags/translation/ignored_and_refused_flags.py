@@ -1,6 +1,6 @@
 """What happens if a node is given a flag that actd does not support: a warning, or no start."""
 
-from config.flags.flag import FlagSupport
+from config.flags.flag_definition import FlagSupport
 from config.flags.flag_table import FLAGS
 from config.flags.given_values import Settings
 from protocol.errors import ConfigError

@@ -5,9 +5,9 @@ from typing import Any, Final
 
 from config.cipher_suites import BROKEN_SUITES
 from config.flags.given_values import Settings, data_dir_of
-from config.flags.initial_cluster import advertised_peer_urls
+from config.flags.translation.initial_cluster_flags import advertised_peer_urls
 from config.flags.translation.tls_and_auth_flags import COMMON_TLS_FLAGS, CURVE_FLAGS, client_tls_table, peer_tls_table
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ConfigError
 from protocol.urls import Address, parse_listen_url, parse_url
 

@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from config.cipher_suites import BROKEN_SUITES
-from config.flags.flag import Kind
+from config.flags.flag_definition import Kind
 from config.flags.flag_table import FLAGS
 from config.flags.given_values import Settings
 from protocol.errors import ConfigError

@@ -36,7 +36,7 @@ from storage.mvcc.record_format import (
     unpack_old_version,
     without_value,
 )
-from storage.mvcc.response_bytes import varint
+from storage.mvcc.response_encoding import varint
 from storage.mvcc.unwritten_changes import Reader
 
 SLICE_ROWS: Final = 500

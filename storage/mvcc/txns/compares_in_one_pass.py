@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from protocol.protobuf.rpc_pb2 import Compare
-from storage.key_ranges import merge_ranges
+from storage.key_range_index import merge_ranges
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.unwritten_changes import Reader
 

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from actd.calls import prefix_end
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.api import RPCS
+from testing.chaos.random_requests.rpc_list import RPCS
 
 KINDS: Final = {
     kind: RPCS[f"etcdserverpb.{name}"]

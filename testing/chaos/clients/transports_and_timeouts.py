@@ -19,7 +19,7 @@ from protocol.errors import WIRE_ERRORS
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.requests import KINDS, kind_of
 from testing.chaos.clients.watch_streams import GrpcWatch, WatchStream, ZmqWatch
-from testing.chaos.verdict.history import Outcome
+from testing.chaos.verdict.call_records import Outcome
 
 CALL_TIMEOUT_S: Final = 2.0
 _UNKNOWN_BY_TEXT: Final = {error.text: error.outcome_unknown for error in WIRE_ERRORS.values()}

@@ -18,7 +18,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from testing.chaos.clients.requests import delete, get, if_revision, if_value, put, txn
 from testing.chaos.clients.transports_and_timeouts import CALL_TIMEOUT_S, CallFailed
-from testing.chaos.verdict.history import Outcome
+from testing.chaos.verdict.call_records import Outcome
 
 _FORM: Final = {"Content-Type": "application/x-www-form-urlencoded"}
 _NEVER: Final = "/never written"

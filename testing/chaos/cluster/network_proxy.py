@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from testing.chaos.cluster.zmtp_frames import MessageLoss
+from testing.chaos.cluster.zmq_message_loss import MessageLoss
 
 CHUNK_BYTES: Final = 65_536
 CHUNKS_HELD_MAX: Final = 64

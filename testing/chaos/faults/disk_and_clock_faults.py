@@ -4,7 +4,7 @@ import contextlib
 import random
 from typing import Final
 
-from testing.chaos.cluster.targets import Target
+from testing.chaos.cluster.actd_and_etcd_clusters import Target
 from testing.chaos.faults.fault_interface import choose_node, start_stopped_nodes
 
 FILLER: Final = "filler"

@@ -8,7 +8,7 @@ import random
 from collections.abc import Iterable
 from typing import Protocol
 
-from testing.chaos.cluster.targets import Target
+from testing.chaos.cluster.actd_and_etcd_clusters import Target
 
 
 class Fault(Protocol):

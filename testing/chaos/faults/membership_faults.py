@@ -12,7 +12,7 @@ from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.transports_and_timeouts import call_once
-from testing.chaos.cluster.targets import ActdTarget, Target, TargetFailed
+from testing.chaos.cluster.actd_and_etcd_clusters import ActdTarget, Target, TargetFailed
 
 STEP_S: Final = 120.0
 """Time limit of one step, retries included."""

@@ -3,7 +3,7 @@
 import random
 from collections.abc import Callable, Iterable, Mapping
 
-from testing.chaos.cluster.targets import Target
+from testing.chaos.cluster.actd_and_etcd_clusters import Target
 
 CutLinks = list[tuple[str, str]]
 """Directed links that carry nothing: source, target."""

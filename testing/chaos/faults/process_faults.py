@@ -8,7 +8,7 @@ from typing import Final
 
 import psutil
 
-from testing.chaos.cluster.targets import Target
+from testing.chaos.cluster.actd_and_etcd_clusters import Target
 from testing.chaos.faults.fault_interface import choose_node, start_stopped_nodes
 
 TRANSFER_WAIT_S: Final = 4.0

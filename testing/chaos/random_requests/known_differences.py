@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.generator import ADDED, FORGED, INITIAL_MEMBERS, Step
 from testing.chaos.random_requests.kv_requests import operations_of
+from testing.chaos.random_requests.requests_to_all_rpcs import ADDED, FORGED, INITIAL_MEMBERS, Step
 from testing.chaos.random_requests.rpc_transports import TOKEN_REFUSED
 
 Version = tuple[int, ...]

@@ -21,8 +21,8 @@ from actd.connection.connection_state import Session
 from actd.errors import ActdError
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.api import RPCS, Rpc
-from testing.chaos.random_requests.generator import FORGED, NO_MEMBER, Step
+from testing.chaos.random_requests.requests_to_all_rpcs import FORGED, NO_MEMBER, Step
+from testing.chaos.random_requests.rpc_list import RPCS, Rpc
 
 MESSAGES_MAX: Final = 1_000
 """Limit for the responses of a stream."""
@@ -174,7 +174,7 @@ class RawZmqTransport:
 
 
 class _Stream:
-    """A stream that does not reconnect; see `actd.connection.client_streams.StreamHandler`."""
+    """A stream that does not reconnect; see `actd.connection.open_streams_and_reopening.StreamHandler`."""
 
     requires_leader = True
 

@@ -3,17 +3,17 @@
 from collections.abc import Callable
 from typing import Final
 
-from testing.chaos.workloads.append import AppendWorkload
 from testing.chaos.workloads.bank import BankWorkload
-from testing.chaos.workloads.base import Workload
+from testing.chaos.workloads.kubernetes_objects import ObjectsWorkload
 from testing.chaos.workloads.leases import LeaseWorkload
-from testing.chaos.workloads.objects import ObjectsWorkload
-from testing.chaos.workloads.pages import PagesWorkload
+from testing.chaos.workloads.list_append import AppendWorkload
+from testing.chaos.workloads.paged_listings import PagesWorkload
 from testing.chaos.workloads.register import RegisterWorkload
 from testing.chaos.workloads.ring import RingWorkload
 from testing.chaos.workloads.set_of_elements import SetWorkload
-from testing.chaos.workloads.shared_keys import SharedKeysWorkload
+from testing.chaos.workloads.v2_and_v3_keys import SharedKeysWorkload
 from testing.chaos.workloads.watching import WatchWorkload
+from testing.chaos.workloads.workload_interface import Workload
 
 WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "register": RegisterWorkload,

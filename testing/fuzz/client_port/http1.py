@@ -10,19 +10,19 @@ from typing import Any, Final, cast
 
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
+from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected, body_pieces, send_body, send_head
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts
-from actors.gateway.http.http_calls import ClientDisconnected, body_pieces, send_body, send_head
-from actors.gateway.http.request_paths import with_clean_paths
-from actors.gateway.http.v2.v2_calls import V2Calls
-from actors.gateway.http.v2.v2_direct_api import V2DirectApi
-from actors.gateway.http.v2.v2_keys_api import V2KeysApi
+from actors.gateway.http.path_normalization import with_clean_paths
+from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
+from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
+from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
+from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection
 from actors.gateway.http1.http1_messages import encode_failure
 from actors.gateway.http1.http1_server import HttpStack
-from actors.gateway.http1.http1_socket import Http1Connection
 from config.cluster_settings import LimitsConfig
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
-from testing.fuzz.target import FuzzTarget, expect
+from testing.fuzz.target_interface import FuzzTarget, expect
 
 NOW_NS: Final = 1_800_000_000_000_000_000
 ORIGINS: Final = ("http://a",)

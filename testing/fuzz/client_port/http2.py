@@ -11,16 +11,16 @@ from hpack import Encoder
 
 from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.connection import Http2Connection
-from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.hpack import RequestHead, encode_fields
+from actors.gateway.http2.request_frames import Http2Connection
+from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.lone_gateway import LoneGateway
-from testing.fuzz.target import FuzzedData, FuzzTarget, expect
+from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 
 TIGHT: Final = Http2Limits(
     control_burst_frames=30,

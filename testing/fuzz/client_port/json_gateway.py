@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, read_message
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import json_routes
@@ -20,7 +20,7 @@ from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.lone_gateway import LoneGateway
-from testing.fuzz.target import INPUT_BYTES_MAX, FuzzedData, FuzzTarget, expect
+from testing.fuzz.target_interface import INPUT_BYTES_MAX, FuzzedData, FuzzTarget, expect
 
 _ROUTES: Final = json_routes(all_methods(METHODS, STREAM_METHODS))
 _PATHS: Final = tuple(sorted(_ROUTES))

@@ -12,11 +12,11 @@ from urllib.parse import unquote
 
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
-from actors.gateway.http.v2.v2_calls import V2Calls
-from actors.gateway.http.v2.v2_keys_api import V2KeysApi
+from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
+from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
 from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
 from actors.gateway.http.v2.v2_member_pages import serve_members
 from actors.gateway.http.v2.v2_page_helpers import V2Page
@@ -24,7 +24,7 @@ from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from config.cluster_settings import LimitsConfig
 from protocol.types import MemberId
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
-from testing.fuzz.target import FuzzTarget, expect
+from testing.fuzz.target_interface import FuzzTarget, expect
 
 REQUESTS_MAX: Final = 8
 NOW_NS: Final = 1_800_000_000_000_000_000

@@ -14,15 +14,15 @@ from protocol.messages.raft_applier import ApplyEntries
 from protocol.messages.raft_wal import PersistEntries
 from protocol.types import EntryKind
 from testing.simulator.checks.log_replay import Replay
-from testing.simulator.clients.clients import Call, History
+from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.kv_workload import RESPONSES
 from testing.simulator.clients.lease_clients import FENCED_KEY
-from testing.simulator.clients.workload import RESPONSES
 from testing.simulator.runs.run_failures import SimulationFailed
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 CLOCK_RESOLUTION_US: Final = 2_000
 """Machines count milliseconds."""

@@ -14,15 +14,15 @@ from protocol.message import Message
 from protocol.messages.membership import MemberView
 from protocol.messages.raft_wal import PersistEntries
 from protocol.types import EntryKind
-from testing.simulator.checks.configurations import PlacedConfiguration
-from testing.simulator.clients.administrator import may_have_been_applied
-from testing.simulator.clients.clients import Call, History
-from testing.simulator.clients.workload import RESPONSES
+from testing.simulator.checks.tracked_configurations import PlacedConfiguration
+from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.kv_workload import RESPONSES
+from testing.simulator.clients.membership_administrator import may_have_been_applied
 from testing.simulator.runs.run_failures import SimulationFailed
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 CHANGES: Final = ("member_add", "member_remove", "member_update", "member_promote")
 

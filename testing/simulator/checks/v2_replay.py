@@ -19,16 +19,16 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import ClusterId, Entry, EntryKind, Incarnation, MemberId
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.read_requests import ReadJob, begin_read
+from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.mvcc.record_format import PUT, key_value_bytes, log_key, record_key, trailer
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION, index_of
 from storage.v2.v2_json import Event, event_json
-from storage.v2.v2_records import event_key, unpack_event
+from storage.v2.v2_record_format import event_key, unpack_event
 from testing.simulator.checks.log_replay import MinPositions, Replay, describe_call
-from testing.simulator.clients.clients import Call
+from testing.simulator.clients.calls_and_history import Call
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

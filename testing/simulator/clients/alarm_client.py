@@ -8,11 +8,11 @@ import random
 from typing import TYPE_CHECKING, Final
 
 from protocol.protobuf.rpc_pb2 import AlarmRequest, AlarmType
-from testing.simulator.clients.clients import SimClient
-from testing.simulator.clients.workload import ObservedState, Request, Workload, write_request
+from testing.simulator.clients.calls_and_history import SimClient
+from testing.simulator.clients.kv_workload import ObservedState, Request, Workload, write_request
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 NUMBER: Final = 900
 """Higher than the numbers of all other clients of a run."""

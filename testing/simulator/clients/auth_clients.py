@@ -9,7 +9,7 @@ from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.auth.simple_tokens import SimpleTokens
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.rpc_table import METHODS
-from actors.runtime.actor import Actor, Source
+from actors.runtime.actor_interface import Actor, Source
 from config.cluster_settings import ClusterConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.node_identity import NodeIdentity
@@ -17,10 +17,10 @@ from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 from testing.simulator.checks.auth_model import UNIQUE_SUFFIX_BYTES
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
-from testing.simulator.cluster.world import World
+from testing.simulator.cluster.node_and_supervisor import SimNode
+from testing.simulator.cluster.world_and_virtual_time import World
 
 FIRST_CALL_ID: Final = 1 << 41
 USERS: Final = ("u0", "u1", "u2")

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.open_streams import StreamHead, StreamMethod
-from actors.runtime.actor import Actor, Source
+from actors.runtime.actor_interface import Actor, Source
 from config.cluster_settings import ClusterConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
-from testing.simulator.cluster.node_parts import ProductionActorFactory
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 FIRST_CALL_ID: Final = 1 << 40
 """Higher than the ids of all histories."""

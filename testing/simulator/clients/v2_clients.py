@@ -8,10 +8,10 @@ import random
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.http.v2.v2_calls import v2_method
+from actors.gateway.http.v2.v2_credentials_and_calls import v2_method
 from actors.gateway.rpc_table import Route
 from actors.gateway.services.v2_wait_service import V2_WAIT, encode_v2_wait
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.log_entries.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from protocol.node_identity import NodeIdentity
@@ -19,13 +19,13 @@ from protocol.types import Millis
 from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from testing.simulator.checks.v2_replay import V2WaitRecord
-from testing.simulator.clients.clients import Call, SimClient
+from testing.simulator.clients.calls_and_history import Call, SimClient
+from testing.simulator.clients.kv_workload import ObservedState, Request, Workload
 from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClient, StreamClients
-from testing.simulator.clients.workload import ObservedState, Request, Workload
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 BEGIN_NS: Final = 1_800_000_000_000_000_000
 """The time of day at the beginning of a run."""

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from actors.links.links import merge_addresses
-from actors.runtime.actor import Actor, Source
+from actors.links.local_and_peer_links import merge_addresses
+from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
 from protocol.codec import decode, encode
 from protocol.errors import DiskFailed, PeerFault
@@ -22,8 +22,8 @@ from protocol.types import NO_MEMBER, Incarnation, MemberId
 from testing.simulator.runs.run_failures import PowerCut, SimulationFailed
 
 if TYPE_CHECKING:
-    from testing.simulator.clients.clients import Call
-    from testing.simulator.cluster.node import SimNode
+    from testing.simulator.clients.calls_and_history import Call
+    from testing.simulator.cluster.node_and_supervisor import SimNode
 
 HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter")
 """Short-lived actors for snapshots."""

@@ -7,7 +7,7 @@ machine ends and is started again.
 
 from typing import TYPE_CHECKING, Final
 
-from actors.links.links import pack_packet
+from actors.links.local_and_peer_links import pack_packet
 from actors.runtime.joining_node import JOIN_RETRY_INTERVAL_MS, JOIN_TIMEOUT_S, JOINER, JoinedCluster, parse_join_reply
 from protocol.codec import encode
 from protocol.errors import StartRefused
@@ -15,7 +15,7 @@ from protocol.messages.peer import PEER_WIRE_VERSION, JoinRequest, PeerHeader
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
+    from testing.simulator.cluster.node_and_supervisor import SimNode
 
 ASK_INTERVAL_US: Final = JOIN_RETRY_INTERVAL_MS * 1000
 JOIN_TIMEOUT_US: Final = int(JOIN_TIMEOUT_S * 1_000_000)

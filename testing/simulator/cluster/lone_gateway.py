@@ -4,14 +4,14 @@ Used by tests and fuzzers that run a gateway without a cluster. The store belong
 """
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from protocol.log_entries.command_batch import decode_batch
 from protocol.messages import applier_gateway, gateway_raft, membership, raft_applier
 from protocol.messages.authentication import AuthChanged
 from protocol.node_identity import NodeIdentity
 from protocol.types import Entry, EntryKind, Index, Millis, Revision, Term
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.read_requests import ReadJob, begin_read
+from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from testing.simulator.storage.store_driver import finish_read
 

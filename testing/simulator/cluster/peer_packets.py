@@ -8,7 +8,7 @@ relayed to helpers. Also injects flipped bits in snapshot chunks and frames that
 import random
 from typing import TYPE_CHECKING, Any, Final
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import SendPeer
 from protocol.codec import decode, encode
 from protocol.errors import PeerFault
@@ -28,8 +28,8 @@ from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, LogPosition
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 REFUSAL_INTERVAL_US: Final = 5_000_000
 """Minimum interval between two refusals to one member, so that many wrong frames cause few answers."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from config.cluster_settings import ClusterConfig, LimitsConfig, RaftConfig, StorageConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 
 EXTREME_VALUE_CHANCE: Final = 0.3
 """Probability that a configuration value is extreme."""

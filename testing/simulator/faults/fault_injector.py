@@ -1,8 +1,8 @@
 """Inject the faults of a run, and end them.
 
 What is active and how often is decided in `testing.simulator.faults.fault_plan`; what a fault does to a machine is in
-`testing.simulator.cluster.node`. Invariants: each kind has its own random source; after `heal` no new fault is injected
-and everything that was broken is repaired.
+`testing.simulator.cluster.node_and_supervisor`. Invariants: each kind has its own random source; after `heal` no
+new fault is injected and everything that was broken is repaired.
 """
 
 import random
@@ -13,8 +13,8 @@ from testing.simulator.clients.alarm_client import AlarmClient
 from testing.simulator.cluster.watchdog import StallReason
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 ACTORS: Final = ("raft", "wal", "applier")
 """The actors of a node besides its gateways."""

@@ -20,7 +20,7 @@ from raft.log.pending_writes import PersistBatch
 from raft.member_state import RecoveredState
 from raft.membership.configuration import Configuration, founding_configuration
 from raft.read_index import ReleasedRead
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_disk import DiskImage
 from testing.simulator.raft_core.core_safety import CoreSafety
 

@@ -9,9 +9,9 @@ from typing import Protocol
 from protocol.types import Entry, Index, LogPosition, MemberId, Term
 from raft.core import Raft
 from raft.membership.configuration import Configuration
-from raft.quorum import VoteResult, vote_result
+from raft.quorum_arithmetic import VoteResult, vote_result
 from raft.read_index import ReleasedRead
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_disk import DiskImage
 
 

@@ -12,7 +12,7 @@ from protocol.errors import ErrorCode
 from protocol.types import MemberId, Millis, StoreId
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, MemberRecord
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
 
 MEMBERS_MAX: Final = 7

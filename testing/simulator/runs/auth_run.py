@@ -13,8 +13,9 @@ from storage.mvcc.record_format import KV, key_value_bytes
 from testing.simulator.checks.auth_model import AuthModel
 from testing.simulator.clients.auth_clients import USERS, AuthActorFactory, AuthClient
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
-from testing.simulator.cluster.world import World
-from testing.simulator.runs.run import (
+from testing.simulator.cluster.world_and_virtual_time import World
+from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import (
     CONVERGED_WITHIN_TIMEOUTS,
     LIVE_WITHIN_TIMEOUTS,
     SLACK_US,
@@ -24,7 +25,6 @@ from testing.simulator.runs.run import (
     new_report,
     reporting,
 )
-from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import Show
 
 _NEED_USER: Final = frozenset({"Auth/UserChangePassword", "KV/Put", "KV/DeleteRange", "KV/Txn"})

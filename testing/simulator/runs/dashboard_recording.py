@@ -18,12 +18,12 @@ from actors.runtime.effects import Log, SendPeer
 from protocol import codec
 from protocol.messages.peer import PeerMessage
 from protocol.types import NO_MEMBER
-from testing.simulator.runs.run import Report
+from testing.simulator.runs.run_phases import Report
 from testing.simulator.runs.status_lines import RunObserver
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.world import World
+    from testing.simulator.cluster.world_and_virtual_time import World
 
 FORMAT_VERSION: Final = 1
 SHOWN_ACTORS: Final = frozenset({"fault", "supervisor", "disk", "raft", "wal", "applier", "gateway"})

@@ -14,10 +14,11 @@ from storage.mvcc.record_format import KV, key_value_bytes
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes, count_fenced_writes
 from testing.simulator.checks.log_replay import Replay, check_history
 from testing.simulator.clients.lease_clients import LeaseClient, ttl_s_min
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config, draw_extreme_settings
-from testing.simulator.cluster.world import World
-from testing.simulator.runs.run import (
+from testing.simulator.cluster.world_and_virtual_time import World
+from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import (
     SLACK_US,
     Options,
     Report,
@@ -28,7 +29,6 @@ from testing.simulator.runs.run import (
     reporting,
     run_fault_phase,
 )
-from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import Show
 
 CLIENTS: Final = 6

@@ -9,21 +9,27 @@ from dataclasses import replace
 from typing import Any, Final
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.runtime.actor import Actor
+from actors.runtime.actor_interface import Actor
 from config.cluster_settings import ClusterConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import NO_MEMBER
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration
-from raft.quorum import majority
+from raft.quorum_arithmetic import majority
 from testing.simulator.checks.member_lists import WrittenTimes, check_members
-from testing.simulator.clients.administrator import FIRST_CALL_ID, Administrator, MemberListClient, machine_peer_urls
-from testing.simulator.clients.clients import History, SimClient
-from testing.simulator.cluster.node import SimNode
-from testing.simulator.cluster.node_parts import ProductionActorFactory
+from testing.simulator.clients.calls_and_history import History, SimClient
+from testing.simulator.clients.membership_administrator import (
+    FIRST_CALL_ID,
+    Administrator,
+    MemberListClient,
+    machine_peer_urls,
+)
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config
-from testing.simulator.cluster.world import World
-from testing.simulator.runs.run import (
+from testing.simulator.cluster.world_and_virtual_time import World
+from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import (
     LIVE_WITHIN_TIMEOUTS,
     Options,
     Report,
@@ -37,7 +43,6 @@ from testing.simulator.runs.run import (
     time_limit_us,
     wait_until_live,
 )
-from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import Show
 
 FOUNDERS: Final = (1, 1, 3, 3, 3, 5)

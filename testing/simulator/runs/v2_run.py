@@ -8,15 +8,16 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from storage.v2.v2_records import next_expiry
+from storage.v2.v2_record_format import next_expiry
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.checks.v2_replay import V2Replay, check_waits
-from testing.simulator.clients.clients import SimClient
+from testing.simulator.clients.calls_and_history import SimClient
 from testing.simulator.clients.stream_clients import StreamClients
 from testing.simulator.clients.v2_clients import V2ActorFactory, V2Client, V2WaitClient, V3Client
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
-from testing.simulator.cluster.world import World
-from testing.simulator.runs.run import (
+from testing.simulator.cluster.world_and_virtual_time import World
+from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import (
     Options,
     Report,
     choose_faults,
@@ -26,7 +27,6 @@ from testing.simulator.runs.run import (
     reporting,
     run_fault_phase,
 )
-from testing.simulator.runs.run_failures import SimulationFailed
 
 WAIT_CLIENTS: Final = 6
 FIRST_PROBE: Final = 2000

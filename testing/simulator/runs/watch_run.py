@@ -6,12 +6,12 @@ from typing import Final
 
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.checks.watch_guarantees import check_watches
-from testing.simulator.clients.clients import SimClient
+from testing.simulator.clients.calls_and_history import SimClient
 from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClients
-from testing.simulator.clients.watchers import WatchClient
+from testing.simulator.clients.watch_clients import WatchClient
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config, draw_extreme_settings
-from testing.simulator.runs.run import Options, Report, run_seed
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_phases import Options, Report, run_seed
 from testing.simulator.runs.status_lines import Show
 
 WATCHERS: Final = 6

@@ -6,7 +6,7 @@ Without a fault it behaves like the disk that it wraps.
 from collections.abc import Callable
 
 from protocol.errors import DiskFailed
-from storage.engine.disk import Disk, DiskFile
+from storage.engine.disk_interface import Disk, DiskFile
 from testing.simulator.runs.run_failures import PowerCut
 from testing.simulator.storage.power_cut_disk import DiskFull
 
@@ -67,7 +67,7 @@ class FaultyDisk:
             self.failed = True
             raise DiskFailed("simulated fault: sync failed")
 
-    # --- methods of `storage.engine.disk.Disk` ---------------------------------------------------
+    # --- methods of `storage.engine.disk_interface.Disk` -----------------------------------------
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
         """Open a file, or create it."""

@@ -2,8 +2,8 @@
 
 A file's content is durable after its `sync`; before that each write may survive, be lost, or be torn at sector
 boundaries. Name changes are journaled: a crash keeps a prefix of the unsynced ones, and `sync_dir` makes all of them
-durable up to the last one in that directory. Invariant: what `storage.engine.disk` defines as durable survives every
-crash.
+durable up to the last one in that directory. Invariant: what `storage.engine.disk_interface` defines as durable
+survives every crash.
 """
 
 import random
@@ -62,7 +62,7 @@ def _resize(content: bytearray, size: int) -> None:
 
 
 class SimFile:
-    """One open file; see `storage.engine.disk.DiskFile`."""
+    """One open file; see `storage.engine.disk_interface.DiskFile`."""
 
     def __init__(self, disk: "SimDisk", path: str, inode: Inode) -> None:
         self._disk = disk
@@ -109,7 +109,7 @@ class SimFile:
 
 
 class SimDisk:
-    """A directory tree in memory; see `storage.engine.disk.Disk`."""
+    """A directory tree in memory; see `storage.engine.disk_interface.Disk`."""
 
     def __init__(self, rng: random.Random, capacity_bytes: int | None = None) -> None:
         self._rng = rng

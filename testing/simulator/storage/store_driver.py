@@ -36,12 +36,12 @@ from protocol.protobuf.rpc_pb2 import (
     TxnResponse,
 )
 from protocol.types import ClusterId, Entry, EntryKind, Incarnation, Index, MemberId, Revision, Term
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.early_put_replies import can_reply_early, early_put_results
 from storage.mvcc.key_writer import PENDING_BYTES_MAX
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.read_requests import ReadJob, advance_read, begin_authorized_read, begin_read
+from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, begin_authorized_read, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.mvcc.record_format import (
     ATTACHMENT,
@@ -52,7 +52,7 @@ from storage.mvcc.record_format import (
     key_value_bytes,
     lease_key,
 )
-from storage.mvcc.response_bytes import header_prefix
+from storage.mvcc.response_encoding import header_prefix
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 
 CLUSTER: Final = ClusterId(0x5EED)

@@ -9,7 +9,7 @@ from actd.calls import auth_calls
 from actd.connection.login import LOGIN_RETRY_DELAY_S, LOGINS_PER_CALL_MAX, Login
 from actd.connection.open_calls_and_retries import RETRY_DELAY_S
 from actd.errors import ActdError, RequestRefused
-from actd.streams.range_progress import RangeQueue
+from actd.streams.range_stream_resume import RangeQueue
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
 from protocol.messages.zmq_client import (

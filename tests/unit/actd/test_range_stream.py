@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 
 from actd import AsyncClient, CallTimedOut, Client, RequestRefused, calls
-from actd.streams.range_progress import RANGE_STREAM_METHOD
+from actd.streams.range_stream_resume import RANGE_STREAM_METHOD
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.zmq_client import OpenStream, StreamEnded, StreamMessages, StreamTaken
 from protocol.protobuf import rpc_pb2 as rpc

@@ -13,9 +13,9 @@ from clusters import free_ports, wait_until
 from structlog.testing import capture_logs
 from zmq_sockets import WAIT_MS, Context, arrives
 
-from actors.links.links import LocalLinks, PeerLinks, PeerListener, pack_packet
+from actors.links.local_and_peer_links import LocalLinks, PeerLinks, PeerListener, pack_packet
 from actors.links.pull_socket import SocketPoller
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_loop import ActorLoop, now_ms, tune_garbage_collection
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.base_actor_loop import RECENT_EVENTS_MAX

@@ -9,10 +9,10 @@ import pytest
 
 from actors.applier.applied_reports import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.message import Message
@@ -50,9 +50,9 @@ from protocol.protobuf.rpc_pb2 import (
     StatusResponse,
 )
 from protocol.types import ClusterId, Entry, EntryKind, Incarnation, Index, LogMark, MemberId, Millis, StoreId, Term
+from storage.engine.duration_metrics import APPLY, COMMIT, RANGE, RANGE_REFUSED
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
-from storage.engine.timings import APPLY, COMMIT, RANGE, RANGE_REFUSED
 from storage.mvcc.reads.range_read import SLICE_ROWS
 
 MEMBER = MemberId(0xA1)

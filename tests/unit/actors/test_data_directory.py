@@ -17,7 +17,7 @@ from actors.supervisor.data_directory import DataDirectory
 from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused
 from storage.engine.posix_disk import PosixDisk
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 
 INHERITED = """
 import os, sys

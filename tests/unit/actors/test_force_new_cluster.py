@@ -8,7 +8,7 @@ from config.cluster_settings import ClusterConfig
 from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, Term
 from raft.membership.configuration import Configuration
 from storage.engine.posix_disk import PosixDisk
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 
 NODES = [{"name": f"n{at}", "client": f"127.0.0.1:{at}1", "peer": f"127.0.0.1:{at}2", "zmq": ""} for at in (1, 2, 3)]
 

@@ -8,7 +8,7 @@ import pytest
 from certificate_files import CertificateFiles
 from clusters import wait_until
 
-from actors.links.links import pack_packet, unpack_packet
+from actors.links.local_and_peer_links import pack_packet, unpack_packet
 from actors.links.pull_socket import PullSocket, SocketPoller
 from actors.links.push_socket import PushSocket
 from actors.runtime.actor_metrics import ActorMetrics
@@ -24,7 +24,7 @@ from protocol.messages.membership import MemberView
 from protocol.messages.peer import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader, is_from_joining_node
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.urls import parse_listen_url, parse_url
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 
 NEW, OLD = MemberId(7), MemberId(1)
 

@@ -3,7 +3,7 @@
 import pytest
 from lease_world import ELECTION_TIMEOUT_MS, LeaseWorld
 
-from actors.applier.lease_expiry import ENTRIES_PER_SECOND, HEAP_SLACK, LEASES_PER_SLICE
+from actors.applier.lease_expiry_and_checkpoints import ENTRIES_PER_SECOND, HEAP_SLACK, LEASES_PER_SLICE
 from config.cluster_settings import LeasesConfig
 from protocol.log_entries.lease_upkeep import UPKEEP_ITEMS_MAX
 from protocol.types import Millis, Term

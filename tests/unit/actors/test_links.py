@@ -13,9 +13,9 @@ import zmq
 from clusters import free_ports, wait_until
 from zmq_sockets import WAIT_MS, Context, arrives
 
-from actors.links import links as links_module
+from actors.links import local_and_peer_links as links_module
 from actors.links import pyzmq_sockets
-from actors.links.links import (
+from actors.links.local_and_peer_links import (
     PACKET_BYTES_MAX,
     RELAYED_BYTES_MAX,
     LinkBroken,

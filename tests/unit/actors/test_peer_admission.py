@@ -32,7 +32,7 @@ from protocol.types import (
 from raft import invariants
 from raft.core import TERM_STEP_MAX, Raft
 from raft.membership.configuration import Configuration, MemberRecord
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 
 
 def raft_of(driver: RaftDriver) -> Raft:

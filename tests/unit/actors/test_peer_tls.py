@@ -12,7 +12,7 @@ import pytest
 from certificate_files import CertificateFiles
 from clusters import free_ports, wait_until
 
-from actors.links.links import PeerLinks, PeerListener
+from actors.links.local_and_peer_links import PeerLinks, PeerListener
 from actors.links.pull_socket import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls import peer_handshake_thread
@@ -20,7 +20,7 @@ from actors.tls.peer_address_check import names_host
 from actors.tls.peer_tls import PeerTls
 from actors.tls.peer_tls_socket import TlsSocket
 from actors.tls.x509_builder import issue
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.tls_and_curve_settings import PeerTlsConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId

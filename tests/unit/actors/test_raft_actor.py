@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 import pytest
 
 from actors.raft.raft_actor import REPLAY_LOG_INTERVAL_MS, Phase, RaftActor
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from config.cluster_settings import RaftConfig
 from protocol import codec

@@ -7,7 +7,7 @@ import pytest
 from test_applier import GATEWAY, MEMBER, Node, range_of, sent, stage_snapshot
 from test_raft_actor import N2, N3, RaftDriver
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.message import LocalMessage

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from actors.snapshots.snapshot_receiver import SENDER_TIMEOUT_MS, SnapshotReceiver
 from actors.snapshots.snapshot_sender import CHUNK_BYTES, PROGRESS_TIMEOUT_MS, WINDOW_CHUNKS, SnapshotSender

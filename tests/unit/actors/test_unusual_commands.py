@@ -10,10 +10,10 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
 from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Halt, RunInBackground, Send
 from config.cluster_settings import ClusterConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.messages.applier_gateway import CommandsApplied, ReadsServed
 from protocol.messages.raft_applier import ApplyEntries, OpenStore, OwnLeadershipChanged, ServeReads
@@ -31,7 +31,7 @@ from protocol.types import (
     StoreId,
     Term,
 )
-from storage.snapshots.snapshot_buckets import etcd_buckets
+from storage.snapshots.snapshot_file_contents import etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 

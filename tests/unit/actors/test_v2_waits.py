@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from actors.applier import v2_waits
-from actors.applier.v2_waits import V2Waits
+from actors.applier import v2_wait_matching
+from actors.applier.v2_wait_matching import V2Waits
 from protocol.log_entries.v2_command import V2Action, V2Command
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.protobuf.rpc_pb2 import PutRequest, RequestOp, TxnRequest
@@ -52,7 +52,7 @@ class WaitingClients:
 @pytest.fixture(params=[1, 1000])
 def clients(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> WaitingClients:
     """The waits with slices of one row, and with large ones."""
-    monkeypatch.setattr(v2_waits, "SLICE_ROWS", request.param)
+    monkeypatch.setattr(v2_wait_matching, "SLICE_ROWS", request.param)
     return WaitingClients()
 
 
@@ -97,7 +97,7 @@ def test_event_is_compared_with_groups_of_waits(clients: WaitingClients, monkeyp
         clients.begin(number, ("/", "/a", f"/a/{number}")[number % 3])
         clients.begin(1000 + number, "/a", 10_000 + number, recursive=True)
     assert clients.answered() == []
-    monkeypatch.setattr(v2_waits, "concerns", count)
+    monkeypatch.setattr(v2_wait_matching, "concerns", count)
     for _ in range(5):
         clients.driver.put(b"/a/b/c")
         assert clients.answered() == []
@@ -113,7 +113,7 @@ def test_event_over_the_limit_for_messages_ends_the_wait(
     clients: WaitingClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The gateway would end if it got such a message."""
-    monkeypatch.setattr(v2_waits, "EVENT_BYTES_MAX", 1000)
+    monkeypatch.setattr(v2_wait_matching, "EVENT_BYTES_MAX", 1000)
     clients.begin(1, "/a")
     clients.driver.put(b"/a", b"v" * 2000)
     assert clients.answered() == [(1, 0)]

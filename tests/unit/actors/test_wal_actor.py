@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import DialPeer, Effect, Halt, Send, SendPeer, UpdatePeers
 from actors.wal.wal_actor import RECOVERED_BYTES_MAX, WalActor
 from config.cluster_settings import StorageConfig

@@ -7,7 +7,7 @@ import pytest
 
 from actors.supervisor import hang_detection
 from actors.supervisor.hang_detection import REPORT_INTERVAL_S, Activity, Watchdog, activity_of
-from actors.supervisor.progress import Progress
+from actors.supervisor.progress_counters import Progress
 
 TIMEOUT_S = 10.0
 STEP_S = 0.5

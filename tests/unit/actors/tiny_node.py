@@ -12,11 +12,11 @@ import sys
 import time
 from pathlib import Path
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_loop import HELPERS
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Send, SpawnHelper
-from actors.runtime.logs import configure_logs
+from actors.runtime.log_format_and_output import configure_logs
 from actors.runtime.process_entry_points import RESTART_GROUP, ProcessContext, Role, run_actor_loop
 from actors.supervisor.supervisor import Supervisor
 from config.cluster_settings import ClusterConfig

@@ -4,7 +4,7 @@ from google.protobuf.message import Message
 
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.verdict.history import History, Outcome, Record
+from testing.chaos.verdict.call_records import History, Outcome, Record
 
 
 class MadeUpHistory:

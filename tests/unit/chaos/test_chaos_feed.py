@@ -12,14 +12,14 @@ from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.all_keys_watcher import FeedLog, FeedWatcher
 from testing.chaos.clients.requests import delete, get, put
-from testing.chaos.verdict.linearizability import (
+from testing.chaos.verdict.checker_input import (
     CROSS_CHECKED_MAX,
     beginning,
     checker_history,
     cross_check,
     linearizability,
 )
-from testing.checker.history import Outcome
+from testing.checker.history_file import Outcome
 from testing.checker.revision_feed import Feed
 
 DEADLINE_S = 30.0

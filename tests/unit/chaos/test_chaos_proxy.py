@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 
 pytestmark = pytest.mark.processes
 WAIT_S = 60.0

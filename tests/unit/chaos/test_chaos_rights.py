@@ -2,8 +2,8 @@
 
 import pytest
 
-from testing.chaos.verdict.history import FOREVER_US
-from testing.chaos.verdict.permissions import Attempt, Change, KeyPermission
+from testing.chaos.verdict.call_records import FOREVER_US
+from testing.chaos.verdict.permission_checks import Attempt, Change, KeyPermission
 
 
 def permission(granted: tuple[int, int], revoked: tuple[int, int] = (FOREVER_US, FOREVER_US)) -> KeyPermission:

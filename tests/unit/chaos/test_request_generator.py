@@ -9,10 +9,16 @@ from google.protobuf.message import Message
 from actors.gateway.rpc_table import METHODS
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.api import RPCS
-from testing.chaos.random_requests.comparison import shorten
-from testing.chaos.random_requests.generator import INITIAL_MEMBERS, ROOT, RequestGenerator, Step, with_member_ids
-from testing.chaos.random_requests.survival import ENDED
+from testing.chaos.random_requests.comparison_with_etcd import shorten
+from testing.chaos.random_requests.requests_to_all_rpcs import (
+    INITIAL_MEMBERS,
+    ROOT,
+    RequestGenerator,
+    Step,
+    with_member_ids,
+)
+from testing.chaos.random_requests.rpc_list import RPCS
+from testing.chaos.random_requests.survival_under_kills import ENDED
 
 STEPS = 3_000
 

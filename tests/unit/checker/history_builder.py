@@ -18,9 +18,9 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from testing.checker.history import History, Operation, answered, lost, refused
+from testing.checker.history_file import History, Operation, answered, lost, refused
 from testing.checker.linearization_search import SearchOutcome, SearchVerdict, find_linearization
-from testing.checker.operations import problem_of
+from testing.checker.search_items import problem_of
 
 
 def pair(key: str, value: str, mod: int, *, create: int = 0, version: int = 1) -> KeyValue:

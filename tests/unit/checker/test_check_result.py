@@ -9,10 +9,10 @@ from history_builder import HistoryBuilder, pair
 
 from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import CompactionRequest
-from testing.checker.history import History, Operation, Outcome
-from testing.checker.history_page import OPERATIONS_MAX, render_page
+from testing.checker.entry_point import CheckResult, check_linearizability
+from testing.checker.history_file import History, Operation, Outcome
+from testing.checker.html_diagram import OPERATIONS_MAX, render_page
 from testing.checker.linearization_search import SearchOutcome
-from testing.checker.verdict import CheckResult, check_linearizability
 
 
 def busy_history_builder() -> HistoryBuilder:

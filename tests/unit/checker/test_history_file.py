@@ -6,7 +6,7 @@ import pytest
 
 from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeRequest
-from testing.checker.history import (
+from testing.checker.history_file import (
     History,
     InvalidHistory,
     Operation,

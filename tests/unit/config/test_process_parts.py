@@ -15,7 +15,7 @@ import pytest
 import structlog
 from clusters import wait_until
 
-from actors.runtime.logs import configure_logs
+from actors.runtime.log_format_and_output import configure_logs
 from actors.supervisor.data_directory import LOCK_FILE
 from actors.supervisor.previous_process import is_locked, wait_for_previous_process
 from actors.supervisor.sigstop_and_sigcont import Freezer, children_of, state_of

@@ -3,7 +3,7 @@
 import pytest
 from node_plans import LISTEN, planned, settings_of, warned
 
-from config.flags import go_values
+from config.flags import go_value_parsers
 from config.flags.command_line import CommandLineError, HelpRequested
 from protocol.errors import ConfigError
 from protocol.node_identity import cluster_id_of, member_id_of
@@ -61,14 +61,14 @@ def test_help_is_recognized_in_any_position() -> None:
 )
 def test_durations_have_gos_format(text: str, nanoseconds: int) -> None:
     """A duration has any number of parts with units."""
-    assert go_values.nanoseconds(text) == nanoseconds
+    assert go_value_parsers.nanoseconds(text) == nanoseconds
 
 
 @pytest.mark.parametrize("text", ["", "5", "1d", "s", "9" * 400 + "h", "1s 2s", "1e3s", "--1s"])
 def test_invalid_duration_is_refused(text: str) -> None:
     """A number without a unit is invalid."""
     with pytest.raises(ValueError, match=r"parse error|value out of range"):
-        go_values.nanoseconds(text)
+        go_value_parsers.nanoseconds(text)
 
 
 def test_flag_overrides_variable_with_warning() -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dashboard.health.findings import findings, full_in
-from dashboard.health.metrics_text import parse
+from dashboard.health.metrics_scraping import parse
 from dashboard.health.rates_and_latencies import WANTED, make_point, quantile
 
 BEFORE = """# HELP etcd_mvcc_put_total Puts

@@ -11,7 +11,7 @@ from clusters import ROOT, wait_until
 from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import AsyncClient
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from dashboard.raft.member_reports import reports_of_members
 from protocol.messages.gateway_raft import RaftTraced
 

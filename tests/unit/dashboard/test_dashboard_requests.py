@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dashboard.application import STATIC, build_app
+from dashboard.command_options import DashboardSettings
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
-from dashboard.settings import DashboardSettings
 from dashboard.view_table import VIEWS
 
 OWN = {"host": "127.0.0.1:2382"}

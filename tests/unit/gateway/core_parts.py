@@ -3,10 +3,10 @@
 from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.rpc_table import METHODS, Method
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from config.cluster_settings import ClusterConfig, CompactionConfig, LimitsConfig, RaftConfig, StorageConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.message import LocalMessage
 from protocol.messages import applier_gateway, gateway_raft, membership, raft_applier
 from protocol.messages.authentication import AuthChanged

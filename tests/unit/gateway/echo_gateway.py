@@ -17,20 +17,20 @@ from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credent
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules
 from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView, grpc_samples
-from actors.gateway.http.v2.v2_calls import V2Calls
-from actors.gateway.http.v2.v2_direct_api import V2DirectApi
+from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
+from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
 from actors.gateway.http1.http1_server import HttpStack
-from actors.gateway.http2.flood_limits import Http2Limits
+from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Method
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt
 from actors.tls.contexts_and_revocation_lists import ServerTls

@@ -22,7 +22,7 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
@@ -32,10 +32,10 @@ from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from actors.gateway.zmq import zmq_endpoint
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Send
 from config.cluster_settings import ClusterConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch
@@ -132,7 +132,7 @@ class MeteredGateway:
         def make_app() -> AsgiApp:
             from actors.gateway.http.http_pages import build_app
             from actors.gateway.http.json_gateway import JsonGateway
-            from actors.gateway.http.v2.v2_calls import V2Calls
+            from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
             from actors.gateway.http.v2.v2_routes import v2_routes
 
             routes = v2_routes(V2Calls(shared, lambda: False), ClusterId(1), view)

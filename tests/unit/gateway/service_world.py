@@ -9,9 +9,9 @@ from zmq_node import SingleNodeCore
 from actors.gateway.open_calls import join_body
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from config.cluster_settings import ClusterConfig, LimitsConfig, WatchConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft
 from protocol.node_identity import NodeIdentity

@@ -11,7 +11,7 @@ from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame
 
 from actors.gateway.grpc.grpc_connection import OPEN_REQUEST_BYTES
-from actors.gateway.http1.http1_socket import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Connection
+from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Connection
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService

@@ -11,9 +11,9 @@ from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.auth.password_workers import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX
 from actors.gateway.auth.simple_tokens import SimpleTokens
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.http.v2.v2_calls import VERIFY_PASSWORD
+from actors.gateway.http.v2.v2_credentials_and_calls import VERIFY_PASSWORD
 from actors.gateway.rpc_table import METHODS
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import RunInBackground
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import Identity, decode_token_assignment, decode_with_identity

@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import STREAM_METHODS
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, raft_applier

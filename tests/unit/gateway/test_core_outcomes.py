@@ -21,7 +21,7 @@ from core_parts import (
 )
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Halt
 from protocol.errors import ErrorCode
 from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft

@@ -7,10 +7,10 @@ from core_parts import mark_caught_up
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.rpc_table import METHODS, Method
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import decode_batch
 from protocol.message import LocalMessage

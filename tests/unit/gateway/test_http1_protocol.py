@@ -6,9 +6,17 @@ from typing import Any
 
 import pytest
 
+from actors.gateway.http.asgi_bodies_and_calls import (
+    BODY_PIECE_BYTES,
+    ClientDisconnected,
+    body_pieces,
+    send_body,
+    send_head,
+)
 from actors.gateway.http.asgi_over_http2 import Receive, Send
-from actors.gateway.http.http_calls import BODY_PIECE_BYTES, ClientDisconnected, body_pieces, send_body, send_head
-from actors.gateway.http1.http1_connection import (
+from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES
+from actors.gateway.http1.http1_messages import Http1Request, encode_failure
+from actors.gateway.http1.http1_parser_and_keep_alive import (
     BODY_BYTES_HIGH,
     HEAD_BYTES_MAX,
     KEEP_ALIVE_MS,
@@ -16,8 +24,6 @@ from actors.gateway.http1.http1_connection import (
     Http1Server,
     Respond,
 )
-from actors.gateway.http1.http1_messages import Http1Request, encode_failure
-from actors.gateway.http1.http1_socket import PIECE_BYTES
 
 HOST = b" HTTP/1.1\r\nhost: a\r\n"
 CHUNKED = b"transfer-encoding: chunked\r\n\r\n"

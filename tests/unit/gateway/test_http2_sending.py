@@ -5,9 +5,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.flood_limits import Http2Limits
 from actors.gateway.http2.frames import Http2ErrorCode
 from actors.gateway.http2.hpack import encode_fields
+from actors.gateway.http2.size_and_flood_limits import Http2Limits
 
 OK = encode_fields([(b":status", b"200")])
 DONE = encode_fields([(b"grpc-status", b"0")])

@@ -9,7 +9,7 @@ from google.protobuf import json_format
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, parts_of, read_message
 from actors.gateway.http.json_paths import PATHS, json_routes
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS

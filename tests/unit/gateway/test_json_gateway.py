@@ -18,7 +18,7 @@ from http2_peer import Peer, frame, get_http2, plain
 from stream_services import Echo
 
 from actors.gateway.grpc.grpc_connection import GrpcServerState
-from actors.gateway.grpc.method_counters import all_methods
+from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http import asgi_over_http2
 from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX
 from actors.gateway.http.json_gateway import JsonGateway

@@ -22,7 +22,7 @@ from core_parts import (
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.request_batcher import UNANSWERED_BATCHES_MAX
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch

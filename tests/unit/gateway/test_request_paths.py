@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.http.request_paths import with_absolute_urls, with_clean_paths
+from actors.gateway.http.path_normalization import with_absolute_urls, with_clean_paths
 
 
 def request(target: str, query: str = "") -> tuple[int, dict[bytes, bytes]]:

@@ -5,7 +5,7 @@ import random
 import pytest
 from service_world import ServiceWorld
 
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from protocol.errors import ErrorCode
 from protocol.messages import actor_lifecycle, event_subscription, gateway_raft
 from protocol.protobuf import election_pb2 as election

@@ -8,10 +8,10 @@ from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.open_calls import join_body
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import METHODS, WATCH
-from actors.gateway.siblings import barriers
+from actors.gateway.siblings import read_order_barriers
 from actors.gateway.siblings.shared_limits import share_of_one_gateway
 from actors.gateway.siblings.shared_tokens import SHARE_DELAY_MS, SharedTokens
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from config.cluster_settings import ClusterConfig, CompactionConfig
 from protocol.errors import ErrorCode
@@ -121,13 +121,13 @@ def test_messages_at_a_barrier_continue_in_slices_and_have_a_limit() -> None:
     """The stream over the limit ends."""
     core = serving_core()
     core.streams.open(1, WATCH, StreamHead(), NOW)
-    for _ in range(barriers.CONTINUED_PER_TURN_MAX + 1):
+    for _ in range(read_order_barriers.CONTINUED_PER_TURN_MAX + 1):
         core.streams.message(1, b"", NOW)
     core.handle(BarrierPassed(number=barrier_number(core, "applier")), Source("applier"), NOW)
     assert core.deadline == 0
     core.wake(NOW)
     assert core.deadline is None
-    for _ in range(barriers.WAITING_BYTES_MAX // 2**20 + 1):
+    for _ in range(read_order_barriers.WAITING_BYTES_MAX // 2**20 + 1):
         core.streams.message(1, bytes(2**20), NOW)
     assert core.streams.take(core.streams.dirty[0])[1] == ErrorCode.TOO_MANY_REQUESTS
     core.handle(BarrierPassed(number=barrier_number(core, "applier")), Source("applier"), NOW)

@@ -9,7 +9,7 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.maintenance.snapshot_save_service import BLOB_BYTES, PIECE_BYTES, STREAMS_MAX
 from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
 from actors.gateway.rpc_table import SNAPSHOT
-from actors.runtime.actor import Source
+from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.message import LocalMessage

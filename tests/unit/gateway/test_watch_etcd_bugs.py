@@ -11,7 +11,7 @@ from protocol import codec
 from protocol.messages.event_subscription import EventsApplied
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.mvcc import event_history
+from storage.mvcc import watch_event_history
 
 
 @pytest.fixture(name="world")
@@ -28,7 +28,7 @@ def mains(client: WatchClient, watch_id: int = 0) -> list[int]:
 def test_17529_watchers_of_a_slow_stream_lose_no_events(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of 300 watchers gets all events, or is cancelled by the compaction."""
     monkeypatch.setattr(open_streams, "HIGH_WATER_BYTES", 4000)
-    monkeypatch.setattr(event_history, "HISTORY_BYTES_MAX", 2000)
+    monkeypatch.setattr(watch_event_history, "HISTORY_BYTES_MAX", 2000)
     client, other = world.connect(), world.connect()
     for _ in range(300):
         world.watch(client, b"k", prev_kv=True)
@@ -171,7 +171,7 @@ def test_watchers_that_resume_together_share_reads_of_the_log(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """1,000 watchers need a few slices, and all get their events."""
-    monkeypatch.setattr(event_history, "HISTORY_ROWS_MAX", 100)
+    monkeypatch.setattr(watch_event_history, "HISTORY_ROWS_MAX", 100)
     for number in range(200):
         world.put(b"%d" % (number % 50))
     client = world.connect()

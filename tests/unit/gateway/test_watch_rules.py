@@ -9,7 +9,7 @@ from protocol.errors import ErrorCode
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
-from storage.mvcc import event_history
+from storage.mvcc import watch_event_history
 
 ONLY_DELETES = [rpc.WatchCreateRequest.NOPUT]
 ONLY_PUTS = [rpc.WatchCreateRequest.NODELETE]
@@ -435,7 +435,7 @@ def test_watcher_gets_an_event_from_a_revision_larger_than_a_slice(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first slices have no event for it."""
-    monkeypatch.setattr(event_history, "HISTORY_ROWS_MAX", 2)
+    monkeypatch.setattr(watch_event_history, "HISTORY_ROWS_MAX", 2)
     operations = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"%d" % number)) for number in range(9)]
     world.do(rpc.TxnRequest(success=operations))
     client = watching(world, b"7", start_revision=2)

@@ -19,7 +19,7 @@ from protocol.messages import event_subscription
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, Revision, Term
-from storage.mvcc.response_bytes import header_bytes
+from storage.mvcc.response_encoding import header_bytes
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

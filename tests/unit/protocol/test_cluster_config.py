@@ -9,8 +9,8 @@ from pydantic import BaseModel
 
 from config.cipher_suites import OPENSSL_SUITES
 from config.cluster_settings import ClusterConfig
-from config.dashboard_section import DashboardConfig
-from config.node_settings import NodeConfig
+from config.dashboard_settings import DashboardConfig
+from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
 from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError

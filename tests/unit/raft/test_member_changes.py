@@ -9,7 +9,7 @@ from protocol.messages.peer import ConfirmMembership, ForwardMemberChange, Forwa
 from protocol.types import Index, MemberId, Millis, Term
 from raft.membership.configuration import Configuration
 from raft.membership.membership_change_queue import CHANGES_WAITING_MAX, MembershipChangeResult
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
 
 N4, N5, N6 = MemberId(4), MemberId(5), MemberId(6)

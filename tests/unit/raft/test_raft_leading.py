@@ -6,7 +6,7 @@ from protocol.messages.peer import AppendEntries, Heartbeat, HeartbeatReply
 from protocol.types import Index, LogPosition, MemberId, Millis, Term
 from raft.follower_progress import Progress, ProgressState
 from raft.log import log_cuts
-from raft.role_changes import Role
+from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)

@@ -15,8 +15,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, MemberSnapshot, SnapshotFile, V2Request
 from protocol.types import EntryKind, Index, LeaseId, LogPosition, MemberId, Term
 from storage.etcd_log.etcd_members import EtcdMembers, read_snapshot
+from storage.etcd_log.etcd_request_translation import LogTranslation
 from storage.etcd_log.etcd_wal import EtcdLog, LogFile
-from storage.etcd_log.logged_requests import LogTranslation
 from storage.mvcc.record_format import LeaseRecord, lease_key, pack_lease
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

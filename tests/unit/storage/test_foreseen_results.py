@@ -11,7 +11,7 @@ from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import EntryKind, Incarnation, Revision, Term
 from storage.mvcc.early_put_replies import can_reply_early, early_put_results
-from storage.mvcc.response_bytes import header_prefix
+from storage.mvcc.response_encoding import header_prefix
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER
 
 

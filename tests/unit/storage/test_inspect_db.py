@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 from config.cluster_settings import StorageConfig
 from storage.engine.rocksdb_engine import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
-from tools.inspect.store import app, shown
+from tools.inspect.show_store import app, shown
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeResponse, ResponseHeader
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
 from storage.mvcc import record_format
-from storage.mvcc.response_bytes import (
+from storage.mvcc.response_encoding import (
     header_bytes,
     inner_header_bytes,
     key_value_frame,

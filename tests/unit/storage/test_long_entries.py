@@ -17,8 +17,8 @@ from storage.engine.progress_reports import PROGRESS_ROWS
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.key_writer import DELETION_BYTES
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.txns.txn import RANGES_SECONDS_MAX
 from storage.mvcc.txns.txn_compares import SCANNED_PAIRS_MIN
+from storage.mvcc.txns.txn_execution import RANGES_SECONDS_MAX
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER

@@ -32,18 +32,18 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import EntryKind, Incarnation, Index, LeaseId
-from storage.engine.engine import Engine
+from storage.engine.engine_interface import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES
-from storage.mvcc.reads.read_requests import ReadJob, advance_read, begin_read
+from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.mvcc.record_format import KV, LOG, LOG_END, log_key
-from storage.v2 import v2_listing
+from storage.v2 import v2_reads
 from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from storage.v2.v2_json import event_json
-from storage.v2.v2_nodes import find_node, parent_of
-from storage.v2.v2_records import (
+from storage.v2.v2_node_lookup import find_node, parent_of
+from storage.v2.v2_record_format import (
     DIRECTORY,
     EVENT,
     EVENT_END,
@@ -247,7 +247,7 @@ def test_listing_shows_one_state_while_entries_are_applied(
     driver: V2Driver, monkeypatch: pytest.MonkeyPatch, recursive: bool
 ) -> None:
     """A long read runs in slices. Its response is that of its first slice."""
-    monkeypatch.setattr(v2_listing, "SLICE_ROWS", 1)
+    monkeypatch.setattr(v2_reads, "SLICE_ROWS", 1)
     for number in range(5):
         driver.change(SET, f"/d/file{number}", "1")
         driver.change(SET, f"/d/directory{number}", directory=True)

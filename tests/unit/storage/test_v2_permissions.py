@@ -10,7 +10,7 @@ from protocol.log_entries.caller_identity import V2_GUEST, Identity
 from protocol.log_entries.command_batch import ReadKind
 from protocol.log_entries.v2_command import V2Action, V2Command, V2Read
 from storage.auth.range_permissions import PermittedRanges
-from storage.key_ranges import prefix_end
+from storage.key_range_index import prefix_end
 from storage.mvcc.record_format import KV, KV_END, request_bounds
 
 OK, DENIED = ErrorCode.OK, ErrorCode.PERMISSION_DENIED

@@ -6,7 +6,7 @@ import pytest
 
 from protocol.errors import Corruption, StartRefused
 from protocol.types import Entry, HardState, Index, LogMark, MemberId, Term
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 OWNER = WalOwner(1, 2, 3)

@@ -11,7 +11,7 @@ import pytest
 
 from actors.supervisor.supervisor_link import SupervisorLink
 from config.cluster_settings import ClusterConfig
-from config.node_settings import NodeConfig
+from config.node_addresses_and_directories import NodeConfig
 from tools.demo.breakable_links import BreakableConnection, LinkSwitches
 from tools.demo.controlled_launcher import ControlledLauncher
 from tools.launch import EXIT_REFUSED

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from protocol.types import Entry, HardState, Index, LogMark, MemberId, Term
 from storage.engine.posix_disk import PosixDisk
-from storage.wal.write_ahead_log import Wal, WalOwner
+from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from tools.inspect.__main__ import app
 
 

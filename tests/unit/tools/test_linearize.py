@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from testing.checker.history import History, Operation, Outcome, write_history
+from testing.checker.history_file import History, Operation, Outcome, write_history
 from tools.linearize import app
 
 

@@ -23,7 +23,7 @@ from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import KV, KV_END, STATE_KEY, unpack_state, value_of
 from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.v2.v2_nodes import find_node
+from storage.v2.v2_node_lookup import find_node
 from tools.takeover import new_directory
 from tools.takeover.__main__ import app
 from tools.takeover.etcd_directory import locked

@@ -6,9 +6,9 @@ import urllib.request
 from contextlib import suppress
 from typing import Final
 
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from tools.bench.actd_and_etcd_clusters import START_TIMEOUT_S, Target
 from tools.bench.clients.grpc_load import BenchFailed
-from tools.bench.targets import START_TIMEOUT_S, Target
 
 TOKEN: Final = "bench"  # noqa: S105 - `go_client/kubernetes_loads.go` sends it
 

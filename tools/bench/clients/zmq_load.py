@@ -15,8 +15,8 @@ import uvloop
 
 from actd import AsyncClient
 from tools.bench.clients.grpc_load import sequence_of_keys
+from tools.bench.load_runners import KEY, KEYS_VARIED, VALUE_BYTES
 from tools.bench.load_table import Case
-from tools.bench.loads import KEY, KEYS_VARIED, VALUE_BYTES
 
 
 async def worker(client: AsyncClient, case: Case, count: int, keys: Iterator[bytes], latencies: list[float]) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 
 import typer
 
-from actors.runtime.free_memory import BEATS_BEFORE_FIRST_TRIM
+from actors.runtime.memory_trimming import BEATS_BEFORE_FIRST_TRIM
 from storage.snapshots.snapshot_directories import STORE_DIR
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth import store_steps, watch_steps

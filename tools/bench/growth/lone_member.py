@@ -15,10 +15,10 @@ import psutil
 from actors.supervisor.child_process import die_with_parent
 from actors.supervisor.sigstop_and_sigcont import state_of
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.shared_machine import free_ports
+from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from tools.bench.actd_and_etcd_clusters import cpu_seconds
 from tools.bench.clients.grpc_load import BenchFailed, unary
-from tools.bench.loads import RANGE_PATH
-from tools.bench.targets import cpu_seconds
+from tools.bench.load_runners import RANGE_PATH
 
 START_TIMEOUT_S: Final = 600.0
 POLL_S: Final = 0.01

@@ -26,7 +26,7 @@ from storage.mvcc.record_format import (
     pack_trailer,
     unpack_state,
 )
-from storage.mvcc.response_bytes import key_value_frame, mod_revision_field, value_and_lease_fields, varint
+from storage.mvcc.response_encoding import key_value_frame, mod_revision_field, value_and_lease_fields, varint
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth.store_steps import KEY, RANDOM_BYTES, TXN_PUTS, Shape
 

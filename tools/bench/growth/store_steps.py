@@ -14,7 +14,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth.lone_member import MIB, LoneMember
-from tools.bench.loads import PUT_PATH, RANGE_PATH
+from tools.bench.load_runners import PUT_PATH, RANGE_PATH
 
 Results = dict[str, float]
 

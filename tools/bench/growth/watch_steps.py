@@ -13,7 +13,7 @@ from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.clients.watching_clients import WatchConnection
 from tools.bench.growth.lone_member import LoneMember
 from tools.bench.growth.store_steps import KEY, REQUESTS, Results, latency_ms, metric
-from tools.bench.loads import PUT_PATH
+from tools.bench.load_runners import PUT_PATH
 
 CONNECTION_WATCHES: Final = 1000
 """Their requests fit into the first flow-control window of HTTP/2, which `WatchConnection` does not check."""

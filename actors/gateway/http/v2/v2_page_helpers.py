@@ -11,9 +11,9 @@ from starlette.responses import PlainTextResponse, Response
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError
+from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected, read_body
 from actors.gateway.http.asgi_over_http2 import Receive, Send
-from actors.gateway.http.http_calls import ClientDisconnected, read_body
-from actors.gateway.http.v2.v2_calls import CallRefused, V2Calls, v2_method
+from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls, v2_method
 from actors.gateway.rpc_table import Route
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind

@@ -6,9 +6,9 @@ from starlette.routing import Route
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
-from actors.gateway.http.v2.v2_calls import V2Calls
+from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
 from actors.gateway.http.v2.v2_index_page import serve_index
-from actors.gateway.http.v2.v2_keys_api import V2KeysApi
+from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
 from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
 from actors.gateway.http.v2.v2_member_pages import serve_machines, serve_members
 from actors.gateway.http.v2.v2_page_helpers import V2Page

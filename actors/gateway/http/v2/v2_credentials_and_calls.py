@@ -1,0 +1,129 @@
+"""Calls of the gateway's core for the v2 API, with the credentials of HTTP requests.
+
+A request is authenticated by a name and password (basic authentication), else by the client's certificate. Without
+them it has the rights of the role `guest`.
+"""
+
+from base64 import b64decode
+from binascii import Error as Base64Error
+from collections.abc import Callable
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.identity_from_credentials import RequiredAccess
+from actors.gateway.grpc.grpc_connection import GrpcServerState
+from actors.gateway.http.asgi_bodies_and_calls import call_core
+from actors.gateway.http.asgi_over_http2 import COMMON_NAME, Receive
+from actors.gateway.open_calls import join_body
+from actors.gateway.rpc_table import METHODS, Method, Route, RoutingDecision
+from protocol.errors import ErrorCode
+from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.protobuf import rpc_pb2 as rpc
+
+_BASIC: Final = b"basic "
+_NUMBER: Final = 90
+"""The number of all methods of the v2 API, which the ZeroMQ protocol does not have."""
+
+
+def v2_method(
+    name: str,
+    route: Route,
+    kind: CommandKind | ReadKind,
+    access: RequiredAccess = RequiredAccess.STORE,
+    *,
+    quota: bool = False,
+) -> Method:
+    """Return a method for `V2Calls.call`."""
+    decision = RoutingDecision(ErrorCode.OK, route, int(kind), quota=quota)
+    return Method(_NUMBER, "v2", name, lambda _body, _operations_max: decision, access)
+
+
+VERIFY_PASSWORD: Final = v2_method(
+    "verify a password", Route.AUTHENTICATION, ReadKind.CREDENTIALS, RequiredAccess.NOTHING
+)
+
+
+class CallRefused(Exception):
+    """A call has failed with `code`."""
+
+    def __init__(self, code: int) -> None:
+        super().__init__(ErrorCode(code).name)
+        self.code = ErrorCode(code)
+
+    @property
+    def is_unauthorized(self) -> bool:
+        """Whether the request lacks valid credentials or rights."""
+        return self.code in _UNAUTHORIZED
+
+
+_UNAUTHORIZED: Final = (
+    ErrorCode.USER_EMPTY,
+    ErrorCode.USER_NOT_FOUND,
+    ErrorCode.AUTH_FAILED,
+    ErrorCode.PERMISSION_DENIED,
+    ErrorCode.NO_PASSWORD_USER,
+)
+
+
+class V2Calls:
+    """Makes calls for requests of the v2 API."""
+
+    def __init__(self, shared: GrpcServerState, must_authorize: Callable[[], bool], key_space: str = "") -> None:
+        """`shared` has the calls and the limits of the port; `must_authorize`: as in `Authorization`."""
+        self.key_space = key_space.encode()
+        """What the keys of v3 have before the path of a v2 node; normally nothing."""
+        self.shared = shared
+        self.must_authorize = must_authorize
+
+    async def authenticate(self, scope: Any, receive: Receive) -> Credentials:
+        """Return the verified credentials of a request.
+
+        Raises:
+            CallRefused: authentication is enabled, and the name or password is wrong.
+        """
+        field = dict(reversed(scope["headers"])).get(b"authorization", b"")
+        if not field:
+            return certificate_credentials(scope.get(COMMON_NAME, ""))
+        name, password = _name_and_password(field)
+        request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
+        try:
+            await self.call(VERIFY_PASSWORD, request, NO_CREDENTIALS, receive)
+        except CallRefused as refused:
+            if refused.code == ErrorCode.AUTH_NOT_ENABLED:
+                return NO_CREDENTIALS
+            raise
+        return Credentials(common_name=name)
+
+    async def call(self, method: Method, message: bytes, credentials: Credentials, receive: Receive) -> bytes:
+        """Return the response of a call.
+
+        Raises:
+            CallRefused: the call has failed.
+            ClientDisconnected: the client has disconnected, and the call is cancelled.
+        """
+        code, body = await call_core(self.shared.calls, method, message, None, credentials, receive)
+        if code:
+            raise CallRefused(code)
+        return join_body(body)
+
+    async def call_v3(self, path: str, request: Message, credentials: Credentials, receive: Receive) -> bytes:
+        """Return the response of the v3 RPC with this gRPC path; raises as `call`."""
+        return await self.call(METHODS[path.encode()], request.SerializeToString(), credentials, receive)
+
+
+def certificate_credentials(common_name: str) -> Credentials:
+    """Return the credentials of a request without a password; `common_name` is empty without a client certificate."""
+    return Credentials(common_name=common_name) if common_name else NO_CREDENTIALS
+
+
+def _name_and_password(field: bytes) -> tuple[str, str]:
+    """Return what an Authorization field has, or empty strings if it is malformed; no user has an empty name."""
+    if field[: len(_BASIC)].lower() != _BASIC:
+        return "", ""
+    try:
+        name, colon, password = b64decode(field[len(_BASIC) :], validate=True).decode().partition(":")
+    except (Base64Error, ValueError):
+        return "", ""
+    return (name, password) if colon else ("", "")

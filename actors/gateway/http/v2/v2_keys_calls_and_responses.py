@@ -1,0 +1,70 @@
+"""The call of the store for a request to `/v2/keys`, and the response for the result of this call."""
+
+from typing import Final
+
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, v2_method
+from actors.gateway.http.v2.v2_keys_parameters import V2Request, V2Wait
+from actors.gateway.http1.http1_messages import Fields
+from actors.gateway.rpc_table import Method, Route
+from protocol.errors import WIRE_ERRORS
+from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.log_entries.v2_command import V2_REMOVALS, V2Command, encode_v2_command, encode_v2_read
+from protocol.v2_errors import V2Error, V2ErrorCode
+from storage.v2.v2_dispatch import V2Response, unpack_v2_response
+from storage.v2.v2_json import error_json, without_nodes
+
+_WRITE: Final = v2_method("write", Route.COMMAND, CommandKind.V2, quota=True)
+_DELETE: Final = v2_method("delete", Route.COMMAND, CommandKind.V2)
+_READ: Final = v2_method("read", Route.LINEARIZABLE, ReadKind.V2)
+_READ_LOCAL: Final = v2_method("read", Route.LOCAL, ReadKind.V2)
+
+
+def store_call(request: V2Request) -> tuple[Method, bytes]:
+    """Return the method and the message for a read or a write."""
+    content = request.content
+    assert not isinstance(content, V2Wait), "a wait is a stream"
+    if isinstance(content, V2Command):
+        return _DELETE if content.action in V2_REMOVALS else _WRITE, encode_v2_command(content)
+    return _READ if request.linearizable else _READ_LOCAL, encode_v2_read(content)
+
+
+def is_write_of_guest(request: V2Request, credentials: Credentials) -> bool:
+    """Return whether the store must permit the request before it is proposed, if authentication is enabled.
+
+    The store would refuse the command as well, but anybody could fill the log of every node.
+    """
+    return credentials is NO_CREDENTIALS and isinstance(request.content, V2Command)
+
+
+def store_response(data: bytes, omit_nodes: bool) -> V2Response:
+    """Return the response for the result of a successful call."""
+    response = unpack_v2_response(data)
+    if omit_nodes and response.http_status < 300:
+        return response._replace(text=without_nodes(response.text))
+    return response
+
+
+def error_response(error: V2Error) -> V2Response:
+    """Return the response to a request that has not reached the store."""
+    return V2Response(error.http_status, 0, 0, 0, error_json(error, 0))
+
+
+def refusal_response(refused: CallRefused) -> V2Response:
+    """Return the response for an error of the node."""
+    if refused.is_unauthorized:
+        return error_response(V2Error(V2ErrorCode.UNAUTHORIZED, b"Insufficient credentials"))
+    return error_response(V2Error(V2ErrorCode.RAFT_INTERNAL_ERROR, WIRE_ERRORS[refused.code].text.encode()))
+
+
+def response_fields(cluster_id: bytes, response: V2Response) -> Fields:
+    """Return the header fields of a response, without its length. `cluster_id` is in hexadecimal."""
+    fields = [
+        (b"content-type", b"application/json"),
+        (b"x-etcd-cluster-id", cluster_id),
+        (b"x-etcd-index", b"%d" % response.etcd_index),
+    ]
+    if response.http_status < 300:
+        fields.append((b"x-raft-index", b"%d" % response.raft_index))
+        fields.append((b"x-raft-term", b"%d" % response.raft_term))
+    return fields

@@ -1,0 +1,323 @@
+"""The requests of one HTTP/1.1 connection: httptools parses them, and they are served one after the other.
+
+A request goes to the `DirectApi` if that takes it, else to the ASGI application. Decision 0031 has the reasons.
+
+Invariants:
+* the parser's callbacks only collect requests; these are started after the parser has returned;
+* no request is started while the client does not read;
+* nothing is read while a second request waits, or while `BODY_BYTES_HIGH` of a body wait for the application;
+* at most `HEAD_BYTES_MAX` and one piece are read without progress: a head, trailers, or the line before a chunk.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol
+
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
+
+from actors.gateway.http.asgi_bodies_and_calls import BODY_PIECE_BYTES, send_body, send_head
+from actors.gateway.http.asgi_over_http2 import AsgiApp, Receive, Send
+from actors.gateway.http1.asgi_over_http1 import AsgiExchange
+from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_failure, encode_response, fields_bytes
+
+HEAD_BYTES_MAX: Final = 64 * 1024
+"""The size limit of the request line and header fields of one request."""
+BODY_BYTES_HIGH: Final = 64 * 1024
+KEEP_ALIVE_MS: Final = 75_000
+"""The time after which a connection without a request is closed; longer than usual scrape intervals."""
+_NO_PARSER: Final = HttpRequestParser(None)
+
+Respond = Callable[[int, Fields, bytes], None]
+"""Receives the status, the header fields and the body of a response."""
+
+
+class DirectApi(Protocol):
+    """Serves frequent requests with callbacks, which cost much less than a task of the ASGI application."""
+
+    def wants(self, request: Http1Request) -> bool:
+        """Return whether `begin` is to get the request when its body is complete."""
+        ...
+
+    def begin(self, request: Http1Request, secure: bool, common_name: str, respond: Respond) -> int:
+        """Begin a call and return its id, or return 0 to leave the request to the application.
+
+        `respond` is called once, and not within this call.
+        """
+        ...
+
+    def cancel(self, call_id: int) -> None:
+        """Forget a call: its client has disconnected."""
+        ...
+
+
+class Http1Server:
+    """What the connections of a port share."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, direct: DirectApi | None) -> None:
+        self.loop = loop
+        self.direct = direct
+        self.connections: set[Any] = set()
+        """Their protocols, also those of WebSockets."""
+        self.tasks: set[asyncio.Task[None]] = set()
+
+
+class Http1Protocol:
+    """An asyncio protocol. It has no base class, so that it can be compiled."""
+
+    def __init__(
+        self,
+        server: Http1Server,
+        transport: asyncio.Transport,
+        app: AsgiApp,
+        common_name: str,
+        open_websocket: Callable[[bytes], None],
+    ) -> None:
+        """`open_websocket` takes over the transport; it gets the head of the request."""
+        self.transport = transport
+        self.has_request = False
+        self._server = server
+        self._app = app
+        self._common_name = common_name
+        self._open_websocket = open_websocket
+        self._secure = bool(transport.get_extra_info("sslcontext"))
+        self._target = b""
+        self._fields: Fields = []
+        self._bytes_without_progress = 0
+        self._receiving: Http1Request | None = None
+        """The request whose body is incomplete."""
+        self._requests: list[Http1Request] = []
+        """The requests without a complete response. Only the first can be started."""
+        self._exchange: AsgiExchange | None = None
+        self._call_id = 0
+        self._ignores_input = False
+        self._reading_paused = False
+        self._writing_paused = False
+        self._was_active = True
+        self._active_at = 0
+        self._parser = _NO_PARSER
+        server.connections.add(self)
+
+    # --- from the socket --------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        """Parse a piece of the input, and start the next request."""
+        self._bytes_without_progress += len(data)
+        while data and not self._ignores_input:
+            if self._parser is _NO_PARSER:
+                self._parser = HttpRequestParser(self)
+            try:
+                self._parser.feed_data(data)
+                data = b""
+            except HttpParserUpgrade as upgrade:
+                data = self._after_upgrade(data[upgrade.args[0] :])
+            except HttpParserError:
+                self._refuse_input()
+        if self._bytes_without_progress > HEAD_BYTES_MAX and not self._ignores_input:
+            self._refuse_input()
+        if self._exchange is not None:
+            self._exchange.changed.set()
+        self._advance()
+
+    def eof_received(self) -> None:
+        """Let the transport close."""
+
+    def pause_writing(self) -> None:
+        """Stop the responses: the client does not read."""
+        self._writing_paused = True
+        if self._exchange is not None:
+            self._exchange.writable.clear()
+
+    def resume_writing(self) -> None:
+        """Continue the responses."""
+        self._writing_paused = False
+        if self._exchange is not None:
+            self._exchange.writable.set()
+        self._advance()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End the request that is being served."""
+        direct = self._server.direct
+        if self._call_id and direct is not None:
+            direct.cancel(self._call_id)
+        if self._exchange is not None:
+            self._exchange.end()
+        self._leave()
+
+    def _leave(self) -> None:
+        """Drop the buffers, and the references that form cycles."""
+        self._server.connections.discard(self)
+        self._ignores_input = True
+        self._parser = _NO_PARSER
+        self._exchange = self._receiving = None
+        self._requests, self._fields = [], []
+
+    # --- from the parser --------------------------------------------------------------------------
+
+    def on_url(self, url: bytes) -> None:
+        """Collect a part of the target."""
+        self._target += url
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """Collect a header field; trailers are ignored."""
+        if self._receiving is None:
+            self._fields.append((name.lower(), value.rstrip(b" \t")))
+
+    def on_headers_complete(self) -> None:
+        """Queue the request."""
+        parser = self._parser
+        version = parser.get_http_version()
+        keep_alive = version == "1.1" and parser.should_keep_alive()
+        request = Http1Request(parser.get_method(), self._target, version, self._fields, keep_alive)
+        if not request.is_valid:
+            raise ValueError("invalid request")  # The parser raises `HttpParserError` for it.
+        self._target, self._fields = b"", []
+        self._bytes_without_progress = 0
+        self._receiving = request
+        self._requests.append(request)
+        self.has_request = True
+
+    def on_body(self, body: bytes) -> None:
+        """Collect a part of the body, unless the response is already sent."""
+        request = self._receiving
+        self._bytes_without_progress = 0
+        if request is not None and not request.is_answered:
+            request.body += body
+
+    def on_message_complete(self) -> None:
+        """Note the end of the body."""
+        request = self._receiving
+        self._receiving = None
+        if request is not None:
+            request.is_complete = True
+
+    def _after_upgrade(self, rest: bytes) -> bytes:
+        """Return what to parse after a request for another protocol, at whose head the parser has stopped."""
+        request = self._requests[-1]
+        request.is_websocket = request.named.get(b"upgrade", b"").lower() == b"websocket"
+        if request.is_websocket or request.method == b"CONNECT":
+            request.keep_alive = False
+            self._ignores_input = True
+            return b""
+        # Java's client and `curl --http2` offer HTTP/2. The parser reads their bodies only without this offer.
+        self._requests.pop()
+        self._parser = _NO_PARSER
+        return request.head(without_field=b"upgrade") + rest
+
+    def _refuse_input(self) -> None:
+        """Read no more requests. Those before the invalid one get their responses."""
+        self._ignores_input = True
+        request = self._receiving
+        if request is None:
+            return
+        exchange = self._exchange
+        if request.is_answered:
+            self.transport.close()
+        elif request is not self._requests[0] or exchange is None:
+            self._requests.pop()
+        else:
+            if not exchange.has_sent_head:
+                self.transport.write(encode_failure(400))
+            exchange.end()
+            self.transport.close()
+
+    # --- requests and responses -------------------------------------------------------------------
+
+    def _advance(self) -> None:
+        """Start the first request if that is possible, and read only while there is room."""
+        requests = self._requests
+        if self._exchange is None and not self._call_id and not self._writing_paused:
+            if requests and not self.transport.is_closing():
+                self._start(requests[0])
+            elif self._ignores_input:
+                self.transport.write(encode_failure(400))
+                self.transport.close()
+        self._update_reading()
+
+    def _update_reading(self) -> None:
+        requests = self._requests
+        pause = len(requests) > 1 or (len(requests) == 1 and len(requests[0].body) > BODY_BYTES_HIGH)
+        if pause != self._reading_paused:
+            self._reading_paused = pause
+            if pause:
+                self.transport.pause_reading()
+            else:
+                self.transport.resume_reading()
+
+    def _start(self, request: Http1Request) -> None:
+        if request.is_websocket:
+            self._leave()
+            self._update_reading()
+            self._open_websocket(request.head())
+            return
+        direct = self._server.direct
+        if direct is not None and len(request.body) <= BODY_BYTES_HIGH and direct.wants(request):
+            if not request.is_complete:
+                return
+            self._call_id = direct.begin(request, self._secure, self._common_name, self._respond)
+        if not self._call_id:
+            self._run(request, self._app)
+
+    def _run(self, request: Http1Request, app: AsgiApp) -> None:
+        self._exchange = exchange = AsgiExchange(request, self.transport, self._update_reading, self._on_answered)
+        if self._writing_paused:
+            exchange.writable.clear()
+        task = self._server.loop.create_task(exchange.run(app, "https" if self._secure else "http"))
+        self._server.tasks.add(task)
+        task.add_done_callback(self._server.tasks.discard)
+
+    def _respond(self, status: int, fields: Fields, body: bytes) -> None:
+        """Send the response of the `DirectApi`; a large one in pieces."""
+        request = self._requests[0]
+        self._call_id = 0
+        if len(body) > BODY_PIECE_BYTES:
+            self._run(request, partial(_send_response, status, fields, body))
+            return
+        self.transport.write(
+            encode_response(status, fields, b"" if request.method == b"HEAD" else body, request.keep_alive)
+        )
+        self._on_answered()
+
+    def _on_answered(self) -> None:
+        request = self._requests.pop(0)
+        request.is_answered = self._was_active = True
+        request.body = b""
+        self._exchange = None
+        if not request.keep_alive:
+            self.transport.close()
+        elif self._requests or self._ignores_input or self._reading_paused:
+            self._advance()
+
+    # --- for the port -----------------------------------------------------------------------------
+
+    @property
+    def buffered_bytes(self) -> int:
+        """About how much memory its requests use."""
+        size = self._bytes_without_progress + fields_bytes(self._fields)
+        for request in self._requests:
+            size += request.memory_bytes
+        return size
+
+    def close_if_idle(self, now: int) -> None:
+        """Close the connection if it has served no request for `KEEP_ALIVE_MS`; called every few seconds.
+
+        A request with another one behind it does not count: the socket is not read then, so its end would be missed.
+        """
+        is_serving = (self._exchange is not None or self._call_id != 0) and len(self._requests) == 1
+        if self._was_active or is_serving or self._writing_paused:
+            self._was_active = False
+            self._active_at = now
+        elif now - self._active_at > KEEP_ALIVE_MS:
+            self.transport.close()
+
+    def shutdown(self) -> None:
+        """Close the connection now if it is idle, else after the response."""
+        if self._requests:
+            self._requests[0].keep_alive = False
+        else:
+            self.transport.close()
+
+
+async def _send_response(status: int, fields: Fields, body: bytes, _scope: Any, _receive: Receive, send: Send) -> None:
+    await send_head(send, status, fields)
+    await send_body(send, body)

@@ -1,0 +1,270 @@
+"""Serves reads by their `ReadKind`: immediately if they are short, in slices if they are long.
+
+A read that does not end in its first slice becomes a `ReadJob`, which the caller advances between other work.
+Invariant: the first slice fixes the state that a job reads; `compaction_max` says which compactions would damage it.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import google_crc32c
+from google.protobuf.message import DecodeError
+
+from protocol.errors import ClientError, ErrorCode
+from protocol.log_entries.caller_identity import NO_IDENTITY, Identity, decode_with_identity
+from protocol.log_entries.command_batch import ReadKind
+from protocol.protobuf.rpc_pb2 import (
+    AlarmRequest,
+    AlarmResponse,
+    DowngradeRequest,
+    HashKVRequest,
+    HashRequest,
+    HashResponse,
+    LeaseLeasesResponse,
+    LeaseStatus,
+    RangeRequest,
+    TxnRequest,
+)
+from protocol.types import LeaseId
+from storage.auth.auth_dispatch import AUTH_READS, credentials, users_and_roles
+from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
+from storage.cluster_state.hash_kv import compacted_changes, hash_before_compaction_slices, hash_slices
+from storage.cluster_state.lease_store import leases_from
+from storage.engine.duration_metrics import HASH, HASH_REVISION
+from storage.mvcc.apply_commands import Result
+from storage.mvcc.mvcc_store import MvccStore
+from storage.mvcc.reads.range_read import SLICE_ROWS, Slices, View, check_revision, range_slices, single_response
+from storage.mvcc.reads.range_stream_page import page_slices
+from storage.mvcc.reads.status_response import StatusFields, status_body
+from storage.mvcc.record_format import ATTACHMENT, ATTACHMENT_END, KV, LEASE, LEASE_END, ROLE, ROLE_END, USER, USER_END
+from storage.mvcc.response_encoding import varint
+from storage.mvcc.txns.txn_execution import read_only_slices
+from storage.v2.v2_reads import v2_response_slices
+
+_ANY_COMPACTION: Final = 1 << 62
+_NO_COMPACTION: Final = -1
+_COMMON_TABLES: Final = (
+    (ATTACHMENT, ATTACHMENT_END),
+    (LEASE, LEASE_END),
+    (ROLE, ROLE_END),
+    (USER, USER_END),
+    (ALARM_PREFIX, ALARM_END),
+)
+_SERIALIZABLE: Final = b"\x38\x01"
+_PERMISSIONS: Final = (
+    ReadKind.PERMIT_ROOT,
+    ReadKind.PERMIT_RANGE,
+    ReadKind.PERMIT_V2_WAIT,
+    ReadKind.PERMIT_V2_COMMAND,
+)
+"""Reads that only ask for a permission, which is checked before."""
+
+
+class ReadJob(NamedTuple):
+    """A read in progress. No compaction above revision `compaction_max` can write while it runs."""
+
+    slices: Slices
+    compaction_max: int
+    piece: bytes | None
+    """First piece of a large response, if the first slice has yielded one."""
+    deferred: bool = False
+    """True for a defragmentation, which the applier does and answers."""
+
+
+def begin_read(
+    store: MvccStore,
+    kind: int,
+    body: bytes,
+    header: bytes,
+    status: StatusFields,
+    identity: Identity = NO_IDENTITY,
+) -> Result | ReadJob:
+    """Serve a read, or return a job that continues it. Checks no permissions; see `begin_authorized_read`."""
+    if kind == ReadKind.RANGE:
+        key = plain_key(body)
+        if key:
+            return 0, single_response(store.engine.get(KV + key), header)
+    try:
+        if kind == ReadKind.BARRIER:
+            return 0, b""
+        if kind == ReadKind.STATUS:
+            return 0, status_body(store, header, status)
+        if kind == ReadKind.ALARMS:
+            alarms = store.alarms.listed(AlarmRequest.FromString(body).alarm)
+            return 0, header + AlarmResponse(alarms=alarms).SerializeToString()
+        if kind == ReadKind.DOWNGRADE_VALIDATE:
+            return 0, header + store.downgrade.validate(DowngradeRequest.FromString(body).version)
+        if kind == ReadKind.DEFRAGMENT:
+            return ReadJob(_no_slices(), _ANY_COMPACTION, None, deferred=True)
+        show = AUTH_READS.get(kind)
+        if show is not None:
+            return 0, header + show(store.auth, body)
+        if kind == ReadKind.CREDENTIALS:
+            return 0, credentials(store.auth, body)
+        if kind == ReadKind.USERS_AND_ROLES:
+            return 0, users_and_roles(store.auth)
+        if kind in _PERMISSIONS:
+            return 0, b""
+        if kind == ReadKind.AS_USER:
+            return begin_read(store, *decode_with_identity(body)[1:], header, status)
+        slices, compaction_max = _slices(store, kind, body, header, identity)
+        try:
+            piece = next(slices)
+        except StopIteration as stop:
+            return 0, stop.value
+        return ReadJob(slices, compaction_max, piece)
+    except ClientError as error:
+        return int(error.code), b""
+    except DecodeError:
+        return int(ErrorCode.MALFORMED), b""
+
+
+def begin_authorized_read(
+    store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
+) -> Result | ReadJob:
+    """Serve a read like `begin_read`, after a check of the user's current permissions."""
+    identity = NO_IDENTITY
+    if kind == ReadKind.AS_USER:
+        identity, kind, body = decode_with_identity(body)
+    try:
+        store.permissions.check_read(identity, kind, body, store.engine)
+    except ClientError as error:
+        return int(error.code), b""
+    except DecodeError:
+        return int(ErrorCode.MALFORMED), b""
+    return begin_read(store, kind, body, header, status, identity)
+
+
+def begin_corrupt_store_read(
+    store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
+) -> Result | ReadJob:
+    """Serve a read of a store with a CORRUPT alarm: refuse to return its pairs."""
+    asked = decode_with_identity(body).kind if kind == ReadKind.AS_USER else kind
+    if asked in (ReadKind.RANGE, ReadKind.TXN, ReadKind.RANGE_PAGE, ReadKind.V2):
+        return int(ErrorCode.CORRUPT), b""
+    return choose_begin_read(store, is_corrupt=False)(store, kind, body, header, status)
+
+
+def choose_begin_read(store: MvccStore, *, is_corrupt: bool) -> Callable[..., Result | ReadJob]:
+    """Return the function that starts reads in the store's current state."""
+    if is_corrupt:
+        return begin_corrupt_store_read
+    return begin_authorized_read if store.auth.enabled else begin_read
+
+
+def _no_slices() -> Slices:
+    yield from ()
+    return b""
+
+
+def plain_key(body: bytes) -> bytes:
+    """Return the key of a RangeRequest for one key of at most 127 bytes without other options than `serializable`, else
+    b"".
+
+    This is the most frequent request. To parse it would cost as much as the read.
+    """
+    size = len(body)
+    if size < 3 or body[0] != 0x0A:
+        return b""
+    length = body[1]
+    if length > 127:
+        return b""
+    if size == length + 2:
+        return body[2:]
+    return body[2:-2] if size == length + 4 and body[-2:] == _SERIALIZABLE else b""
+
+
+def advance_read(job: ReadJob) -> Result | bytes | None:
+    """Run one more slice; return the next piece of a large response, or the result after the last slice.
+
+    The result's body follows the pieces. A read that has returned a piece no longer fails.
+    """
+    try:
+        return next(job.slices)
+    except StopIteration as stop:
+        return 0, stop.value
+    except ClientError as error:
+        return int(error.code), b""
+
+
+def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: Identity) -> tuple[Slices, int]:
+    """Return the sliced form of a read and the highest revision to which the store can be compacted while it runs."""
+    if kind == ReadKind.HASH:
+        return _hash(store, HashRequest.FromString(body), header), _NO_COMPACTION
+    if kind == ReadKind.HASH_KV:
+        return _hash_kv(store, HashKVRequest.FromString(body), header), _NO_COMPACTION
+    if kind == ReadKind.V2:
+        return v2_response_slices(store, body), _NO_COMPACTION
+    if kind == ReadKind.LEASES:
+        return _leases(store, header, identity), _ANY_COMPACTION
+    view = View(store.engine, store.keys, store.revision, store.compacted, store.max_response_bytes)
+    if kind == ReadKind.RANGE:
+        request = RangeRequest.FromString(body)
+        at_old = 0 < request.revision < store.revision
+        return range_slices(request, view, header), request.revision if at_old else _ANY_COMPACTION
+    if kind == ReadKind.RANGE_PAGE:
+        request = RangeRequest.FromString(body)
+        at_old = 0 < request.revision < store.revision
+        return page_slices(request, view, header), request.revision if at_old else _ANY_COMPACTION
+    if kind == ReadKind.TXN:
+        txn = TxnRequest.FromString(body)
+        return read_only_slices(txn, view, header), store.compacted
+    raise ClientError(ErrorCode.UNIMPLEMENTED)
+
+
+def _leases(store: MvccStore, header: bytes, identity: Identity) -> Slices:
+    """List all leases, on the leader in the order of their expiry, elsewhere by id.
+
+    With authentication, the user must be able to read all keys attached to them.
+    """
+    found: list[LeaseId] = []
+    after = b""
+    while True:
+        slice_, after = leases_from(store.engine, after, SLICE_ROWS)
+        found += [lease for lease, _ in slice_]
+        if store.auth.enabled:
+            for lease, _ in slice_:
+                store.permissions.require_read_attached(identity, store.engine, lease)
+        if not after:
+            break
+        yield None
+    found.sort(key=store.leases.order)
+    body = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease) for lease in found]).SerializeToString()
+    if len(body) > store.max_response_bytes:
+        raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
+    return header + body
+
+
+def _hash(store: MvccStore, _request: HashRequest, header: bytes) -> Slices:
+    """Hash all data that members have in common: history, pairs, leases, users, roles and alarms."""
+    timings = store.engine.timings
+    began = timings.clock()
+    crc = yield from hash_slices(store.engine, store.revision, store.compacted, SLICE_ROWS)
+    for start, end in _COMMON_TABLES:
+        for walked, row in enumerate(store.engine.scan(start, end), start=1):
+            crc = int(google_crc32c.extend(crc, b"".join(row)))
+            if walked % SLICE_ROWS == 0:
+                yield None
+    timings.note(HASH, timings.clock() - began)
+    return header + HashResponse(hash=crc).SerializeToString()
+
+
+def _hash_kv(store: MvccStore, request: HashKVRequest, header: bytes) -> Slices:
+    check_revision(request.revision, store.revision, store.compacted)
+    timings = store.engine.timings
+    began = timings.clock()
+    revision = request.revision if request.revision > 0 else store.revision
+    compacted = store.compacted
+    changes = compacted_changes(store.engine, compacted) if 0 < request.revision == compacted else None
+    if changes is None:
+        crc = yield from hash_slices(store.engine, revision, compacted, SLICE_ROWS)
+    else:
+        not_walked = store.cursor if store.compacting else compacted + 1
+        crc = yield from hash_before_compaction_slices(store.engine, changes, not_walked, SLICE_ROWS)
+        compacted = changes.previous
+    timings.note(HASH_REVISION, timings.clock() - began)
+    parts = [header]
+    for tag, value in ((b"\x10", crc), (b"\x18", compacted), (b"\x20", revision)):
+        if value:
+            parts.append(tag + varint(value))
+    return b"".join(parts)

@@ -1,0 +1,104 @@
+"""Finds v2 nodes among the keys of v3.
+
+A path is a directory if it has a row in the `d` table, otherwise a file if it is a key, otherwise a directory if keys
+begin with it and a slash. So neither a key nor a directory of a v2 client disappears because a v3 client writes a key
+with the same path, above or below it.
+"""
+
+from typing import NamedTuple
+
+from protocol.v2_errors import V2Error, V2ErrorCode
+from storage.mvcc.record_format import KV, create_revision_and_version, trailer, value_of
+from storage.mvcc.unwritten_changes import Reader
+from storage.v2.v2_index import index_of
+from storage.v2.v2_record_format import directory_key, event_key, range_below, unpack_directory, unpack_event
+
+
+class Node(NamedTuple):
+    """A file or directory as v2 clients see it."""
+
+    path: bytes
+    value: bytes | None
+    """None for a directory, and for a file in the event that deletes it."""
+    is_directory: bool
+    modified: int
+    created: int
+    expires_ns: int = 0
+
+
+def is_root(path: bytes) -> bool:
+    """Return whether `path` is the top directory of a key space; only this one ends with a slash."""
+    return path[-1:] == b"/"
+
+
+def parent_of(path: bytes) -> bytes:
+    """Return the path of the directory that contains `path`."""
+    end = path.rindex(b"/")
+    return path[:end] if b"/" in path[:end] else path[: end + 1]
+
+
+def path_in_space(path: bytes) -> bytes:
+    """Return the path that v2 clients see: it begins after the name of the key space."""
+    return path[path.index(b"/") :]
+
+
+def path_error(code: V2ErrorCode, path: bytes) -> V2Error:
+    """Return an error that names a path."""
+    return V2Error(code, path_in_space(path))
+
+
+def find_node(reader: Reader, path: bytes) -> Node | None:
+    """Return the node at `path`, or None."""
+    if is_root(path):
+        return Node(path, None, True, 0, 0)
+    data = reader.get(directory_key(path))
+    if data is not None:
+        return directory_node(path, data)
+    record = reader.get(KV + path)
+    if record is not None:
+        return file_node(reader, path, record)
+    for _, record in reader.scan(*range_below(KV, path)):
+        return implied_directory(path, record)
+    return None
+
+
+def need_node(reader: Reader, path: bytes) -> Node:
+    """Return the node at `path`.
+
+    Raises:
+        V2Error: there is none. It names the first part of the path that is missing, or is a file.
+    """
+    node = find_node(reader, path)
+    if node is not None:
+        return node
+    end = path.index(b"/")
+    while (end := path.find(b"/", end + 1)) > 0:
+        above = find_node(reader, path[:end])
+        if above is None:
+            raise path_error(V2ErrorCode.KEY_NOT_FOUND, path[:end])
+        if not above.is_directory:
+            raise path_error(V2ErrorCode.NOT_A_DIRECTORY, path[:end])
+    raise path_error(V2ErrorCode.KEY_NOT_FOUND, path)
+
+
+def directory_node(path: bytes, data: bytes) -> Node:
+    """Return the directory with the row `data` in the `d` table. Its `modifiedIndex` never changes, as in etcd."""
+    record = unpack_directory(data)
+    return Node(path, None, True, record.created, record.created, record.expires_ns)
+
+
+def implied_directory(path: bytes, record: bytes) -> Node:
+    """Return a directory that exists only because of the keys below it; `record` is the first one's."""
+    created = index_of(create_revision_and_version(record)[0], 0)
+    return Node(path, None, True, created, created)
+
+
+def file_node(reader: Reader, path: bytes, record: bytes) -> Node:
+    """Return the file whose version is `record`. If v2 wrote nothing about it, it was set, so it is new."""
+    version = trailer(record)
+    index = index_of(version.main, version.sub)
+    data = reader.get(event_key(version.main)) if not version.sub else None
+    if data is None:
+        return Node(path, value_of(record), False, index, index)
+    event = unpack_event(data)
+    return Node(path, value_of(record), False, index, event.created, event.expires_ns)

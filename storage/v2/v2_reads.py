@@ -1,0 +1,186 @@
+"""Reads of v2 nodes: a file, or a directory with the nodes in it.
+
+Nodes whose name begins with an underscore are hidden: only a request for their own path shows them. Keys with an empty
+path part, `.` or `..`, or with too many parts, are not listed, because no v2 request can name them.
+Invariants: one level of a directory is listed without reading all keys of the levels below it. A read shows the store
+as of its first slice.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Final, Protocol
+
+from protocol.errors import ClientError, ErrorCode
+from protocol.log_entries.v2_command import PATH_PARTS_MAX, V2Read, decode_v2_read
+from protocol.types import Index, Term
+from protocol.v2_errors import V2Error
+from storage.engine.engine_interface import Engine
+from storage.mvcc.reads.range_read import SLICE_ROWS, Slices
+from storage.mvcc.record_format import KV
+from storage.v2.v2_dispatch import V2Commands, pack_v2_response
+from storage.v2.v2_json import error_json, file_json, read_pieces
+from storage.v2.v2_node_lookup import Node, directory_node, file_node, implied_directory, need_node, parent_of
+from storage.v2.v2_record_format import DIRECTORY, range_below
+
+NODE_JSON_BYTES_MIN: Final = 60
+"""The JSON of a node without its path and value. It limits the memory of listings of small nodes."""
+_UNREACHABLE: Final = (b"", b".", b"..")
+
+
+class StoreView(Protocol):
+    """What a read needs of the store."""
+
+    engine: Engine
+    applied: Index
+    term: Term
+    revision: int
+    max_response_bytes: int
+    v2: V2Commands
+
+
+def v2_response_slices(store: StoreView, body: bytes) -> Slices:
+    """Serve the body of a V2 read in slices; return a complete `V2Response`."""
+    engine, entry, term, v2 = store.engine, store.applied, store.term, store.v2
+    index = v2.newest_index(store.revision)
+    read = decode_v2_read(body)
+    try:
+        node = need_node(engine, read.path)
+    except V2Error as error:
+        v2.count_read(recursive=read.recursive, failed=True)
+        return pack_v2_response(error.http_status, index, entry, term, error_json(error, index))
+    if node.is_directory:
+        text = yield from _listing_slices(engine, node, read, store.max_response_bytes)
+    else:
+        text = file_json(node, read.now_ns)
+    v2.count_read(recursive=read.recursive, failed=False)
+    return pack_v2_response(200, index, entry, term, text)
+
+
+def _listing_slices(engine: Engine, node: Node, read: V2Read, response_bytes_max: int) -> Slices:
+    """Serve a read of the directory `node` in slices; return the JSON text.
+
+    Raises:
+        ClientError: the response exceeds `response_bytes_max`.
+    """
+    below: list[Node] = []
+    size = 0
+    found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
+    for rows, child in enumerate(found, start=1):
+        if child is not None:
+            below.append(child)
+            size += NODE_JSON_BYTES_MIN + len(child.path) + len(child.value or b"")
+        if size > response_bytes_max:
+            raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
+        if rows % SLICE_ROWS == 0:
+            yield None
+    below.sort(key=_place_in_tree, reverse=True)
+    pieces: list[bytes] = []
+    size = 0
+    for piece in read_pieces(node, below, read.now_ns):
+        pieces.append(piece)
+        size += len(piece)
+        if size > response_bytes_max:
+            raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
+        if len(pieces) % SLICE_ROWS == 0:
+            yield None
+    return b"".join(pieces)
+
+
+def _place_in_tree(node: Node) -> bytes:
+    """Return a sort key that puts each directory directly before its own nodes."""
+    return node.path.replace(b"\0", b"\0\1").replace(b"/", b"\0\0")
+
+
+def _first_level(engine: Engine, path: bytes) -> Iterator[Node | None]:
+    """Yield the visible nodes of a directory, in any order, and None for each row that adds none."""
+    if path.count(b"/") == PATH_PARTS_MAX:
+        return  # It has only keys of v3 that v2 cannot name.
+    begin = path.rstrip(b"/") + b"/"
+    # Both see the store as of now; other entries are applied between the slices of a read.
+    directories, keys = _names(engine, DIRECTORY, path), _names(engine, KV, path)
+    found: set[bytes] = set()
+    for name, data, is_above in directories:
+        # A directory's own row is before those below it.
+        if is_above or not _is_visible(name):
+            yield None
+            continue
+        found.add(name)
+        yield directory_node(begin + name, data)
+    for name, record, is_above in keys:
+        # A key sorts before all keys below it, so a file is found before a directory of the same name.
+        if name in found or not _is_visible(name):
+            yield None
+            continue
+        found.add(name)
+        child = begin + name
+        yield implied_directory(child, record) if is_above else file_node(engine, child, record)
+
+
+def _names(engine: Engine, table: bytes, path: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
+    """Return the names directly below `path` in a table whose keys are paths, each with a row and whether the row is
+    that of a lower level. A name can occur with both.
+    """
+    begin, end = range_below(table, path)
+    return _names_from(engine.seeker(end), begin)
+
+
+def _names_from(
+    first_from: Callable[[bytes], tuple[bytes, bytes] | None], begin: bytes
+) -> Iterator[tuple[bytes, bytes, bool]]:
+    row = first_from(begin)
+    while row is not None:
+        key, data = row
+        name, slash, _ = key[len(begin) :].partition(b"/")
+        yield name, data, bool(slash)
+        row = first_from(begin + name + b"0" if slash else key + b"\0")
+
+
+def _all_below(engine: Engine, path: bytes) -> Iterator[Node | None]:
+    """Yield all visible nodes below a directory, in any order, and None for each row that adds none."""
+    size = len(path.rstrip(b"/")) + 1
+    # Both scans see the store as of now; other entries are applied between the slices of a read.
+    directory_rows, pairs = engine.scan(*range_below(DIRECTORY, path)), engine.scan(*range_below(KV, path))
+    directories = {path}
+    files: set[bytes] = set()
+    for key, data in directory_rows:
+        child = key[1:]
+        if _visible_part(child, size) == child:
+            directories.add(child)
+            yield directory_node(child, data)
+        else:
+            yield None
+    for key, record in pairs:
+        child = key[1:]
+        visible = _visible_part(child, size)
+        if child in directories:
+            yield None
+            continue
+        implied = []
+        above = parent_of(child) if visible == child else visible
+        while above not in directories and above not in files:
+            implied.append(above)
+            above = parent_of(above)
+        if above in files:
+            yield None  # Only its own path shows a key below a file.
+            continue
+        directories.update(implied)
+        for directory in implied:
+            yield implied_directory(directory, record)
+        if visible == child:
+            files.add(child)
+            yield file_node(engine, child, record)
+        else:
+            yield None
+
+
+def _visible_part(path: bytes, size: int) -> bytes:
+    """Return the longest beginning of `path` whose parts are visible; those in its first `size` bytes always are."""
+    end = size - 1
+    for number, name in enumerate(path[size:].split(b"/", PATH_PARTS_MAX), start=path.count(b"/", 0, size)):
+        if number > PATH_PARTS_MAX or not _is_visible(name):
+            return path[:end] if b"/" in path[:end] else path[:size]
+        end += 1 + len(name)
+    return path
+
+
+def _is_visible(name: bytes) -> bool:
+    return name not in _UNREACHABLE and not name.startswith(b"_")

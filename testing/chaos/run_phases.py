@@ -1,0 +1,390 @@
+"""Run one chaos test: start a cluster and clients, inject the planned faults, heal, and check the history.
+
+Safety is checked from the history alone. Liveness deadlines use a clock that excludes pauses of the host.
+Invariant: no process that a run starts outlives the run.
+"""
+
+import contextlib
+import heapq
+import random
+import re
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from protocol.protobuf import rpc_pb2 as rpc
+from testing.chaos.clients.all_keys_watcher import FeedWatcher
+from testing.chaos.clients.recording_client import ChaosClient, repeat
+from testing.chaos.clients.transports_and_timeouts import GrpcTransport, Transport, ZmqTransport, call_once
+from testing.chaos.cluster.actd_and_etcd_clusters import Target, await_leader, make_target
+from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
+from testing.chaos.cluster.host_pauses import HostPauseMonitor
+from testing.chaos.faults.disk_and_clock_faults import ClockJump
+from testing.chaos.faults.fault_interface import Fault, start_stopped_nodes
+from testing.chaos.faults.fault_table import FAULTS
+from testing.chaos.scenarios import PlannedFault, Scenario, plan_faults
+from testing.chaos.verdict.call_records import History, now_us
+from testing.chaos.verdict.checker_input import checker_history, cross_check, linearizability
+from testing.chaos.verdict.revision_checks import RevisionChecker
+from testing.chaos.workloads.leases import record_clock_jump
+from testing.chaos.workloads.workload_interface import Workload
+from testing.chaos.workloads.workload_table import ACTD_WORKLOADS, WORKLOADS
+from testing.checker.entry_point import CheckResult
+from testing.checker.revision_feed import Feed
+
+START_S: Final = 60.0
+HEAL_S: Final = 60.0
+"""Time in which a healed cluster must serve on every node and have equal stores."""
+COMPACTION_INTERVAL_S: Final = 0.7
+REVISIONS_KEPT: Final = 300
+ATTEMPTS_MAX: Final = 30
+"""Attempts of a call after the healing."""
+OK_CALLS_MIN: Final = 50
+"""A run with fewer successful calls fails: it proves nothing."""
+_BROKEN_INVARIANT: Final = re.compile(r"InvariantViolation|AssertionError|Corruption")
+"""Texts that no injected fault is allowed to cause: they report a bug of actd or changed bytes on the disk."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The parameters of a run.
+
+    Args:
+        seconds: duration of the fault injection.
+        transport: the transport of all clients but one; "" distributes the clients evenly over all transports.
+        calls_per_s: approximate limit for all clients together; 0 means no limit.
+    """
+
+    scenario: Scenario
+    seed: int
+    seconds: float
+    target: str = "actd"
+    clients: int = 4
+    transport: str = ""
+    calls_per_s: float = 0.0
+
+
+@dataclass(frozen=True)
+class Event:
+    """An event of the run, on the history's clock."""
+
+    at_us: int
+    text: str
+    kind: str
+    """"begin" and "end" of a fault, else "note"."""
+    fault: str = ""
+
+
+@dataclass
+class RunVerdict:
+    """The result of a run."""
+
+    settings: Settings
+    history: History
+    events: list[Event] = field(default_factory=list)
+    safety: list[str] = field(default_factory=list)
+    liveness: list[str] = field(default_factory=list)
+    host_pauses: list[tuple[float, float]] = field(default_factory=list)
+    logs: dict[str, str] = field(default_factory=dict)
+    faults: Counter[str] = field(default_factory=Counter)
+    check_result: CheckResult | None = None
+    """The result of the linearizability check."""
+    check_duration_s: float = 0.0
+    feed: Feed | None = None
+    """The changes of every revision, from a watcher of all keys; None if the watcher missed a revision."""
+    feed_status: str = "none"
+    """The state of that watcher, as text for the report."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether the run found no fault."""
+        return not self.safety and not self.liveness
+
+    def outcomes(self) -> Counter[str]:
+        """Count the calls by transport and outcome, for example `grpc ok`."""
+        return Counter(f"{record.transport} {record.outcome}" for record in self.history.records)
+
+
+def run(settings: Settings, directory: Path, print_line: Callable[[str], None] = lambda _line: None) -> RunVerdict:
+    """Run once in `directory` and return the verdict.
+
+    Args:
+        print_line: receives one line of text for each event.
+
+    Raises:
+        TargetFailed: the cluster did not start.
+    """
+    with cluster_slot(), HostPauseMonitor() as watch:
+        scenario = settings.scenario
+        target = make_target(
+            settings.target, directory, scenario.nodes, settings.seed, scenario.settings, scenario.gateways
+        )
+        try:
+            if scenario.small_disks:
+                target.mount_small_disks()
+            target.start()
+            await_leader(target, START_S)
+            verdict = _Run(settings, target, watch, print_line).run()
+            verdict.logs = target.logs()
+        finally:
+            target.close()
+    verdict.safety += _broken_invariants(verdict.logs)
+    verdict.host_pauses = list(watch.host_pauses)
+    return verdict
+
+
+def _broken_invariants(logs: dict[str, str]) -> list[str]:
+    faults = []
+    for name, text in logs.items():
+        lines = [line for line in text.splitlines() if _BROKEN_INVARIANT.search(line)]
+        if lines:
+            faults.append(f"{name}: a process reported a broken invariant: {lines[0][:500]}")
+    return faults
+
+
+class _Run:
+    """One run on a started cluster."""
+
+    def __init__(
+        self, settings: Settings, target: Target, watch: HostPauseMonitor, print_line: Callable[[str], None]
+    ) -> None:
+        self._settings = settings
+        self._target = target
+        self._watch = watch
+        self._print_line = print_line
+        self._history = History()
+        self._verdict = RunVerdict(settings, self._history)
+        self._stopping = threading.Event()
+        self._workloads: list[Workload] = [
+            WORKLOADS[name]()
+            for name in settings.scenario.workloads
+            if target.kind == "actd" or name not in ACTD_WORKLOADS
+        ]
+        self._client_errors: list[str] = []
+        endpoints = [target.grpc(name) for name in target.names]
+        self._feed = FeedWatcher(endpoints, lambda: self._history.newest_revision)
+
+    def run(self) -> RunVerdict:
+        """Run the load with faults, compare the stores, and check the history."""
+        with self._clients() as clients:
+            self._feed.start()
+            try:
+                self._load(clients)
+                self._compare_stores()
+                self._await_feed()
+            finally:
+                self._verdict.feed = self._feed.stop()
+        self._check_history()
+        return self._verdict
+
+    def _load(self, clients: list[ChaosClient]) -> None:
+        """Run the clients until the faults are over and the cluster is healed; then read the final state."""
+        for workload in self._workloads:
+            workload.prepare(clients[0])
+        threads = [threading.Thread(target=self._run_client, args=(client,)) for client in clients]
+        if self._settings.scenario.has_compaction:
+            threads.append(threading.Thread(target=self._compact))
+        for thread in threads:
+            thread.start()
+        try:
+            self._inject_faults()
+            self._heal()
+        finally:
+            self._stopping.set()
+            for thread in threads:
+                thread.join()
+        for workload in self._workloads:
+            workload.conclude(clients[0])
+
+    def _await_feed(self) -> None:
+        """Wait until the watcher of all keys has received every acknowledged revision."""
+        until = self._watch.running_s() + HEAL_S
+        while not self._feed.caught_up():
+            if self._watch.running_s() > until:
+                self._verdict.liveness.append(f"a watcher of all keys missed revisions after {HEAL_S:.0f} s")
+                return
+            time.sleep(0.05)
+
+    def _check_history(self) -> None:
+        """Run every check on the recorded history."""
+        self._note("checking the history")
+        verdict = self._verdict
+        verdict.feed_status = self._feed.text()
+        verdict.safety += self._feed.log.faults
+        for workload in self._workloads:
+            verdict.safety += workload.check(list(self._history.of(workload.name)))
+        verdict.safety += RevisionChecker(self._history.records).check()
+        began = time.monotonic()
+        verdict.check_result = linearizability(self._history, verdict.feed)
+        verdict.check_duration_s = time.monotonic() - began
+        if not verdict.check_result.passed:
+            verdict.safety.append(f"linearizability: {verdict.check_result.text()}")
+        if verdict.feed is not None:
+            differs = cross_check(checker_history(self._history), verdict.feed)
+            verdict.safety += [f"feed: {differs}"] if differs else []
+        verdict.safety += self._client_errors
+        good = sum(record.ok for record in self._history.records)
+        if good < OK_CALLS_MIN:
+            verdict.liveness.append(f"only {good} calls succeeded: the run proves nothing")
+
+    # --- clients -----------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _clients(self) -> Iterator[list[ChaosClient]]:
+        """Yield the clients; they use all transports, and each starts at a different node."""
+        settings = self._settings
+        transports = self._target.transports
+        main = settings.transport or transports[0]
+        pause_s = settings.clients / settings.calls_per_s if settings.calls_per_s else 0.0
+        with contextlib.ExitStack() as stack:
+            clients = []
+            for index in range(settings.clients):
+                if settings.transport:
+                    other = next((transport for transport in transports if transport != main), main)
+                    name = other if index == settings.clients - 1 else main
+                else:
+                    name = transports[index % len(transports)]
+                transport = self._transport(name, index)
+                endpoints = self._endpoints(index)
+                client = ChaosClient(index, settings.seed, transport, self._history, self._stopping, pause_s, endpoints)
+                stack.callback(client.close)
+                clients.append(client)
+            yield clients
+
+    def _transport(self, name: str, index: int) -> Transport:
+        if name == "zmq":
+            return ZmqTransport([self._target.zmq(node) for node in self._nodes_from(index)])
+        return GrpcTransport(self._endpoints(index))
+
+    def _endpoints(self, index: int) -> list[str]:
+        return [self._target.grpc(node) for node in self._nodes_from(index)]
+
+    def _nodes_from(self, index: int) -> list[str]:
+        names = self._target.names
+        return [names[(index + step) % len(names)] for step in range(len(names))]
+
+    def _run_client(self, client: ChaosClient) -> None:
+        try:
+            while not self._stopping.is_set():
+                client.rng.choice(self._workloads).step(client)
+        except Exception as error:  # noqa: BLE001 - any exception makes the run invalid
+            self._client_errors.append(f"client {client.name} crashed: {type(error).__name__}: {error}")
+
+    def _compact(self) -> None:
+        """Compact repeatedly to `REVISIONS_KEPT` revisions behind the newest one."""
+        transport = GrpcTransport([self._target.grpc(name) for name in self._target.names])
+        client = ChaosClient(-1, self._settings.seed, transport, self._history, self._stopping)
+        while not self._stopping.wait(COMPACTION_INTERVAL_S):
+            revision = self._feed.compactable(self._history.newest_revision - REVISIONS_KEPT)
+            if revision > 0:
+                client.record("compaction", rpc.CompactionRequest(revision=revision))
+        client.close()
+
+    # --- faults ------------------------------------------------------------------------------------
+
+    def _inject_faults(self) -> None:
+        """Inject the planned faults. Call this on the thread that stays alive: its child processes end with it."""
+        settings = self._settings
+        planned_faults = plan_faults(settings.scenario, self._target.kind, settings.seed, settings.seconds)
+        due: list[tuple[float, int, PlannedFault, Fault | None]] = []
+        for number, planned_fault in enumerate(planned_faults):
+            heapq.heappush(due, (planned_fault.begins_s, number, planned_fault, None))
+        began = time.monotonic()
+        while due:
+            at, number, planned_fault, fault = heapq.heappop(due)
+            self._stopping.wait(max(0.0, began + at - time.monotonic()))
+            if fault is None:
+                if self._verdict.faults and time.monotonic() > began + settings.seconds:
+                    continue  # earlier faults took longer than planned; keep the requested duration
+                fault = FAULTS[planned_fault.fault]()
+                began_us = now_us()
+                text = fault.begin(self._target, random.Random(planned_fault.seed))
+                if isinstance(fault, ClockJump):
+                    record_clock_jump(self._history, fault.lease_time_lost_ms, began_us)
+                self._event(text, "begin", planned_fault.fault)
+                self._verdict.faults[planned_fault.fault] += 1
+                heapq.heappush(due, (planned_fault.ends_s, number, planned_fault, fault))
+            else:
+                fault.end(self._target)
+                self._event(planned_fault.fault, "end", planned_fault.fault)
+        self._stopping.wait(max(0.0, began + settings.seconds - time.monotonic()))
+
+    def _event(self, text: str, kind: str, fault: str = "") -> None:
+        at_us = time.monotonic_ns() // 1000 - self._history.began_us
+        self._verdict.events.append(Event(at_us, text, kind, fault))
+        mark = {"begin": "+", "end": "-"}.get(kind, " ")
+        self._print_line(f"{at_us / 1e6:8.1f} s {mark} {text}")
+
+    def _note(self, text: str) -> None:
+        self._event(text, "note")
+
+    # --- afterwards --------------------------------------------------------------------------------
+
+    def _heal(self) -> None:
+        """End every fault; wait until each node serves a linearizable read and each client gets an answer."""
+        self._note("healing")
+        target = self._target
+        target.heal_network()
+        for name in target.names:
+            switches = target.switches(name)
+            if switches is not None:
+                switches.clear()
+        until = self._watch.running_s() + HEAL_S
+        first = len(self._history.records)
+        waiting = set(target.names)
+        while waiting and self._watch.running_s() < until:
+            start_stopped_nodes(target, target.names)
+            waiting = {name for name in waiting if call_once(target.grpc(name), rpc.RangeRequest(key=b"ready")) is None}
+        if waiting:
+            self._verdict.liveness.append(f"{sorted(waiting)} did not serve {HEAL_S:.0f} s after everything was healed")
+            return
+        silent = {f"c{index}" for index in range(self._settings.clients)}
+        while silent and self._watch.running_s() < until:
+            silent -= {record.client for record in self._history.records[first:] if record.ok}
+            self._stopping.wait(0.1)
+        if silent:
+            self._verdict.liveness.append(f"{sorted(silent)} got no answer {HEAL_S:.0f} s after everything was healed")
+            return
+        self._note("every node serves, every client gets answers")
+
+    def _compare_stores(self) -> None:
+        """Check that all members have the same store at one revision, history included."""
+        target = self._target
+        client = ChaosClient(-2, 0, GrpcTransport([target.grpc(target.names[0])]), self._history, threading.Event())
+        with contextlib.closing(client):
+            mark = repeat(lambda: client.record("end", rpc.PutRequest(key=b"end", value=b"end")), ATTEMPTS_MAX)
+        if not mark.ok:
+            self._verdict.liveness.append(f"the last write failed: {mark.error}")
+            return
+        hashes = store_hashes(target, mark.revision, self._watch.running_s)
+        if None in hashes.values() or len({found[1] for found in hashes.values() if found is not None}) > 1:
+            self._verdict.liveness.append(f"stores are at different compactions after {HEAL_S:.0f} s: {hashes}")
+        elif len(set(hashes.values())) > 1:
+            self._verdict.safety.append(f"stores differ at revision {mark.revision}: {hashes}")
+
+
+Hashes = dict[str, tuple[int, int] | None]
+
+
+def store_hashes(target: Target, revision: int, clock: Callable[[], float]) -> Hashes:
+    """Return each member's hash of its history up to a revision, and the compaction revision of the hash.
+
+    Wait up to `HEAL_S` until every member answers and all have the same compaction revision.
+    """
+    until = clock() + HEAL_S
+    while True:
+        hashes = {name: _hash(target, name, revision) for name in target.names}
+        compacted = {found[1] for found in hashes.values() if found is not None}
+        if (None not in hashes.values() and len(compacted) == 1) or clock() > until:
+            return hashes
+        time.sleep(0.2)
+
+
+def _hash(target: Target, name: str, revision: int) -> tuple[int, int] | None:
+    answer = call_once(target.grpc(name), rpc.HashKVRequest(revision=revision), 5.0)
+    assert answer is None or isinstance(answer, rpc.HashKVResponse), "HashKV returns a HashKVResponse"
+    return (answer.hash, answer.compact_revision) if answer is not None else None

@@ -1,0 +1,158 @@
+"""Fuzz target for the ZeroMQ endpoint: frames of several clients, with the real core.
+
+Checks: no frame causes an exception; every response is a valid message of the protocol; the endpoint holds no state of
+clients that are gone.
+"""
+
+from functools import cache
+from typing import Any, Final
+
+import msgpack
+
+from actors.gateway.rpc_table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
+from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
+from actors.runtime.actor_metrics import ActorMetrics
+from protocol import codec
+from protocol.message import Message
+from protocol.messages.zmq_client import (
+    CallBatch,
+    CancelCalls,
+    ClientHello,
+    EndpointMessage,
+    OpenStream,
+    RepliesTaken,
+    SendToStream,
+    StreamTaken,
+    UseToken,
+)
+from protocol.protobuf import rpc_pb2 as rpc
+from testing.fuzz.lone_gateway import CLUSTER, CONFIG, IDENTITY, LoneGateway
+from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
+
+ROUTES: Final = (b"\0a", b"\0b")
+KINDS: Final = (b"ClientHello", b"CallBatch", b"CancelCalls", b"RepliesTaken", b"OpenStream", b"SendToStream",
+                b"StreamTaken", b"UseToken")  # fmt: skip
+
+
+class _Socket:
+    """A fake ROUTER socket that records the sent frames."""
+
+    def __init__(self) -> None:
+        self.sent: list[bytes] = []
+
+    def send_multipart(self, parts: list[bytes], _flags: int) -> None:
+        """Record a frame."""
+        self.sent.append(parts[1])
+
+    def getsockopt(self, _option: int) -> int:
+        """Return 0: the socket is never readable, because the target passes the frames directly."""
+        return 0
+
+
+class _SocketlessEndpoint(ZmqEndpoint):
+    """An endpoint that receives its frames from an input instead of a socket."""
+
+    def __init__(self, lone_gateway: LoneGateway) -> None:
+        context: Any = None
+        super().__init__(lone_gateway.gateway, context, IDENTITY, CONFIG, "127.0.0.1:3", ActorMetrics())
+        self.fake_socket = _Socket()
+        socket: Any = self.fake_socket
+        self._socket = self._clients.socket = socket
+
+    def take(self, route: bytes, frame: bytes) -> None:
+        """Receive a frame of a client."""
+        self._handle_message([route, frame], 1000.0)
+
+    def forget_all(self) -> None:
+        """Disconnect all clients."""
+        for route in self._clients.routing_ids():
+            self._clients.forget(route)
+        buffered_bytes = self._clients.buffered_bytes
+        expect(buffered_bytes == 0, f"{buffered_bytes} bytes are buffered without a client")
+
+
+@cache
+def _lone_gateway() -> tuple[LoneGateway, _SocketlessEndpoint]:
+    lone_gateway = LoneGateway()
+    return lone_gateway, _SocketlessEndpoint(lone_gateway)
+
+
+def run(data: bytes) -> None:
+    """Run an input: frames, each after a byte that selects the client and two bytes with the length."""
+    lone_gateway, endpoint = _lone_gateway()
+    lone_gateway.core.reset_store()
+    endpoint.fake_socket.sent.clear()
+    fuzzed_data = FuzzedData(data)
+    while fuzzed_data:
+        choice = fuzzed_data.number(256)
+        route = ROUTES[choice & 1]
+        if choice & 0x80:
+            endpoint.take(route, codec.encode(ClientHello(protocol_version=2, client="f", cluster=CLUSTER)))
+        endpoint.take(route, fuzzed_data.take(fuzzed_data.number(1 << 16)))
+        if choice & 2:
+            lone_gateway.turn()
+    lone_gateway.turn()
+    for frame in endpoint.fake_socket.sent:
+        expect(isinstance(codec.decode(frame), EndpointMessage), "not a message of the endpoint")
+    endpoint.forget_all()
+    lone_gateway.check()
+
+
+def _input(*frames: bytes, first: int = 0x82) -> bytes:
+    return b"".join(
+        bytes((first if number == 0 else 2,)) + len(frame).to_bytes(2, "big") + frame
+        for number, frame in enumerate(frames)
+    )
+
+
+def _raw(kind: str, **fields: Any) -> bytes:
+    packed: bytes = msgpack.packb((kind, fields))
+    return packed
+
+
+def seeds() -> list[bytes]:
+    """Return every kind of message in its valid form, and with invalid values."""
+    put = rpc.PutRequest(key=b"k", value=b"v").SerializeToString()
+    watch = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")).SerializeToString()
+    calls: list[Message] = [CallBatch(calls=((number, number, 1000, put),)) for number in METHODS_BY_NUMBER]
+    streams: list[Message] = [
+        OpenStream(call_id=number, method=number, require_leader=True, messages=(watch,))
+        for number in STREAM_METHODS_BY_NUMBER
+    ]
+    talk: list[Message] = [
+        OpenStream(call_id=1, method=102, require_leader=False, messages=(watch,)),
+        CallBatch(calls=((2, 1, 0, put), (3, 1, 5, put), (3, 1, 5, put))),
+        SendToStream(call_id=1, messages=(watch, b"\xff"), ended=True),
+        StreamTaken(call_id=1, bytes_taken=9),
+        RepliesTaken(bytes_taken=1),
+        UseToken(token="t.1"),  # noqa: S106 - not a real token
+        CancelCalls(call_ids=(1, 2, 9)),
+    ]
+    huge = "9" * 60
+    odd = [
+        _raw("OpenStream", call_id=huge, method=3, require_leader="yes", messages=[]),
+        _raw("CallBatch", calls=[[huge, 0, 0, b""], [1, 1, huge, put]]),
+        _raw("CallBatch", calls=[[(1 << 64) - 1, 1, (1 << 64) - 1, put], [-(1 << 63), 2, 1 << 62, put]]),
+        _raw("CallBatch", calls=[[1, 1, -5, put], [2, 999, 0, put], [3, 1, 1.0, "text"], [4, True, None, put]]),
+        _raw("ClientHello", protocol_version=2, client="\udcff".encode("utf-8", "surrogatepass"), cluster=huge),
+        _raw("StreamTaken", call_id=-1, bytes_taken=huge),
+        _raw("UseToken", token="x" * 3000),
+        msgpack.packb(["CallBatch", [[[]] * 100] * 50]),
+        b"\x91" * 2000,
+        b"\xdd\xff\xff\xff\xff",
+        b"",
+    ]
+    each = [_input(codec.encode(message)) for message in (*calls, *streams)]
+    return [*each, _input(*map(codec.encode, talk)), *(_input(frame, frame) for frame in odd), _input(*odd, first=2)]
+
+
+ZMQ: Final = FuzzTarget(
+    "zmq",
+    "frames of ZeroMQ clients",
+    run,
+    seeds,
+    (
+        *KINDS, b"call_id", b"calls", b"messages", b"bytes_taken", b"\xcf" + b"\xff" * 8, b"\xd3\x80" + bytes(7),
+        b"\xa2" + b"99", b"\xd9\x3c" + b"9" * 60, b"\xcb\x7f\xf0" + bytes(6), b"\xc0", b"\xc3", b"\x82", b"\x02",
+    ),
+)  # fmt: skip

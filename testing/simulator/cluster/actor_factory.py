@@ -1,0 +1,181 @@
+"""Make the production actors of a simulated node, with a simulated disk and engine.
+
+Only this module calls the constructors of production actors. Tests of the checkers replace single methods.
+"""
+
+import random
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from actors.applier.applier_actor import ApplierActor
+from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.open_calls import join_body
+from actors.gateway.rpc_table import KEEP_ALIVE, METHODS
+from actors.raft.raft_actor import RaftActor
+from actors.runtime.actor_interface import Actor
+from actors.snapshots.snapshot_exporter import SnapshotExporter
+from actors.snapshots.snapshot_receiver import SnapshotReceiver
+from actors.snapshots.snapshot_sender import SnapshotSender
+from actors.wal.wal_actor import WalActor
+from config.cluster_settings import ClusterConfig
+from protocol.messages.actor_lifecycle import SpawnRequested
+from protocol.node_identity import NodeIdentity
+from protocol.types import Millis
+from storage.cluster_state.hash_kv import hash_slices
+from storage.mvcc.record_format import COUNTS_KEY, STATE_KEY, pack_state, unpack_state
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+
+if TYPE_CHECKING:
+    from testing.simulator.clients.calls_and_history import Call
+    from testing.simulator.cluster.node_and_supervisor import SimNode
+
+_METHODS: Final = {
+    "put": METHODS[b"/etcdserverpb.KV/Put"],
+    "range": METHODS[b"/etcdserverpb.KV/Range"],
+    "delete": METHODS[b"/etcdserverpb.KV/DeleteRange"],
+    "txn": METHODS[b"/etcdserverpb.KV/Txn"],
+    "compact": METHODS[b"/etcdserverpb.KV/Compact"],
+    "grant": METHODS[b"/etcdserverpb.Lease/LeaseGrant"],
+    "revoke": METHODS[b"/etcdserverpb.Lease/LeaseRevoke"],
+    "keep_alive": KEEP_ALIVE,
+    "time_to_live": METHODS[b"/etcdserverpb.Lease/LeaseTimeToLive"],
+    "member_list": METHODS[b"/etcdserverpb.Cluster/MemberList"],
+    "member_add": METHODS[b"/etcdserverpb.Cluster/MemberAdd"],
+    "member_remove": METHODS[b"/etcdserverpb.Cluster/MemberRemove"],
+    "member_update": METHODS[b"/etcdserverpb.Cluster/MemberUpdate"],
+    "member_promote": METHODS[b"/etcdserverpb.Cluster/MemberPromote"],
+    "status": METHODS[b"/etcdserverpb.Maintenance/Status"],
+    "alarm": METHODS[b"/etcdserverpb.Maintenance/Alarm"],
+    "move_leader": METHODS[b"/etcdserverpb.Maintenance/MoveLeader"],
+}
+
+
+class ActorFactory(Protocol):
+    """Makes the actors of a node, and gives access to their state."""
+
+    def make_disk(self, rng: random.Random) -> SimDisk:
+        """Return an empty disk."""
+        ...
+
+    def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return a raft actor."""
+        ...
+
+    def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return a wal actor."""
+        ...
+
+    def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return an applier that uses the simulated engine."""
+        ...
+
+    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return a gateway core."""
+        ...
+
+    def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
+        """Return a snapshot sender, receiver or exporter."""
+        ...
+
+    def submit(self, gateway: Any, call: "Call", now: Millis) -> None:
+        """Pass a call to the gateway."""
+        ...
+
+    def drain_answers(self, gateway: Any) -> list[tuple[int, int, bytes]]:
+        """Take the gateway's responses: call id, code, body."""
+        ...
+
+    def applied_and_revision(self, applier: Any) -> tuple[int, int] | None:
+        """Return the applied index and the revision of the store; None if it is closed."""
+        ...
+
+    def is_idle(self, applier: Any) -> bool:
+        """Return whether the store has no background work left, such as a compaction."""
+        ...
+
+    def dump(self, applier: Any) -> list[tuple[bytes, bytes]]:
+        """Return all rows that must be equal on all members."""
+        ...
+
+    def hash_kv(self, applier: Any) -> int:
+        """Return HashKV at the current revision."""
+        ...
+
+
+class ProductionActorFactory:
+    """Makes the production actors."""
+
+    def __init__(self, config: ClusterConfig) -> None:
+        self._config = config
+
+    def make_disk(self, rng: random.Random) -> SimDisk:
+        """Return an empty disk."""
+        return SimDisk(rng)
+
+    def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return a raft actor with its own random source."""
+        return RaftActor(identity, self._config.raft, random.Random(node.rng.getrandbits(64)))
+
+    def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return a wal actor."""
+        return WalActor(node.faulty_disk, self._config.storage, identity)
+
+    def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return an applier with a simulated engine on the node's disk."""
+        disk = node.faulty_disk
+        return ApplierActor(identity, disk, lambda path: SimEngine(disk, path), self._config)
+
+    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+        """Return a gateway core."""
+        return GatewayCore(identity, self._config)
+
+    def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
+        """Return a snapshot sender, receiver or exporter."""
+        if request.helper == "snapshot_sender":
+            return SnapshotSender(identity, node.faulty_disk, request.arguments)
+        if request.helper == "snapshot_exporter":
+            disk = node.faulty_disk
+            return SnapshotExporter(disk, lambda path: SimEngine(disk, path), request.arguments)
+        assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
+        return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
+
+    def submit(self, gateway: GatewayCore, call: "Call", now: Millis) -> None:
+        """Pass a call to the gateway."""
+        deadline = Millis(now + call.timeout_ms)
+        gateway.submit(call.id, _METHODS[call.request.method], call.request.body, now, deadline)
+
+    def drain_answers(self, gateway: GatewayCore) -> list[tuple[int, int, bytes]]:
+        """Take the gateway's responses: call id, code, body."""
+        answers = [(call_id, code, join_body(body)) for call_id, code, body in gateway.answers]
+        gateway.answers.clear()
+        return answers
+
+    def applied_and_revision(self, applier: ApplierActor) -> tuple[int, int] | None:
+        """Return the applied index and the revision of the store; None if it is closed."""
+        store = applier.store
+        return None if store is None else (store.applied, store.revision)
+
+    def is_idle(self, applier: ApplierActor) -> bool:
+        """Return whether the store is open and no compaction runs."""
+        return applier.store is not None and not applier.store.compacting
+
+    def dump(self, applier: ApplierActor) -> list[tuple[bytes, bytes]]:
+        """Return all rows that must be equal on all members.
+
+        The saved key counts and the size are left out: they depend on when each member flushes and compacts.
+        """
+        assert applier.store is not None, "a settled store is open"
+        rows = [row for row in applier.store.engine.scan(b"", b"\xff" * 8) if row[0] not in (COUNTS_KEY, STATE_KEY)]
+        state = unpack_state(applier.store.engine.get(STATE_KEY))
+        return [*rows, (STATE_KEY, pack_state(state._replace(size=0)))]
+
+    def hash_kv(self, applier: ApplierActor) -> int:
+        """Return HashKV at the current revision."""
+        store = applier.store
+        assert store is not None, "a settled store is open"
+        slices = hash_slices(store.engine, store.revision, store.compacted, 1000)
+        while True:
+            try:
+                next(slices)
+            except StopIteration as stop:
+                return int(stop.value)

@@ -1,0 +1,307 @@
+"""Run one seed: a phase with faults, then a phase without, in which all nodes must serve writes and converge.
+
+Owns the phases, their time limits and the report. Invariant: the verdict and the digest depend only on the seed and the
+options.
+"""
+
+import json
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from config.cluster_settings import ClusterConfig
+from testing.simulator.checks.checker_input import check_linearizable
+from testing.simulator.checks.log_replay import check_history
+from testing.simulator.clients.calls_and_history import PROBES, SimClient
+from testing.simulator.cluster.actor_factory import ActorFactory, ProductionActorFactory
+from testing.simulator.cluster.size_and_settings import NODE_COUNTS, describe_config, draw_config, draw_extreme_settings
+from testing.simulator.cluster.world_and_virtual_time import World
+from testing.simulator.faults.fault_plan import FaultPlan, draw_fault_plan
+from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.status_lines import Show
+
+LIVE_WITHIN_TIMEOUTS: Final = 60
+"""Election timeouts after the end of the faults within which every node must serve writes."""
+CONVERGED_WITHIN_TIMEOUTS: Final = 60
+"""Election timeouts after the last call within which all stores must be equal."""
+SLACK_US: Final = 8_000_000
+"""Added to both limits for slow disks, back-offs and background jobs, which do not depend on the election timeout."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """Settings of a run. None: the seed decides."""
+
+    core: bool = False
+    """Run consensus without the other actors, with membership changes (`testing.simulator.raft_core.core_run`). Of the
+    other options only `member_requests` applies then."""
+    member_requests: bool = False
+    """With `core`: request the changes as clients do (`testing.simulator.raft_core.random_membership_changes`)."""
+    leases: bool = False
+    """Clients hold leases (`testing.simulator.runs.lease_run`). The default of `ticks` is then longer."""
+    watches: bool = False
+    """Clients also watch (`testing.simulator.runs.watch_run`)."""
+    v2: bool = False
+    """Clients of the v2 and the v3 API use the same keys (`testing.simulator.runs.v2_run`)."""
+    auth: bool = False
+    """Clients authenticate, and permissions change (`testing.simulator.runs.auth_run`)."""
+    members: bool = False
+    """An administrator changes the members (`testing.simulator.runs.membership_run`). `nodes` is then the initial
+    number."""
+    nodes: int | None = None
+    ticks: int = 100
+    """Length of the fault phase; a tick is a tenth of an election timeout."""
+    clients: int | None = None
+    """Maximum number of clients."""
+    faults: frozenset[str] | None = None
+    """The active fault kinds. Empty: no faults."""
+    extreme_settings: frozenset[str] | None = None
+    """The configuration values that are extreme."""
+    fault_plan: FaultPlan | None = None
+    """The faults, instead of those that the seed draws."""
+    config: ClusterConfig | None = None
+    """The cluster configuration, instead of the one that the seed draws. `nodes` is then ignored."""
+
+
+@dataclass
+class Report:
+    """What happened in a run. `failure` is None if no rule was broken."""
+
+    seed: int
+    digest: str = ""
+    nodes: int = 0
+    clients: int = 0
+    tick_us: int = 1
+    kinds: list[str] = field(default_factory=list)
+    """The fault kinds that were active."""
+    extreme_settings: list[str] = field(default_factory=list)
+    """The configuration values that were extreme."""
+    virtual_us: int = 0
+    events: int = 0
+    calls: int = 0
+    acknowledged: int = 0
+    entries: int = 0
+    live_after_us: int = 0
+    converged_after_us: int = 0
+    counts: dict[str, int] = field(default_factory=dict)
+    settings: dict[str, object] = field(default_factory=dict)
+    cpu_s: float = 0.0
+    """Processor time of the run; not part of the digest."""
+    failure: SimulationFailed | None = None
+    last_events: list[str] = field(default_factory=list)
+
+    def to_json(self) -> str:
+        """Return the report as one line of JSON for `from_json`."""
+        fields = dict(self.__dict__)
+        fields["failure"] = None if self.failure is None else [self.failure.rule, self.failure.text]
+        return json.dumps(fields)
+
+    @classmethod
+    def from_json(cls, line: str) -> "Report":
+        """Return the report that `to_json` wrote as `line`."""
+        fields = json.loads(line)
+        if fields["failure"] is not None:
+            fields["failure"] = SimulationFailed(*fields["failure"])
+        return cls(**fields)
+
+
+def run_seed(
+    seed: int,
+    options: Options | None = None,
+    *,
+    actor_factory: ActorFactory | None = None,
+    show: Show | None = None,
+) -> Report:
+    """Run one seed and return its report. A broken rule does not raise: it is in the report."""
+    options = options or Options()
+    rng = random.Random(f"{seed}/setting")
+    node_count = options.nodes or rng.choice(NODE_COUNTS)
+    config = options.config or draw_config(seed, node_count, options.extreme_settings)
+    fault_plan = choose_faults(seed, config, options)
+    actor_factory = actor_factory or ProductionActorFactory(config)
+    world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients, show=show)
+    report = new_report(world, options)
+    with reporting(world, report):
+        run_fault_phase(world, options)
+        heal(world, report)
+        converge(world, report)
+        check_answers(world)
+    return report
+
+
+def choose_faults(seed: int, config: ClusterConfig, options: Options, excluded: tuple[str, ...] = ()) -> FaultPlan:
+    """Return the faults in the options, or those that the seed draws, without the kinds in `excluded`."""
+    if options.fault_plan is not None:
+        return options.fault_plan
+    election_timeout_ms = config.raft.election_timeout_ms
+    drawn = draw_fault_plan(seed, election_timeout_ms, options.faults)
+    if not excluded:
+        return drawn
+    return draw_fault_plan(seed, election_timeout_ms, frozenset(drawn.kinds) - frozenset(excluded))
+
+
+def new_report(world: World, options: Options) -> Report:
+    """Return a report with the settings of a run."""
+    return Report(
+        world.seed,
+        nodes=len(world.config.nodes),
+        clients=len(world.clients),
+        tick_us=world.config.raft.election_timeout_ms * 100,
+        kinds=list(world.fault_plan.kinds),
+        extreme_settings=list(draw_extreme_settings(world.seed, options.extreme_settings))
+        if options.config is None
+        else [],
+        settings={**describe_config(world.config), **_describe_faults(world.fault_plan)},
+    )
+
+
+@contextmanager
+def reporting(world: World, report: Report) -> Iterator[None]:
+    """Put the result of the phases in this block into `report`. A broken rule ends the block and is not raised."""
+    try:
+        yield
+    except SimulationFailed as failure:
+        report.failure = failure
+        report.last_events = world.trace.last_events()
+    _fill_report(world, report)
+
+
+def run_fault_phase(world: World, options: Options) -> None:
+    """Start the nodes and clients, and inject faults. The safety rules are checked all the time."""
+    election_timeout_us = world.config.raft.election_timeout_ms * 1000
+    rng = world.rng("storm")
+    for node in world.nodes:
+        world.at(rng.randrange(1 + election_timeout_us // 2), node.boot_if_off)
+    for client in world.clients:
+        client.begin()
+    world.at(rng.randrange(1, 2 * election_timeout_us), world.faults.begin)
+    world.run_until(options.ticks * election_timeout_us // 10)
+
+
+def heal(world: World, report: Report) -> None:
+    """End all faults; every node must then serve writes within a time limit."""
+    repair(world)
+    wait_until_live(world, report)
+
+
+def repair(world: World) -> None:
+    """End all faults and repair what they broke."""
+    world.faults_active = False
+    world.note("-", "fault", "heal")
+    world.faults.heal()
+
+
+def wait_until_live(world: World, report: Report) -> None:
+    """Wait until every node serves writes; then stop the clients and wait until every call is answered.
+
+    Raises:
+        SimulationFailed: a time limit has passed.
+    """
+    healed_us = world.now_us
+    bound = time_limit_us(world, LIVE_WITHIN_TIMEOUTS)
+    probes = [SimClient(world, 1000 + number, world.rng(f"probe:{number}")) for number in range(len(world.nodes))]
+    for probe, node in zip(probes, world.nodes, strict=True):
+        probe.probe(node)
+        probe.begin()
+    live = world.run_until(healed_us + bound, lambda: all(probe.probe_answers >= PROBES for probe in probes))
+    if not live:
+        answers = {probe.number - 1000: probe.probe_answers for probe in probes}
+        raise SimulationFailed(
+            "serves writes after faults end", f"after {bound / 1e6:.1f} s the probes were answered {answers} times"
+        )
+    report.live_after_us = world.now_us - healed_us
+    clients = [*world.clients, *probes]
+    for client in clients:
+        client.stopped = True
+    if not world.run_until(world.now_us + bound, lambda: not any(client.waiting for client in clients)):
+        raise SimulationFailed("every call is answered", "calls are still open after the faults ended")
+
+
+def converge(world: World, report: Report) -> None:
+    """Wait without load until all nodes have applied the same entries, then compare their stores.
+
+    Raises:
+        SimulationFailed: a time limit has passed, or the stores differ.
+    """
+    began_us = world.now_us
+    end_us = began_us + time_limit_us(world, CONVERGED_WITHIN_TIMEOUTS)
+    while not _settled(world):
+        if world.now_us >= end_us:
+            states = {node.name: _state(world, node.name) for node in world.nodes}
+            raise SimulationFailed("converges", f"applied and revision after the bound: {states}")
+        world.run_until(world.now_us + 20_000)
+    report.converged_after_us = world.now_us - began_us
+    dumps = {node.name: world.actor_factory.dump(node.processes["applier"].actor) for node in world.nodes}
+    first_name, first = next(iter(dumps.items()))
+    for name, dump in dumps.items():
+        if dump != first:
+            place = next((at for at, (a, b) in enumerate(zip(first, dump, strict=False)) if a != b), "the end")
+            text = f"{name} and {first_name} applied the same and differ, first at row {place}: {_differ(first, dump)}"
+            raise SimulationFailed("equal stores", text)
+
+
+def check_answers(world: World) -> None:
+    """Check all responses and all stores against a replay of the committed log."""
+    replay = check_history(world.history, world.logs.committed.entries)
+    world.counts["batches_repeated"] += replay.batches_repeated
+    world.counts["checked_with_log"] += check_linearizable(world.history, replay)
+    for node in world.nodes:
+        applied, revision = _state(world, node.name)
+        if revision != replay.model.revision:
+            text = f"{node.name} is at revision {revision}, the model at {replay.model.revision}"
+            raise SimulationFailed("stores match the model", text)
+        if applied < world.logs.committed.last:
+            raise SimulationFailed("converges", f"{node.name} applied {applied} of {world.logs.committed.last}")
+    hashes = {world.actor_factory.hash_kv(node.processes["applier"].actor) for node in world.nodes}
+    if len(hashes) != 1:
+        raise SimulationFailed("equal hashes", f"HashKV differs between members: {sorted(hashes)}")
+
+
+def _settled(world: World) -> bool:
+    if not all("applier" in node.processes and "raft" in node.processes for node in world.nodes):
+        return False
+    states = [_state(world, node.name) for node in world.nodes]
+    idle = all(world.actor_factory.is_idle(node.processes["applier"].actor) for node in world.nodes)
+    return idle and states[0][0] >= world.logs.committed.last and all(state == states[0] for state in states)
+
+
+def _state(world: World, name: str) -> tuple[int, int]:
+    node = next(node for node in world.nodes if node.name == name)
+    applier = node.processes.get("applier")
+    store = world.actor_factory.applied_and_revision(applier.actor) if applier is not None else None
+    return store or (0, 0)
+
+
+def _differ(one: list[tuple[bytes, bytes]], other: list[tuple[bytes, bytes]]) -> str:
+    left, right = dict(one), dict(other)
+    names = sorted(key for key in left.keys() | right.keys() if left.get(key) != right.get(key))
+    return ", ".join(f"{key!r}: {left.get(key)!r} / {right.get(key)!r}" for key in names[:3])
+
+
+def time_limit_us(world: World, timeouts: int) -> int:
+    """Return the time limit for `timeouts` election timeouts, with all slow entries and `SLACK_US` added."""
+    return timeouts * world.config.raft.election_timeout_ms * 1000 + sum(world.slow_entries.values()) + SLACK_US
+
+
+def _describe_faults(fault_plan: FaultPlan) -> dict[str, object]:
+    """Return the active faults with their values, for the report."""
+    shown: dict[str, object] = {}
+    for kind in fault_plan.kinds:
+        value = fault_plan.rates.get(kind, getattr(fault_plan, kind, getattr(fault_plan.network, kind, None)))
+        shown[f"fault.{kind}"] = round(value, 3) if isinstance(value, float) else value
+    return shown
+
+
+def _fill_report(world: World, report: Report) -> None:
+    """Copy digest, times and counters from the world into the report."""
+    report.digest = world.trace.digest
+    report.virtual_us = world.now_us
+    report.events = world.trace.count
+    report.calls = len(world.history.calls)
+    report.acknowledged = sum(call.code == 0 for call in world.history.calls)
+    report.entries = world.logs.committed.last
+    for kind, count in world.network.counts.items():
+        world.counts[kind] += count
+    report.counts = {kind: count for kind, count in sorted(world.counts.items()) if count}
