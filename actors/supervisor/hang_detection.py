@@ -19,6 +19,10 @@ NO_PROGRESS_S_MIN: Final = 2.0
 REPORT_INTERVAL_S: Final = 10.0
 _STATE, _USER_TICKS, _SYSTEM_TICKS = 0, 11, 12
 """Fields of `/proc/PID/task/TID/stat`, counted from the first field after the thread's name."""
+PAUSE_S_MIN: Final = 3.0
+"""The supervisor logs a pause of its own process that is longer than this."""
+STALLED_S_MIN: Final = 2.5
+"""raft is notified when an actor makes no progress for this time, or for an election timeout if that is longer."""
 
 
 class Activity(NamedTuple):

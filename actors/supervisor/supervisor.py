@@ -26,6 +26,7 @@ from actors.supervisor.actor_processes import ActorProcess, ActorProcesses
 from actors.supervisor.child_process import EXIT_FAILED, run_in_child_process
 from actors.supervisor.data_directory import DataDirectory
 from actors.supervisor.gateway_processes import GatewayProcesses
+from actors.supervisor.hang_detection import PAUSE_S_MIN, STALLED_S_MIN
 from actors.supervisor.restart_policy import RestartPolicy
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from actors.tls.auto_tls import is_self_signed, make_client_certificate, make_peer_certificate
@@ -40,10 +41,6 @@ from protocol.types import Incarnation
 from protocol.urls import connect_url
 
 WATCH_INTERVAL_S: Final = 0.5
-PAUSE_S_MIN: Final = 3.0
-"""The supervisor logs a pause of its own process that is longer than this."""
-STALLED_S_MIN: Final = 2.5
-"""raft is notified when an actor makes no progress for this time, or for an election timeout if that is longer."""
 
 
 class Supervisor:

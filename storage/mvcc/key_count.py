@@ -28,6 +28,8 @@ insert.
 """
 SECTION_BLOCKS_MAX: Final = 1024
 """Larger sections are split into halves of this size when they are saved."""
+COUNTS_SAVED_EVERY_REVISIONS: Final = 100_000
+"""Key counts are saved at least this often, which limits the revisions to scan when the store opens."""
 
 
 class _Section:

@@ -7,7 +7,7 @@ it are undone if the store opens without that write (`storage.mvcc.undo_unfinish
 """
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from protocol.errors import Corruption
 from protocol.log_entries.command_batch import Origin, decode_kinds_and_bodies
@@ -19,7 +19,7 @@ from storage.engine.duration_metrics import COMPACTION_MS, COMPACTION_PAUSE_MS
 from storage.engine.engine_interface import Engine
 from storage.mvcc.apply_commands import CommandHandlers, PendingPhysicalCompaction, Result
 from storage.mvcc.compaction import compaction_slice
-from storage.mvcc.key_count import KeyCount
+from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.key_writer import PENDING_BYTES_MAX, KeyWriter
 from storage.mvcc.record_format import (
     COUNTS_END,
@@ -37,9 +37,6 @@ from storage.mvcc.record_format import (
     unpack_state,
 )
 from storage.mvcc.undo_unfinished_entries import EarlyWrites, undo_unfinished_entry
-
-COUNTS_SAVED_EVERY_REVISIONS: Final = 100_000
-"""Key counts are saved at least this often, which limits the revisions to scan when the store opens."""
 
 
 class BatchResults(NamedTuple):

@@ -15,6 +15,15 @@ import zmq
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
 from actors.gateway.gateway_loop import Flushable, GatewayLoop
 from actors.gateway.open_calls import Body
+from actors.gateway.zmq.zmq_limits_and_timeouts import (
+    CLIENTS_MAX,
+    IDLE_CLIENT_S,
+    OUTBOX_BYTES_MAX,
+    PIECE_BYTES_MAX,
+    PIECES_IN_FLIGHT_BYTES,
+    REPLY_FRAME_BYTES_MAX,
+    STALLED_CLIENT_S,
+)
 from actors.gateway.zmq.zmq_streams import ClientStreams
 from actors.runtime.actor_metrics import ActorMetrics
 from protocol import codec
@@ -27,21 +36,6 @@ from protocol.messages.zmq_client import (
     ReplyBatch,
     ReplyPiece,
 )
-
-CLIENTS_MAX: Final = 10_000
-CLIENT_NAME_LENGTH_MAX: Final = 100
-IDLE_CLIENT_S: Final = 600.0
-"""A client without open calls is removed after this time without a message; it then needs a new ClientHello."""
-REPLY_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Replies in one frame; a larger reply is sent in pieces before its frame."""
-PIECE_BYTES_MAX: Final = 1024 * 1024
-"""Larger copies would block the loop."""
-PIECES_IN_FLIGHT_BYTES: Final = 4 * 1024 * 1024
-"""Pieces are sent while the client has fewer unacknowledged bytes than this."""
-OUTBOX_BYTES_MAX: Final = 192 * 1024 * 1024
-"""Pieces that wait for one client; a reply that would exceed this is refused."""
-STALLED_CLIENT_S: Final = 60.0
-"""A client is removed if it has pieces waiting and sends nothing for this time."""
 
 _TEXTS: Final[dict[int, bytes]] = {int(code): error.text.encode() for code, error in WIRE_ERRORS.items()}
 SIZE_BITS: Final = 32

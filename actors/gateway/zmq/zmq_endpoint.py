@@ -17,13 +17,19 @@ from actors.gateway.gateway_loop import SLICE_MS_MAX, GatewayLoop
 from actors.gateway.rpc_table import METHODS_BY_NUMBER
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.gateway.zmq.curve_authentication import Curve
-from actors.gateway.zmq.zmq_clients import (
+from actors.gateway.zmq.zmq_clients import SIZE_BITS, BufferingClient, ZmqClient, ZmqClients
+from actors.gateway.zmq.zmq_limits_and_timeouts import (
+    CALL_BYTES_OPEN_MAX,
+    CALLS_OPEN_MAX,
     CLIENT_NAME_LENGTH_MAX,
     CLIENTS_MAX,
-    SIZE_BITS,
-    BufferingClient,
-    ZmqClient,
-    ZmqClients,
+    DRAIN_QUIET_S,
+    HEARTBEAT_MS,
+    HEARTBEAT_TIMEOUT_MS,
+    IDLE_CHECK_S,
+    LINGER_ON_STOP_MS,
+    RECEIVE_QUEUE_MESSAGES_MAX,
+    SEND_QUEUE_MESSAGES_MAX,
 )
 from actors.gateway.zmq.zmq_streams import ITEMS_PER_STEP, ended
 from actors.runtime.actor_metrics import ActorMetrics
@@ -50,17 +56,6 @@ from protocol.messages.zmq_client import (
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 
-CALLS_OPEN_MAX: Final = 10_000
-CALL_BYTES_OPEN_MAX: Final = 64 * 1024 * 1024
-IDLE_CHECK_S: Final = 60.0
-DRAIN_QUIET_S: Final = 0.1
-"""While draining, the endpoint listens until no message has come for this time, so that late calls are refused."""
-RECEIVE_QUEUE_MESSAGES_MAX: Final = 64
-"""Unprocessed frames of one client; after that TCP flow control stops the client."""
-SEND_QUEUE_MESSAGES_MAX: Final = 1000
-LINGER_ON_STOP_MS: Final = 200
-HEARTBEAT_MS: Final = 10_000
-HEARTBEAT_TIMEOUT_MS: Final = 30_000
 FROM_CLIENTS: Final = frozenset(
     {"ClientHello", "CallBatch", "CancelCalls", "RepliesTaken", "OpenStream", "SendToStream", "StreamTaken", "UseToken"}
 )
