@@ -5,8 +5,9 @@ from typing import Any
 
 import zmq
 
-from actors.links.local_and_peer_links import LocalLinks, PeerListener
-from actors.links.pull_socket import SocketPoller
+from actors.links.local_links import LocalLinks
+from actors.links.peer_listener import PeerListener
+from actors.links.socket_poller import SocketPoller
 from protocol.messages.peer import PEER_HEADER_BYTES
 
 WAIT_MS = 60_000

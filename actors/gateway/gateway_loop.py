@@ -22,7 +22,7 @@ from actors.gateway.core_interface import Core
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead, StreamMethod
 from actors.gateway.rpc_table import Method
-from actors.links.local_and_peer_links import LocalLinks
+from actors.links.local_links import LocalLinks
 from actors.runtime.actor_interface import Source
 from actors.runtime.base_actor_loop import METRICS_INTERVAL_MS, BaseActorLoop
 from actors.runtime.effects import Effect, Halt, RunInBackground, Send

@@ -38,10 +38,10 @@ from actors.gateway.siblings.merged_metrics_and_clients import SharedNodeView
 from actors.gateway.siblings.shared_limits import share_of_one_gateway
 from actors.gateway.zmq.curve_authentication import open_curve
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
-from actors.links.pull_socket import SocketPoller
-from actors.runtime.actor_loop import tune_garbage_collection
+from actors.links.socket_poller import SocketPoller
 from actors.runtime.listening_sockets import addresses_by_socket, listen_address_of
 from actors.runtime.process_entry_points import ProcessContext
+from actors.runtime.process_tuning import tune_garbage_collection
 from actors.tls.auto_tls import open_tls
 from actors.tls.contexts_and_revocation_lists import ServerTls
 from protocol.etcd_version import ETCD_VERSION, STORAGE_VERSION

@@ -18,7 +18,8 @@ from functools import partial
 from typing import Final
 
 from actors.links.connection_interface import Connect, Connection
-from actors.links.pull_socket import SocketPoller, enable_keepalive, try_send
+from actors.links.pull_socket import enable_keepalive, try_send
+from actors.links.socket_poller import SocketPoller
 from actors.links.zmtp import ZmtpParser, frame_head, handshake
 from protocol.errors import PeerFault
 

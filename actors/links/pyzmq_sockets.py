@@ -12,8 +12,8 @@ from typing import Final
 import zmq
 from zmq.backend import Socket as BackendSocket
 
-from actors.links.pull_socket import SocketPoller
 from actors.links.push_socket import has_listener
+from actors.links.socket_poller import SocketPoller
 
 RECEIVES_PER_TURN_MAX: Final = 256
 """Limit of messages received in one turn, so that a flood does not delay an actor's timers."""

@@ -5,7 +5,6 @@ Invariants: messages of one link are handled in order; each destination gets one
 sends nothing more.
 """
 
-import gc
 import os
 import queue
 import threading
@@ -13,10 +12,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from actors.links.local_and_peer_links import HEADERS_CACHED_MAX, LocalLinks, PeerLinks, PeerListener
+from actors.links.local_links import LocalLinks
+from actors.links.peer_links import PeerLinks
+from actors.links.peer_listener import HEADERS_CACHED_MAX, PeerListener
 from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.base_actor_loop import METRICS_INTERVAL_MS, BaseActorLoop
 from actors.runtime.effects import DialPeer, Effect, Halt, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
+from actors.runtime.process_tuning import tune_garbage_collection
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from protocol import codec
 from protocol.errors import PeerFault
@@ -37,18 +39,6 @@ HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
 def now_ms() -> Millis:
     """Return the monotonic clock in milliseconds."""
     return Millis(time.monotonic_ns() // 1_000_000)
-
-
-def tune_garbage_collection() -> None:
-    """Exclude the objects that exist now from later garbage collections, and collect the young ones less often.
-
-    A closed connection or stream is a reference cycle, and old by then. The second and third threshold bound how much
-    memory such objects keep.
-    """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(20_000, 1, 1)
-    gc.collect()  # the next full one waits for a quarter as many new objects as this one finds: now few
 
 
 class ActorLoop(BaseActorLoop):

@@ -9,7 +9,7 @@ from typing import Final
 
 import structlog
 
-from actors.links.local_and_peer_links import LocalLinks
+from actors.links.local_links import LocalLinks
 from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.memory_trimming import MemoryTrimmer

@@ -11,9 +11,11 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from actors.links.local_and_peer_links import PEER_RETRY_MS, pack_packet, unpack_packet
-from actors.links.pull_socket import PullSocket, SocketPoller
+from actors.links.packets import pack_packet, unpack_packet
+from actors.links.peer_links import PEER_RETRY_MS
+from actors.links.pull_socket import PullSocket
 from actors.links.push_socket import PushSocket
+from actors.links.socket_poller import SocketPoller
 from actors.tls.peer_tls import PeerTls
 from protocol import codec
 from protocol.codec import MESSAGE_BYTES_MAX

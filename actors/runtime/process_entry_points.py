@@ -5,9 +5,7 @@ The gateway's entry point is in `actors.gateway`, which this module does not imp
 
 import os
 import random
-import resource
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -15,8 +13,10 @@ from typing import TYPE_CHECKING, cast
 import zmq
 
 from actors.links.connection_interface import Connect
-from actors.links.local_and_peer_links import LocalLinks, PeerLinks, PeerListener
-from actors.links.pull_socket import SocketPoller
+from actors.links.local_links import LocalLinks
+from actors.links.peer_links import PeerLinks
+from actors.links.peer_listener import PeerListener
+from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_interface import Actor
 from actors.runtime.actor_loop import ActorLoop, now_ms
 from actors.runtime.listening_sockets import SharedListeners
@@ -105,16 +105,6 @@ class ProcessContext:
 
 Role = Callable[[ProcessContext], int]
 """A role's entry point; returns the exit status."""
-
-
-def raise_open_files_limit() -> None:
-    """Raise the soft limit of open files to the hard limit, for this process and its children.
-
-    Go's runtime, and so etcd, does the same. The default soft limit is often 1024, less than `limits.max_connections`.
-    """
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):  # a sandbox can forbid it
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def run_actor_loop(

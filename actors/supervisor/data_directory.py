@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import structlog
 
-from actors.links.local_and_peer_links import RUN_DIR
+from actors.links.local_links import RUN_DIR
 from actors.runtime.joining_node import JoinedCluster
 from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused

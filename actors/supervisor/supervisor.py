@@ -21,7 +21,8 @@ from setproctitle import setproctitle
 from actors.runtime.actor_loop import HELPER_REQUESTERS, HELPERS
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.joining_node import JoinedCluster, ask_members
-from actors.runtime.process_entry_points import RESTART_GROUP, Role, raise_open_files_limit
+from actors.runtime.process_entry_points import RESTART_GROUP, Role
+from actors.runtime.process_tuning import raise_open_files_limit
 from actors.supervisor.actor_processes import ActorProcess, ActorProcesses
 from actors.supervisor.child_process import EXIT_FAILED, run_in_child_process
 from actors.supervisor.data_directory import DataDirectory

@@ -14,7 +14,7 @@ from forged_packets import STRANGER, forged
 from loads import Load
 
 from actd.errors import RequestRefused
-from actors.links.local_and_peer_links import pack_packet
+from actors.links.packets import pack_packet
 from config.read_cluster_file import load_config
 from protocol import codec
 from protocol.messages.peer import PEER_WIRE_VERSION, PeerHeader

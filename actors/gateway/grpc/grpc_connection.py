@@ -28,6 +28,7 @@ from actors.gateway.grpc.client_version_metrics import (
 )
 from actors.gateway.grpc.grpc_headers_and_framing import (
     CONTENT_TYPE,
+    ENCODINGS,
     MESSAGE_PREFIX,
     MESSAGE_PREFIX_BYTES,
     OK_TRAILERS,
@@ -59,7 +60,6 @@ OPEN_REQUEST_BYTES: Final = 1500
 MESSAGES_PER_STEP_MAX: Final = 64
 """Messages of a stream that are processed before the loop checks the time; one frame can contain thousands."""
 _CODE_OF: Final = {int(code): int(error.grpc_code) for code, error in WIRE_ERRORS.items()}
-_DECOMPRESSORS: Final = (b"", b"identity", b"gzip")
 
 
 class GrpcServerState:
@@ -166,7 +166,7 @@ def _check_head(
         raise GrpcError(GrpcCode.UNIMPLEMENTED, unknown_method(head.path, methods))
     if known.method is None and known.stream is None and known.service != HEALTH_SERVICE:
         raise GrpcError(GrpcCode.UNIMPLEMENTED, f"method {known.name} not implemented")
-    if encoding not in _DECOMPRESSORS:
+    if encoding not in ENCODINGS:
         text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding.decode("latin-1")}"'
         raise GrpcError(GrpcCode.UNIMPLEMENTED, text)
 

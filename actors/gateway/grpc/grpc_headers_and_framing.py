@@ -18,6 +18,8 @@ MESSAGE_PREFIX: Final = Struct(">BI")
 RECEIVE_OVERHEAD_BYTES: Final = 512 * 1024
 """etcd's transport accepts messages that exceed max-request-bytes by up to this size."""
 
+ENCODINGS: Final = (b"", b"identity", b"gzip")
+"""The values of `grpc-encoding` that `decompress_message` knows."""
 CONTENT_TYPE: Final = b"application/grpc"
 RESPONSE_BLOCK: Final = encode_fields([(b":status", b"200"), (b"content-type", CONTENT_TYPE)])
 """The head of every response that contains a message."""

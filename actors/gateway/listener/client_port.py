@@ -1,14 +1,11 @@
 """The client port: gRPC and HTTP on one listening socket.
 
-The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.http2.request_frames`) or HTTP/1.1
-(`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
-This module owns the listening socket, the unsent output of connections and the check for stalls.
-`actors.gateway.listener.connection_limits` limits their number.
+The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.listener.http2_buffers_and_stalls`) or
+HTTP/1.1 (`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
+This module owns the listening socket and the timer of the checks for stalls.
+`actors.gateway.listener.connection_limits` limits the number of connections.
 
-Invariants:
-* a connection writes once per turn of the loop;
-* the gateway does not read from a connection whose client does not read;
-* with TLS, plain-text requests are served only if the port also has an http URL.
+Invariant: with TLS, plain-text requests are served only if the port also has an http URL.
 """
 
 import asyncio
@@ -17,14 +14,15 @@ from collections.abc import Callable, Iterator
 from typing import Final, Protocol, cast
 
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
+from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection, ProtocolInspector
-from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
 from actors.gateway.http2.frames import PREFACE
-from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX, ConnectionTable
+from actors.gateway.listener.http2_buffers_and_stalls import (
+    Http2Protocol,
+)
 from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.runtime.listening_sockets import (
@@ -45,15 +43,10 @@ HTTP1_METHODS: Final = tuple(
     for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
 )
 """An HTTP/1.1 connection begins with one of these. Others are closed without loading the HTTP libraries."""
-RECEIVE_PIECE_BYTES: Final = 4 * 1024
-"""Bytes processed of one connection before the next check of the time, unless a frame is longer: some 100 requests."""
 SWEEP_S: Final = 5.0
 """The interval between two checks for stalled connections."""
 SILENT_SWEEPS_MAX: Final = 12
 """After this many checks a connection that has not shown its protocol is closed."""
-WRITE_HIGH_BYTES: Final = 1024 * 1024
-"""With more unsent bytes in a socket, we neither write to it nor read from it; output waits in the stream queues."""
-WRITE_LOW_BYTES: Final = 128 * 1024
 
 
 class Http1Stack(ProtocolInspector, Protocol):
@@ -207,6 +200,14 @@ class ClientPort:
         if isinstance(self._server, SharedPort):
             self._server.update_count()
 
+    def serve_http2(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
+        """Serve a connection that has begun with `data` as HTTP/2."""
+        other_requests = self.http1.other_http_requests
+        protocol = Http2Protocol(transport, common_name, self.shared, self.http2_limits, other_requests, self.remove)
+        self.table.add(protocol)
+        transport.set_protocol(cast("asyncio.Protocol", protocol))
+        protocol.data_received(data)
+
     def serve_http1(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
         """Serve a connection with HTTP/1.1; `data` are its first bytes."""
         now, stall_ms_max = self.loop.now_ms(), self.http2_limits.stall_ms_max
@@ -258,9 +259,7 @@ class ProtocolDetector(asyncio.Protocol):
         if PREFACE.startswith(data[:DETECTION_BYTES]):
             if len(data) >= DETECTION_BYTES:
                 client_port.remove(self)
-                protocol = Http2Protocol(client_port, transport, self._common_name)
-                transport.set_protocol(protocol)
-                protocol.data_received(data)
+                client_port.serve_http2(transport, data, self._common_name)
         elif data.startswith(HTTP1_METHODS):
             client_port.remove(self)
             client_port.serve_http1(transport, data, self._common_name)
@@ -295,192 +294,6 @@ class ProtocolDetector(asyncio.Protocol):
     def evict(self) -> None:
         """Close the connection to make room for another."""
         self.abort()
-
-
-class Http2Protocol(asyncio.Protocol):
-    """Connects a socket with an `Http2Connection`; writes once per turn."""
-
-    __slots__ = (
-        "_client_port",
-        "_core",
-        "_flush_scheduled",
-        "_loop",
-        "_paused",
-        "_ping_timer_runs",
-        "_queued",
-        "_read_to",
-        "_stalled_at",
-        "_stalled_bytes",
-        "_transport",
-        "_unread",
-        "grpc",
-    )
-
-    def __init__(self, client_port: ClientPort, transport: asyncio.Transport, common_name: str) -> None:
-        self._client_port = client_port
-        self._loop = client_port.loop
-        self._transport = transport
-        self._flush_scheduled = False
-        self._paused = False
-        self._ping_timer_runs = False
-        self._stalled_at = 0
-        self._stalled_bytes = 0
-        self._unread = b""
-        """Received bytes; those before `_read_to` have been processed."""
-        self._read_to = 0
-        self._queued = False
-        """Whether the loop will process more of `_unread`; until then the socket is not read."""
-        other_http_requests = client_port.http1.other_http_requests(
-            lambda: self._core, self._schedule_flush, common_name
-        )
-        self.grpc = GrpcConnection(client_port.shared, other_http_requests, self._schedule_flush, common_name)
-        self._core = Http2Connection(self.grpc, self._loop.now_ms(), client_port.http2_limits)
-        self.grpc.responses = self._core
-        client_port.table.add(self)
-        transport.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
-
-    def data_received(self, data: bytes) -> None:
-        """Process `data`; the output is written at the end of the turn."""
-        if len(data) > RECEIVE_PIECE_BYTES or self._queued or self._loop.overdue:
-            self._receive_in_pieces(data)
-            return
-        core = self._core
-        self._receive(data)
-        if self.grpc.unprocessed_streams:
-            self._receive_in_pieces(b"")
-            return
-        # Usually `data` is a request: its response marks this connection later.
-        if not self._flush_scheduled and core.needs_flush:
-            self._flush_scheduled = True
-            self._loop.mark_dirty(self)
-
-    def _receive(self, data: bytes) -> None:
-        self._core.receive(data, self._loop.now_ms())
-        if self._core.has_delayed_ping and not self._ping_timer_runs:
-            self._ping_timer_runs = True
-            self._loop.loop.call_later(BANDWIDTH_PING_DELAY_S, self._answer_ping)
-
-    def _answer_ping(self) -> None:
-        self._ping_timer_runs = False
-        self._core.answer_delayed_ping()
-        self._schedule_flush()
-
-    def _receive_in_pieces(self, data: bytes) -> None:
-        self._unread = self._unread[self._read_to :] + data
-        self._read_to = 0
-        if not self._queued and not self._loop.receive_in_pieces(self):
-            self._queued = True
-            self._transport.pause_reading()
-
-    def receive_piece(self) -> bool:
-        """Process the next piece; return whether there is more."""
-        if self.grpc.unprocessed_streams:
-            self.grpc.process_more()
-        else:
-            begin = self._read_to
-            self._read_to += max(RECEIVE_PIECE_BYTES, self._core.missing_bytes)
-            self._receive(self._unread[begin : self._read_to])
-        self._schedule_flush()
-        if self._read_to < len(self._unread) or self.grpc.unprocessed_streams:
-            return True
-        self._unread = b""
-        self._read_to = 0
-        if self._queued:
-            self._queued = False
-            self._resume_reading()
-        return False
-
-    def _resume_reading(self) -> None:
-        if not self._paused and not self._queued and not self._transport.is_closing():
-            self._transport.resume_reading()
-
-    def _schedule_flush(self) -> None:
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._loop.mark_dirty(self)
-
-    def flush(self) -> None:
-        """Write the pending output, unless the client does not read."""
-        self._flush_scheduled = False
-        core = self._core
-        if self._transport.is_closing() or (self._paused and not core.closed):
-            return
-        output = core.take_output()
-        if output:
-            self._transport.write(output)
-        if core.closed:
-            self._transport.close()
-        elif core.has_more_output and not self._paused:
-            self._loop.loop.call_soon(self._schedule_flush)
-
-    def pause_writing(self) -> None:
-        """Stop reading as well, so that a client that does not read cannot make us buffer more for it."""
-        self._paused = True
-        if not self._queued:
-            self._transport.pause_reading()
-
-    def resume_writing(self) -> None:
-        """Read again."""
-        self._paused = False
-        self._resume_reading()
-        self._schedule_flush()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the open calls of this connection."""
-        self._client_port.remove(self)
-        self._unread = b""
-        self._core.lost()
-
-    @property
-    def peer(self) -> object:
-        """The client's address and port; something else for a socket file."""
-        return self._transport.get_extra_info("peername")
-
-    @property
-    def has_sent_request(self) -> bool:
-        """Whether the client has sent a request."""
-        return self._core.has_sent_request
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The bytes buffered for the client."""
-        here = len(self._unread) + self._transport.get_write_buffer_size()
-        return here + self._core.buffered_bytes + self.grpc.buffered_bytes
-
-    def abort(self) -> None:
-        """Close the socket immediately."""
-        self._transport.abort()
-
-    def drain(self) -> None:
-        """Send GOAWAY and finish the open streams."""
-        self._core.drain()
-        self._schedule_flush()
-
-    def evict(self) -> None:
-        """Send GOAWAY, so that the client reconnects for its next request, and close the connection."""
-        self._core.drain()
-        self._transport.write(self._core.take_output())
-        self._transport.close()
-
-    def close(self) -> None:
-        """Close the socket after the pending output is written."""
-        self._transport.close()
-
-    def sweep(self, now: int) -> None:
-        """End streams and connections whose client makes no progress."""
-        core = self._core
-        if core.closed:
-            self._transport.abort()  # the client had one sweep interval to read the last output
-            return
-        if core.needs_stall_check:
-            core.check_stalls(now)
-            self._schedule_flush()
-        unsent = self._transport.get_write_buffer_size() if self._paused else 0
-        if not unsent or unsent != self._stalled_bytes:
-            self._stalled_at = now
-            self._stalled_bytes = unsent
-        elif now - self._stalled_at > self._client_port.http2_limits.stall_ms_max:
-            self._transport.abort()
 
 
 Connection = ProtocolDetector | TlsConnection | Http2Protocol | Http1Connection

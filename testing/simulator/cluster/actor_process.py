@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from actors.links.local_and_peer_links import merge_addresses
+from actors.links.peer_links import merge_addresses
 from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
 from protocol.codec import decode, encode

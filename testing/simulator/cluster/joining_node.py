@@ -7,7 +7,7 @@ machine ends and is started again.
 
 from typing import TYPE_CHECKING, Final
 
-from actors.links.local_and_peer_links import pack_packet
+from actors.links.packets import pack_packet
 from actors.runtime.joining_node import JOIN_RETRY_INTERVAL_MS, JOIN_TIMEOUT_S, JOINER, JoinedCluster, parse_join_reply
 from protocol.codec import encode
 from protocol.errors import StartRefused

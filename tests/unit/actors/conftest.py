@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from zmq_sockets import Context
 
-from actors.links.pull_socket import SocketPoller
+from actors.links.socket_poller import SocketPoller
 
 
 @pytest.fixture

@@ -13,13 +13,17 @@ from clusters import free_ports, wait_until
 from structlog.testing import capture_logs
 from zmq_sockets import WAIT_MS, Context, arrives
 
-from actors.links.local_and_peer_links import LocalLinks, PeerLinks, PeerListener, pack_packet
-from actors.links.pull_socket import SocketPoller
+from actors.links.local_links import LocalLinks
+from actors.links.packets import pack_packet
+from actors.links.peer_links import PeerLinks
+from actors.links.peer_listener import PeerListener
+from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_interface import Source
-from actors.runtime.actor_loop import ActorLoop, now_ms, tune_garbage_collection
+from actors.runtime.actor_loop import ActorLoop, now_ms
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.base_actor_loop import RECENT_EVENTS_MAX
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SpawnHelper
+from actors.runtime.process_tuning import tune_garbage_collection
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from protocol import codec
 from protocol.errors import Corruption, DiskFailed

@@ -8,9 +8,10 @@ import pytest
 from certificate_files import CertificateFiles
 from clusters import wait_until
 
-from actors.links.local_and_peer_links import pack_packet, unpack_packet
-from actors.links.pull_socket import PullSocket, SocketPoller
+from actors.links.packets import pack_packet, unpack_packet
+from actors.links.pull_socket import PullSocket
 from actors.links.push_socket import PushSocket
+from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.joining_node import JoinedCluster, ask_members
 from actors.supervisor.child_process import run_in_child_process

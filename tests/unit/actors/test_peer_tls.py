@@ -12,8 +12,9 @@ import pytest
 from certificate_files import CertificateFiles
 from clusters import free_ports, wait_until
 
-from actors.links.local_and_peer_links import PeerLinks, PeerListener
-from actors.links.pull_socket import SocketPoller
+from actors.links.peer_links import PeerLinks
+from actors.links.peer_listener import PeerListener
+from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls import peer_handshake_thread
 from actors.tls.peer_address_check import names_host

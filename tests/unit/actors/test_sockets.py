@@ -16,8 +16,9 @@ from clusters import free_ports, wait_until
 from zmq_sockets import Context
 
 from actors.links import pull_socket as module
-from actors.links.pull_socket import PullSocket, SocketPoller
+from actors.links.pull_socket import PullSocket
 from actors.links.push_socket import PushSocket, connect
+from actors.links.socket_poller import SocketPoller
 from actors.links.zmtp import frame_head, handshake
 
 RETRY_MS = (5, 50)

@@ -15,8 +15,8 @@ from actors.gateway.gateway_loop import ANSWERS_PER_SLICE, GatewayLoop
 from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.control_frames import BANDWIDTH_PING
 from actors.gateway.rpc_table import PUT
-from actors.links.local_and_peer_links import LocalLinks
-from actors.links.pull_socket import SocketPoller
+from actors.links.local_links import LocalLinks
+from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, RunInBackground, Send, SendPeer
 from actors.supervisor.supervisor_link import PACKET_BYTES_MAX, SupervisorLink

@@ -22,7 +22,7 @@ from cryptography.x509 import UnrecognizedExtension, load_pem_x509_crl
 from cryptography.x509.oid import ExtensionOID
 from echo_gateway import EchoGateway, echo_gateway
 
-from actors.gateway.listener.client_port import Http2Protocol
+from actors.gateway.listener.http2_buffers_and_stalls import Http2Protocol
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.client_port_handshake import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
 from actors.tls.contexts_and_revocation_lists import ServerTls

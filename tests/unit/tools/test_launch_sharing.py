@@ -7,7 +7,7 @@ from pathlib import Path
 
 FORKED = """
 import os, re
-from actors.runtime.actor_loop import tune_garbage_collection
+from actors.runtime.process_tuning import tune_garbage_collection
 from tools.launch import preload
 
 preload()

@@ -1,0 +1,206 @@
+"""The socket of an HTTP/2 connection: limits what is read and buffered for a client.
+
+Invariants: a connection writes once per turn of the loop; nothing is read from a client that does not read.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
+from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
+from actors.gateway.http2.request_frames import Http2Connection
+from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
+from actors.gateway.http2.size_and_flood_limits import Http2Limits
+
+RECEIVE_PIECE_BYTES: Final = 4 * 1024
+"""Bytes processed of one connection before the next check of the time, unless a frame is longer: some 100 requests."""
+WRITE_HIGH_BYTES: Final = 1024 * 1024
+"""With more unsent bytes in a socket, we neither write to it nor read from it; output waits in the stream queues."""
+WRITE_LOW_BYTES: Final = 128 * 1024
+
+OtherHttpRequests = Callable[[Callable[[], Http2Responses], Callable[[], None], str], RequestPartsHandler]
+"""Returns the handler for the requests of a connection that are not gRPC."""
+
+
+class Http2Protocol:
+    """The asyncio protocol of an `Http2Connection`. It has no base class, so that it can be compiled."""
+
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        common_name: str,
+        shared: GrpcServerState,
+        limits: Http2Limits,
+        other_http_requests: OtherHttpRequests,
+        on_lost: Callable[["Http2Protocol"], None],
+    ) -> None:
+        """`on_lost` is called when the socket is closed."""
+        self._loop = shared.calls
+        self._limits = limits
+        self._on_lost = on_lost
+        self._transport = transport
+        self._flush_scheduled = False
+        self._paused = False
+        self._ping_timer_runs = False
+        self._stalled_at = 0
+        self._stalled_bytes = 0
+        self._unread = b""
+        """Received bytes; those before `_read_to` have been processed."""
+        self._read_to = 0
+        self._queued = False
+        """Whether the loop will process more of `_unread`; until then the socket is not read."""
+        http = other_http_requests(self._responses, self._schedule_flush, common_name)
+        self.grpc = GrpcConnection(shared, http, self._schedule_flush, common_name)
+        self._core = Http2Connection(self.grpc, self._loop.now_ms(), limits)
+        self.grpc.responses = self._core
+        transport.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
+
+    def _responses(self) -> Http2Responses:
+        return self._core
+
+    def data_received(self, data: bytes) -> None:
+        """Process `data`; the output is written at the end of the turn."""
+        if len(data) > RECEIVE_PIECE_BYTES or self._queued or self._loop.overdue:
+            self._receive_in_pieces(data)
+            return
+        core = self._core
+        self._receive(data)
+        if self.grpc.unprocessed_streams:
+            self._receive_in_pieces(b"")
+            return
+        # Usually `data` is a request: its response marks this connection later.
+        if not self._flush_scheduled and core.needs_flush:
+            self._flush_scheduled = True
+            self._loop.mark_dirty(self)
+
+    def _receive(self, data: bytes) -> None:
+        self._core.receive(data, self._loop.now_ms())
+        if self._core.has_delayed_ping and not self._ping_timer_runs:
+            self._ping_timer_runs = True
+            self._loop.loop.call_later(BANDWIDTH_PING_DELAY_S, self._answer_ping)
+
+    def _answer_ping(self) -> None:
+        self._ping_timer_runs = False
+        self._core.answer_delayed_ping()
+        self._schedule_flush()
+
+    def _receive_in_pieces(self, data: bytes) -> None:
+        self._unread = self._unread[self._read_to :] + data
+        self._read_to = 0
+        if not self._queued and not self._loop.receive_in_pieces(self):
+            self._queued = True
+            self._transport.pause_reading()
+
+    def receive_piece(self) -> bool:
+        """Process the next piece; return whether there is more."""
+        if self.grpc.unprocessed_streams:
+            self.grpc.process_more()
+        else:
+            begin = self._read_to
+            self._read_to += max(RECEIVE_PIECE_BYTES, self._core.missing_bytes)
+            self._receive(self._unread[begin : self._read_to])
+        self._schedule_flush()
+        if self._read_to < len(self._unread) or self.grpc.unprocessed_streams:
+            return True
+        self._unread = b""
+        self._read_to = 0
+        if self._queued:
+            self._queued = False
+            self._resume_reading()
+        return False
+
+    def _resume_reading(self) -> None:
+        if not self._paused and not self._queued and not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def _schedule_flush(self) -> None:
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.mark_dirty(self)
+
+    def flush(self) -> None:
+        """Write the pending output, unless the client does not read."""
+        self._flush_scheduled = False
+        core = self._core
+        if self._transport.is_closing() or (self._paused and not core.closed):
+            return
+        output = core.take_output()
+        if output:
+            self._transport.write(output)
+        if core.closed:
+            self._transport.close()
+        elif core.has_more_output and not self._paused:
+            self._loop.loop.call_soon(self._schedule_flush)
+
+    def eof_received(self) -> None:
+        """Let the transport close."""
+
+    def pause_writing(self) -> None:
+        """Stop reading as well, so that a client that does not read cannot make us buffer more for it."""
+        self._paused = True
+        if not self._queued:
+            self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        """Read again."""
+        self._paused = False
+        self._resume_reading()
+        self._schedule_flush()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the open calls of this connection."""
+        self._on_lost(self)
+        self._unread = b""
+        self._core.lost()
+
+    @property
+    def peer(self) -> object:
+        """The client's address and port; something else for a socket file."""
+        return self._transport.get_extra_info("peername")
+
+    @property
+    def has_sent_request(self) -> bool:
+        """Whether the client has sent a request."""
+        return self._core.has_sent_request
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes buffered for the client."""
+        here = len(self._unread) + self._transport.get_write_buffer_size()
+        return here + self._core.buffered_bytes + self.grpc.buffered_bytes
+
+    def abort(self) -> None:
+        """Close the socket immediately."""
+        self._transport.abort()
+
+    def drain(self) -> None:
+        """Send GOAWAY and finish the open streams."""
+        self._core.drain()
+        self._schedule_flush()
+
+    def evict(self) -> None:
+        """Send GOAWAY, so that the client reconnects for its next request, and close the connection."""
+        self._core.drain()
+        self._transport.write(self._core.take_output())
+        self._transport.close()
+
+    def close(self) -> None:
+        """Close the socket after the pending output is written."""
+        self._transport.close()
+
+    def sweep(self, now: int) -> None:
+        """End streams and connections whose client makes no progress."""
+        core = self._core
+        if core.closed:
+            self._transport.abort()  # the client had one sweep interval to read the last output
+            return
+        if core.needs_stall_check:
+            core.check_stalls(now)
+            self._schedule_flush()
+        unsent = self._transport.get_write_buffer_size() if self._paused else 0
+        if not unsent or unsent != self._stalled_bytes:
+            self._stalled_at = now
+            self._stalled_bytes = unsent
+        elif now - self._stalled_at > self._limits.stall_ms_max:
+            self._transport.abort()

@@ -1,0 +1,144 @@
+"""The links on which a process sends to other members.
+
+Invariant: packets that cannot be sent immediately are dropped and counted.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from actors.links.connection_interface import Connect
+from actors.links.packets import packet_parts
+from actors.links.push_socket import PushSocket
+from actors.links.socket_poller import SocketPoller
+from actors.runtime.actor_metrics import ActorMetrics
+from protocol.messages.peer import PEER_WIRE_VERSION, PeerHeader
+from protocol.node_identity import NodeIdentity
+from protocol.types import MemberId
+
+PEER_QUEUE_MESSAGES_MAX: Final = 256
+"""Packets queued on one peer link: few, because raft repeats lost messages and old ones are useless."""
+FORMER_MEMBERS_MAX: Final = 16
+"""Limit of removed members whose addresses are kept."""
+PEER_RETRY_MS: Final = (75, 3000)
+"""First and longest pause between attempts to connect to a member. A message from the member ends the pause."""
+
+
+def merge_addresses(before: dict[MemberId, str], members: dict[MemberId, str]) -> dict[MemberId, str]:
+    """Return the addresses of `members` and of former members.
+
+    The address of a removed member is kept, so that the node can notify it, unless a member now uses that address.
+    """
+    taken = set(members.values())
+    gone = {member: address for member, address in before.items() if member not in members and address not in taken}
+    return {**dict(list(gone.items())[-FORMER_MEMBERS_MAX:]), **members}
+
+
+class PeerLinks:
+    """The links of one process to the other members: a control link and a bulk link to each."""
+
+    def __init__(
+        self,
+        sockets: SocketPoller,
+        identity: NodeIdentity,
+        addresses: dict[MemberId, str],
+        metrics: ActorMetrics,
+        dial: Callable[[str], str] = str,
+        connect_to: Connect | None = None,
+    ) -> None:
+        """`dial` returns the address of a peer URL given to `update_peers`; for `connect_to` see `PushSocket`."""
+        self._sockets = sockets
+        self._connect_to = connect_to
+        self._identity = identity
+        self._addresses = addresses
+        self._dial = dial
+        self._metrics = metrics
+        self._links: dict[tuple[MemberId, bool], PushSocket] = {}
+        self._staged: dict[tuple[MemberId, bool, str], list[bytes]] = {}
+        self._heads: dict[tuple[MemberId, str], tuple[bytes, str, str]] = {}
+        """For each receiver: the packet header, and the names of the counters of sent bytes and of failures."""
+        self.unreachable: set[MemberId] = set()
+        """Members to which a packet could not be sent since the last `dial_now`."""
+
+    def stage(self, to: MemberId, body: bytes, *, bulk: bool, actor: str) -> None:
+        """Queue `body` for `actor` of member `to` until `flush`."""
+        key = (to, bulk, actor)
+        staged = self._staged.get(key)
+        if staged is None:
+            self._staged[key] = [body]
+        else:
+            staged.append(body)
+
+    def flush(self) -> None:
+        """Send the queued messages. Packets that a link does not accept are dropped and counted."""
+        if not self._staged:
+            return
+        staged, self._staged = self._staged, {}
+        for (to, bulk, actor), bodies in staged.items():
+            link = self._links.get((to, bulk)) or self._open(to, bulk=bulk)
+            if link is None:
+                continue
+            head, sent_key, failed_key = self._heads.get((to, actor)) or self._head(to, actor)
+            parts = packet_parts(head, bodies)
+            if link.send(parts):
+                self._metrics.count(sent_key, sum(map(len, parts)))
+            else:
+                self._metrics.count(failed_key)
+                self.unreachable.add(to)
+
+    def _head(self, to: MemberId, actor: str) -> tuple[bytes, str, str]:
+        identity = self._identity
+        header = PeerHeader(
+            PEER_WIRE_VERSION, identity.cluster, identity.member, to, identity.store, identity.incarnation, actor
+        )
+        made = self._heads[to, actor] = (
+            header.pack(),
+            f'etcd_network_peer_sent_bytes_total{{To="{to:x}"}}',
+            f'etcd_network_peer_sent_failures_total{{To="{to:x}"}}',
+        )
+        return made
+
+    def _open(self, to: MemberId, *, bulk: bool) -> PushSocket | None:
+        address = self._addresses.get(to)
+        if address is None:
+            return None
+        first_message = self._head(to, "raft")[0]
+        link = self._links[to, bulk] = PushSocket(
+            self._sockets, address, PEER_QUEUE_MESSAGES_MAX, PEER_RETRY_MS, first_message, self._connect_to
+        )
+        return link
+
+    def update_peers(self, peers: dict[MemberId, str]) -> None:
+        """Replace the members' URLs and connect to them. Former members keep their addresses (`merge_addresses`)."""
+        addresses = {member: self._dial(url) for member, url in peers.items()}
+        for member, bulk in list(self._links):
+            if addresses.get(member) != self._addresses[member]:
+                # Packets that are already queued should still arrive, such as the notice of the member's removal.
+                self._links.pop((member, bulk)).close(drain=True)
+        self._addresses = merge_addresses(self._addresses, addresses)
+        self.connect_all(addresses)
+
+    def has_address(self, member: MemberId) -> bool:
+        """Whether the address of this member is known."""
+        return member in self._addresses
+
+    def dial_now(self, member: MemberId) -> None:
+        """Connect to a member now, without the pause after a failed attempt."""
+        self.unreachable.discard(member)
+        for bulk in (False, True):
+            link = self._links.get((member, bulk))
+            if link is not None:
+                link.dial_now()
+
+    def connect_all(self, members: Iterable[MemberId] | None = None) -> None:
+        """Open all links before they are used, so that the first election does not wait for a connection."""
+        for member in sorted(self._addresses if members is None else members):
+            if member != self._identity.member:
+                for bulk in (False, True):
+                    if (member, bulk) not in self._links:
+                        self._open(member, bulk=bulk)
+
+    def close(self) -> None:
+        """Close all links."""
+        for link in self._links.values():
+            link.close(drain=False)
+        self._links = {}
