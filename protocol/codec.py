@@ -4,7 +4,7 @@ Every ZeroMQ payload has this format.
 Example: `EntriesApplied(applied=7)` is the msgpack of `["EntriesApplied", {"applied": 7}]`.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 import msgpack
@@ -18,6 +18,9 @@ MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Limit for one message, checked before it is unpacked."""
 ITEMS_PER_ARRAY_MAX: Final = 8
 """Limit for all items of a message from outside, as a multiple of the limit for its longest array."""
+_VALIDATORS: Final[dict[str, Callable[..., Any]]] = {}
+"""By kind; filled on first use."""
+_unpack: Final = msgpack.unpackb
 
 
 def encode(message: Message) -> bytes:
@@ -25,7 +28,7 @@ def encode(message: Message) -> bytes:
     return pack((message.kind, message.__dict__))
 
 
-def _unpack_bounded(data: bytes | memoryview, array_max: int) -> Any:
+def _unpack_bounded(data: bytes, array_max: int) -> Any:
     """Unpack untrusted data; stop as soon as it has too many items, because small items take much memory and time."""
     items_left = ITEMS_PER_ARRAY_MAX * array_max
 
@@ -41,9 +44,7 @@ def _unpack_bounded(data: bytes | memoryview, array_max: int) -> Any:
     )
 
 
-def decode(
-    data: bytes | memoryview, allowed: Collection[str] | None = None, *, array_max: int | None = None
-) -> Message:
+def decode(data: bytes, allowed: Collection[str] | None = None, *, array_max: int | None = None) -> Message:
     """Return the message that `data` encodes.
 
     Args:
@@ -61,16 +62,18 @@ def decode(
         raise PeerFault(f"message of {len(data)} bytes is over {MESSAGE_BYTES_MAX}")
     try:
         if array_max is None:
-            kind, fields = msgpack.unpackb(data, use_list=False)
+            kind, fields = _unpack(data, use_list=False)
         else:
             kind, fields = _unpack_bounded(data, array_max)
-        cls = REGISTRY[kind]
+        validate = _VALIDATORS.get(kind)
+        if validate is None:
+            validate = _VALIDATORS[kind] = REGISTRY[kind].__pydantic_validator__.validate_python
     except Exception as error:
         raise PeerFault(f"undecodable message: {type(error).__name__}") from error
     if allowed is not None and kind not in allowed:
         raise PeerFault(f"message kind {kind} is not accepted here")
     try:
-        message: Message = cls.__pydantic_validator__.validate_python(fields, strict=allowed is not None)
+        message: Message = validate(fields) if allowed is None else validate(fields, strict=True)
     except ValidationError as error:
         raise PeerFault(f"invalid {kind}: {error.error_count()} field errors") from error
     return message

@@ -13,6 +13,7 @@ invariants between the topics.
 
 import random
 from collections.abc import Callable
+from typing import Final
 
 from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode, InvariantViolation, PeerFault
@@ -31,10 +32,10 @@ from raft.membership.membership_change_queue import MembershipChangeQueue
 from raft.proposals_and_forwarding import ProposalQueue
 from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
 
-TERM_STEP_MAX = 1 << 32
+TERM_STEP_MAX: Final = 1 << 32
 """The most that the term of a message may be ahead of ours. One election a second takes 136 years to get there. Terms
 end at 2^63: a message with a term close to that would prevent all further elections."""
-APPLY_BYTES_MAX = 8 << 20
+APPLY_BYTES_MAX: Final = 8 << 20
 """Bytes of entries in one `take_committed`; the rest follows in the next turn."""
 
 

@@ -154,5 +154,5 @@ class Follower:
         state = self._state
         state.commit_to(Index(min(message.commit, state.log.last.index)))
         if not state.disk_stuck:
-            reply = HeartbeatReply(term=state.term, round=message.round, serving_clients=state.serving_clients)
+            reply = HeartbeatReply.make(term=state.term, round=message.round, serving_clients=state.serving_clients)
             state.send(sender, reply)

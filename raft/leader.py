@@ -93,7 +93,7 @@ class Replication:
                     leading.lazy_round_due = Millis(state.now + state.config.lazy_replication_delay_ms)
                 continue
             commit = Index(min(progress.matched, state.commit))
-            state.send(member, Heartbeat(term=state.term, commit=commit, round=leading.round))
+            state.send(member, Heartbeat.make(term=state.term, commit=commit, round=leading.round))
             progress.commit_sent = max(progress.commit_sent, commit)
             if progress.timed_round is None or progress.timed_round[0] != leading.round:
                 progress.timed_round = (leading.round, state.now)

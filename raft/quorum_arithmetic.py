@@ -1,6 +1,6 @@
 """Majorities of voters as pure functions. In a joint configuration both halves must agree (thesis, section 4.3)."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from enum import Enum
 
 from protocol.types import Index, MemberId
@@ -19,13 +19,14 @@ def majority(count: int) -> int:
     return count // 2 + 1
 
 
-def _committed(voters: Collection[MemberId], durable: Mapping[MemberId, Index]) -> Index:
-    ranked = sorted((durable.get(voter, Index(0)) for voter in voters), reverse=True)
-    return ranked[majority(len(ranked)) - 1]
+def _committed(voters: Collection[MemberId], durable: dict[MemberId, Index]) -> Index:
+    ranked = [durable.get(voter, Index(0)) for voter in voters]
+    ranked.sort()
+    return ranked[-majority(len(ranked))]
 
 
 def committed_index(
-    voters: Collection[MemberId], outgoing: Collection[MemberId], durable: Mapping[MemberId, Index]
+    voters: Collection[MemberId], outgoing: Collection[MemberId], durable: dict[MemberId, Index]
 ) -> Index:
     """Return the largest index that a majority of each half has on disk; a voter missing in `durable` counts as 0."""
     assert voters, "an empty configuration commits nothing"
@@ -33,7 +34,7 @@ def committed_index(
     return min(incoming, _committed(outgoing, durable)) if outgoing else incoming
 
 
-def _half(voters: Collection[MemberId], votes: Mapping[MemberId, bool]) -> VoteResult:
+def _half(voters: Collection[MemberId], votes: dict[MemberId, bool]) -> VoteResult:
     granted = sum(1 for voter in voters if votes.get(voter) is True)
     refused = sum(1 for voter in voters if votes.get(voter) is False)
     if granted >= majority(len(voters)):
@@ -44,7 +45,7 @@ def _half(voters: Collection[MemberId], votes: Mapping[MemberId, bool]) -> VoteR
 
 
 def vote_result(
-    voters: Collection[MemberId], outgoing: Collection[MemberId], votes: Mapping[MemberId, bool]
+    voters: Collection[MemberId], outgoing: Collection[MemberId], votes: dict[MemberId, bool]
 ) -> VoteResult:
     """Return the state of the election with `votes`."""
     assert voters, "an empty configuration elects no leader"

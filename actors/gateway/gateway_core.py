@@ -70,6 +70,10 @@ CONSUMED_REPORT_BYTES: Final = 4 * 1024 * 1024
 _PENDING: Final = (int(ErrorCode.PENDING), b"")
 
 
+def _earlier(first: Millis | None, second: Millis | None) -> Millis | None:
+    return first if second is None or (first is not None and first < second) else second
+
+
 class GatewayCore:
     """The actor "gateway": `submit` takes requests, `answers` has the results for `GatewayLoop`."""
 
@@ -89,6 +93,7 @@ class GatewayCore:
         self.applied = Index(0)
         self.revision = Revision(0)
         self._timeout_ms = REQUEST_TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
+        self._request_bytes_max, self._txn_operations_max = config.limits.max_request_bytes, config.limits.max_txn_ops
         self._calls = OpenCalls(config.limits.max_pending_requests, config.limits.max_pending_bytes)
         self._commands = RequestBatcher(
             "commands", unanswered_max=8, inflight_max=8, delays_small_batches=True, as_user=CommandKind.AS_USER
@@ -97,7 +102,7 @@ class GatewayCore:
         self._local_reads = RequestBatcher("local_reads", unanswered_max=64, inflight_max=64)
         self._lease_requests = RequestBatcher("lease_requests", unanswered_max=4, inflight_max=64)
         self.members = MembershipCalls(self, self._calls.is_open)
-        self._batchers = (self._commands, self._reads, self._local_reads, self._lease_requests, self.members.batcher)
+        self._batchers = [self._commands, self._reads, self._local_reads, self._lease_requests, self.members.batcher]
         self._serving_clients = ServingClients(config.raft.election_timeout_ms)
         self._early_replies = EarlyReplies(identity, self._commands, self._on_commands_applied)
         self._proposed = ProposedBatches(self, identity, self._commands, self._calls.is_open)
@@ -200,7 +205,7 @@ class GatewayCore:
         if method is PUT and plain_put(body) is not None:
             batcher, kind, quota, needs_user = self._commands, 1, True, True
         else:
-            code, route, kind, quota, needs_user = method.route_request(body, self.config.limits.max_txn_ops)
+            code, route, kind, quota, needs_user = method.route_request(body, self._txn_operations_max)
             if code:
                 self._refuse(call_id, code)
                 return
@@ -248,7 +253,7 @@ class GatewayCore:
 
     def _refusal(self, method: Method, kind: int, batcher: RequestBatcher, size: int) -> ErrorCode:
         """Return why a call must not enter the queue of `batcher`, or OK."""
-        if size > self.config.limits.max_request_bytes and batcher is self._commands:
+        if size > self._request_bytes_max and batcher is self._commands:
             return ErrorCode.REQUEST_TOO_LARGE
         if self._restricted:
             own_state = batcher is self._local_reads
@@ -275,7 +280,7 @@ class GatewayCore:
         """Open a call again for its next step, and queue that in `batcher` if there is one; False if refused."""
         now, size = self.now, len(body) + call.kept_bytes
         refusal = ErrorCode.STOPPED if self._stopped else ErrorCode.OK
-        if size > self.config.limits.max_request_bytes:
+        if size > self._request_bytes_max:
             refusal = ErrorCode.REQUEST_TOO_LARGE
         elif not refusal and not self._calls.open(call.call_id, size, now, call.deadline, self._timeout_ms):
             refusal = ErrorCode.TOO_MANY_REQUESTS
@@ -314,22 +319,12 @@ class GatewayCore:
     @property
     def deadline(self) -> Millis | None:
         """When `wake` or `end_turn` has something to do."""
-        due = self._calls.deadline
-        for service in (
-            self.streams,
-            self._watch_service,
-            self._periodic_tasks,
-            self._serving_clients,
-            self._large_txns,
-            self._barriers,
-            self._shared_tokens,
-        ):
-            if service.deadline is not None and (due is None or service.deadline < due):
-                due = service.deadline
+        due = _earlier(self._calls.deadline, self.streams.deadline)
+        due = _earlier(due, _earlier(self._watch_service.deadline, self._periodic_tasks.deadline))
+        due = _earlier(due, _earlier(self._serving_clients.deadline, self._large_txns.deadline))
+        due = _earlier(due, _earlier(self._barriers.deadline, self._shared_tokens.deadline))
         for batcher in self._batchers:
-            for at in (batcher.paused_until, batcher.due):
-                if at is not None and (due is None or at < due):
-                    due = at
+            due = _earlier(due, _earlier(batcher.paused_until, batcher.due))
         return due
 
     def start(self, now: Millis) -> list[Effect]:
@@ -376,9 +371,10 @@ class GatewayCore:
                 if self._proposed.refused:
                     effects += self._proposed.propose_again()
                 self._send(commands, "raft", gateway_raft.ProposeBatch, now, effects)
-            for batcher, form in (self._reads, RequestReads), (self._lease_requests, SendLeaseRequests):
-                if batcher.queue and (batcher is self._reads or self.catch_up.done) and batcher.resume(now):
-                    self._send(batcher, "raft", form, now, effects)
+            if self._reads.queue and self._reads.resume(now):
+                self._send(self._reads, "raft", RequestReads, now, effects)
+            if self._lease_requests.queue and self.catch_up.done and self._lease_requests.resume(now):
+                self._send(self._lease_requests, "raft", SendLeaseRequests, now, effects)
             self.members.send(now, effects)
         local_reads = self._local_reads
         effects += self._serving_clients.end_turn(
@@ -473,15 +469,13 @@ class GatewayCore:
         self._commands.progressed(batch, now)
         self._commands.done(message.batch_number)
         self._proposed.refused.pop(message.batch_number, None)
-        close = self._calls.close
-        append = self.answers.append
         results = message.results
         if batch.pieces or self._internal_requests.commands or self._authentication.steps or _PENDING in results:
             self._proposed.answer_incomplete_batch(batch, message)
             return
         for call_id, (code, body) in zip(batch.ids, results, strict=True):
-            if close(call_id):
-                append((call_id, code, body))
+            if self._calls.close(call_id):
+                self.answers.append((call_id, code, body))
 
     def _on_answer_piece(self, message: applier_gateway.AnswerPiece, now: Millis) -> None:
         self._consumed_bytes += len(message.piece)

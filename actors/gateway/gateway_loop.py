@@ -10,7 +10,6 @@ Invariants:
 """
 
 import asyncio
-import itertools
 import signal
 import time
 from collections import deque
@@ -106,10 +105,11 @@ class GatewayLoop(BaseActorLoop):
         self.listeners: list[Listener] = []
         self.stopping = False
         self._on_metrics = on_metrics
+        self._time = loop.time
         self._received: deque[tuple[Source, Message]] = deque()
         """Messages of the node's other actors that the core has not handled yet."""
         self._calls: dict[int, OnAnswer] = {}
-        self._call_ids = itertools.count(1)
+        self._last_call_id = 0
         self._streams: dict[int, OnStream] = {}
         self._answers: deque[tuple[int, int, Body]] = deque()
         self._dirty: list[Flushable] = []
@@ -126,7 +126,7 @@ class GatewayLoop(BaseActorLoop):
 
     def now_ms(self) -> Millis:
         """Return the loop's monotonic clock in milliseconds, as of the start of this iteration."""
-        return Millis(int(self.loop.time() * 1000))
+        return Millis(int(self._time() * 1000))
 
     @property
     def calls_open(self) -> int:
@@ -153,9 +153,9 @@ class GatewayLoop(BaseActorLoop):
         Returns:
             The call id, for `cancel`.
         """
-        call_id = next(self._call_ids)
+        self._last_call_id = call_id = self._last_call_id + 1
         self._calls[call_id] = on_answer
-        self.core.submit(call_id, method, body, Millis(int(self.loop.time() * 1000)), deadline_ms, credentials)
+        self.core.submit(call_id, method, body, self.now_ms(), deadline_ms, credentials)
         if not self._turn_planned:
             self._plan_turn()
         return call_id
@@ -175,7 +175,7 @@ class GatewayLoop(BaseActorLoop):
         Returns:
             The call id, for `stream_message`, `stream_half_closed`, `stream_held` and `cancel`.
         """
-        call_id = next(self._call_ids)
+        self._last_call_id = call_id = self._last_call_id + 1
         self._streams[call_id] = on_stream
         self.core.streams.open(call_id, method, head, self.now_ms())
         self._plan_turn()
@@ -438,8 +438,8 @@ class GatewayLoop(BaseActorLoop):
         if not received:
             return
         for source, bodies in received:
-            # Decode now: the next read reuses the memory of these bodies.
-            self._received += [(source, codec.decode(body)) for body in bodies]
+            for body in bodies:
+                self._received.append((source, codec.decode(body)))
         if not self._received_planned:
             self._handle_received()
 

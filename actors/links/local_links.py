@@ -5,11 +5,10 @@ Invariant: the packets of one sender arrive without a gap, or `LinkBroken` ends 
 
 import struct
 import time
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from actors.links.packets import packet_parts, unpack_packet
+from actors.links.packets import packet_parts, total_bytes, unpack_packet
 from actors.links.pull_socket import PullSocket
 from actors.links.push_socket import PushSocket
 from actors.links.pyzmq_sockets import Context, PyzmqPullSocket, PyzmqPushSocket
@@ -29,17 +28,20 @@ RELAYED_BYTES_MAX: Final = 16 << 20
 NAME_BYTES: Final = 24
 """Size of an actor's name in the header of a local packet, padded with zeros."""
 _HEAD: Final = struct.Struct(f">QQ{NAME_BYTES}s")
+_HEAD_BYTES: Final = _HEAD.size
+_pack_head: Final = _HEAD.pack
+_unpack_head: Final = _HEAD.unpack_from
 
 
 class LinkBroken(InvariantViolation):
     """A local link lost a packet: the actors must restart with a new incarnation."""
 
 
-def _packets(bodies: list[bytes | memoryview]) -> list[list[bytes | memoryview]]:
+def _packets(bodies: list[bytes]) -> list[list[bytes]]:
     """Group messages into packets of about `PACKET_BYTES_MAX`. No message is split."""
-    if sum(map(len, bodies)) <= PACKET_BYTES_MAX:
+    if total_bytes(bodies) <= PACKET_BYTES_MAX:
         return [bodies]
-    packets: list[list[bytes | memoryview]] = []
+    packets: list[list[bytes]] = []
     size = PACKET_BYTES_MAX
     for body in bodies:
         size += len(body)
@@ -88,7 +90,7 @@ class LocalLinks:
         self.pull_socket.listen(self._address)
         self._push_sockets: dict[str, PushSocket | PyzmqPushSocket] = {}
         self._sent: dict[str, int] = {}
-        self._staged: dict[str, list[bytes | memoryview]] = {}
+        self._staged: dict[str, list[bytes]] = {}
         self._received: dict[bytes, tuple[int, int]] = {}
         self._names: dict[bytes, str] = {}
 
@@ -115,7 +117,7 @@ class LocalLinks:
             old.close(drain=False)
         self._staged.pop(actor, None)
 
-    def stage(self, to: str, body: bytes | memoryview) -> None:
+    def stage(self, to: str, body: bytes) -> None:
         """Queue `body` until `flush`. Messages for an actor that is not connected are dropped."""
         staged = self._staged.get(to)
         if staged is None:
@@ -132,11 +134,11 @@ class LocalLinks:
             push_socket = self._push_sockets.get(actor)
             if push_socket is None:
                 continue
-            for part in _packets(bodies) if len(bodies) > 1 else (bodies,):
+            for part in _packets(bodies):
                 packet_number = self._sent[actor] = self._sent[actor] + 1
-                push_socket.send(packet_parts(_HEAD.pack(packet_number, self.incarnation, self._actor), part))
+                push_socket.send(packet_parts(_pack_head(packet_number, self.incarnation, self._actor), part))
 
-    def relay(self, to: str, bodies: Iterable[memoryview]) -> None:
+    def relay(self, to: str, bodies: list[bytes]) -> None:
         """Queue encoded messages for a helper; drop them while more than `RELAYED_BYTES_MAX` are unsent."""
         if self.unsent(to) > RELAYED_BYTES_MAX:
             return
@@ -148,16 +150,16 @@ class LocalLinks:
         push_socket = self._push_sockets.get(to)
         return 0 if push_socket is None else push_socket.unsent_bytes
 
-    def receive(self) -> list[tuple[str, list[memoryview]]]:
+    def receive(self) -> list[tuple[str, list[bytes]]]:
         """Return the packets that have arrived: for each, the sending actor and the messages.
 
         Raises:
             LinkBroken: a packet number is missing.
         """
-        arrived: list[tuple[str, list[memoryview]]] = []
+        arrived: list[tuple[str, list[bytes]]] = []
         for packet in self.pull_socket.take():
-            packet_number, incarnation, name = _HEAD.unpack_from(packet)
-            known, last = self._received.get(name, (0, 0))
+            packet_number, incarnation, name = _unpack_head(packet)
+            known, last = self._received.get(name) or (0, 0)
             if incarnation < known:
                 continue
             if incarnation > known:
@@ -165,7 +167,7 @@ class LocalLinks:
             if packet_number != last + 1:
                 raise LinkBroken(f"from {self._name(name)}: packet {packet_number} after {last}")
             self._received[name] = (incarnation, packet_number)
-            arrived.append((self._name(name), unpack_packet(packet, _HEAD.size)))
+            arrived.append((self._name(name), unpack_packet(packet, _HEAD_BYTES)))
         return arrived
 
     def _name(self, padded: bytes) -> str:

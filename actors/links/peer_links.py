@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from actors.links.connection_interface import Connect
-from actors.links.packets import packet_parts
+from actors.links.packets import packet_parts, total_bytes
 from actors.links.push_socket import PushSocket
 from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
@@ -80,7 +80,7 @@ class PeerLinks:
             head, sent_key, failed_key = self._heads.get((to, actor)) or self._head(to, actor)
             parts = packet_parts(head, bodies)
             if link.send(parts):
-                self._metrics.count(sent_key, sum(map(len, parts)))
+                self._metrics.count(sent_key, total_bytes(parts))
             else:
                 self._metrics.count(failed_key)
                 self.unreachable.add(to)

@@ -79,31 +79,31 @@ class PeerListener:
         self._metrics.count("actd_peer_faults_total")
         self.fault = reason
 
-    def _is_misdirected(self, packet: memoryview) -> bool:
+    def _is_misdirected(self, packet: bytes) -> bool:
         """Whether a packet is addressed to another member, because this node has taken over its address.
 
         The connection is closed, so that the sender resolves the other member's name again.
         """
         try:
-            header = PeerHeader.unpack(bytes(packet[:PEER_HEADER_BYTES]))
+            header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
         except PeerFault:
             return False
         receiver = (header.cluster, header.receiver)
         return not is_from_joining_node(header) and receiver != (self._identity.cluster, self._identity.member)
 
-    def _is_trusted(self, packet: memoryview) -> bool:
+    def _is_trusted(self, packet: bytes) -> bool:
         """Whether a packet comes from a known member."""
         try:
-            header = PeerHeader.unpack(bytes(packet[:PEER_HEADER_BYTES]))
+            header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
         except PeerFault:
             return False
         return not is_from_joining_node(header) and self.is_known_member(header.sender, header.store)
 
-    def receive(self) -> list[tuple[PeerHeader, list[memoryview]]]:
+    def receive(self) -> list[tuple[PeerHeader, list[bytes]]]:
         """Return the packets for this member of this cluster. Others are dropped and counted."""
-        arrived: list[tuple[PeerHeader, list[memoryview]]] = []
+        arrived: list[tuple[PeerHeader, list[bytes]]] = []
         for packet in self.pull_socket.take():
-            head = bytes(packet[:PEER_HEADER_BYTES])
+            head = packet[:PEER_HEADER_BYTES]
             try:
                 known = self._accepted_headers.get(head) or self._check_header(head, len(packet))
                 if known is None:

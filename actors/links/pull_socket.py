@@ -68,8 +68,8 @@ class PullSocket:
         message_bytes_max: int,
         on_fault: Callable[[str], None] = lambda _reason: None,
         message_bytes_min: int = 0,
-        is_misdirected: Callable[[memoryview], bool] = lambda _message: False,
-        is_trusted: Callable[[memoryview], bool] = lambda _message: True,
+        is_misdirected: Callable[[bytes], bool] = lambda _message: False,
+        is_trusted: Callable[[bytes], bool] = lambda _message: True,
         unfinished_bytes_max: tuple[int, int] = (sys.maxsize, sys.maxsize),
         accept_tls: AcceptTls | None = None,
     ) -> None:
@@ -85,7 +85,7 @@ class PullSocket:
         self._listeners: list[socket.socket] = []
         self._close_tls_listeners: list[Callable[[], None]] = []
         self._senders: dict[int, _Sender] = {}
-        self.arrived: list[memoryview] = []
+        self.arrived: list[bytes] = []
         """Messages that `take` has not returned yet."""
 
     def listen(self, address: str) -> None:
@@ -115,7 +115,7 @@ class PullSocket:
         self._listeners.append(listener)
         self._sockets.register(listener, _IN, partial(self._accept, listener))
 
-    def take(self) -> list[memoryview]:
+    def take(self) -> list[bytes]:
         """Return the messages that `SocketPoller.wait` has read since the last call."""
         arrived = self.arrived
         if arrived:
@@ -173,20 +173,19 @@ class PullSocket:
     def _read(self, sender: _Sender, _events: int) -> None:
         connection = sender.connection
         parser = sender.parser
-        receive_buffer = self._sockets.receive_buffer
         left = RECEIVE_BYTES
         while left > 0:
             try:
-                size = connection.recv_into(receive_buffer)
+                data = self._sockets.receive(connection)
             except BlockingIOError:
                 return
             except OSError:
-                size = 0
-            if not size:
+                data = b""
+            if not data:
                 self._disconnect(sender)
                 return
             try:
-                messages = parser.feed(bytes(receive_buffer[:size]))
+                messages = parser.feed(data)
             except PeerFault as fault:
                 self._disconnect(sender)
                 self._on_fault(str(fault))
@@ -207,7 +206,7 @@ class PullSocket:
                 if sender.connection.fileno() < 0:
                     return
             # Continue only if a message is incomplete: its rest is probably here already.
-            left = left - size if parser.unfinished else 0
+            left = left - len(data) if parser.unfinished else 0
         if parser.reply:
             reply, parser.reply = parser.reply, b""
             if not try_send(connection, reply):

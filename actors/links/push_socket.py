@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final
 
 from actors.links.connection_interface import Connect, Connection
+from actors.links.packets import total_bytes
 from actors.links.pull_socket import enable_keepalive, try_send
 from actors.links.socket_poller import SocketPoller
 from actors.links.zmtp import ZmtpParser, frame_head, handshake
@@ -91,14 +92,14 @@ class PushSocket:
         else:
             self.use_connection(connection)
 
-    def send(self, parts: list[bytes | memoryview]) -> bool:
+    def send(self, parts: list[bytes]) -> bool:
         """Send one message, given in parts; return False if it is not accepted."""
         if self._closing:
             return False
         ready = self._parser.established
         if self._queued_max is not None and (not ready or len(self._queue) >= self._queued_max):
             return False
-        data = b"".join([frame_head(sum(map(len, parts))), *parts])
+        data = b"".join([frame_head(total_bytes(parts)), *parts])
         if not ready or self._queue:
             self._queue.append(memoryview(data))
             return True
@@ -160,8 +161,7 @@ class PushSocket:
         assert connection is not None, "events need a connection"
         was_established = self._parser.established
         try:
-            receive_buffer = self._sockets.receive_buffer
-            data = bytes(receive_buffer[: connection.recv_into(receive_buffer)])
+            data = self._sockets.receive(connection)
             if data:
                 self._parser.feed(data)
         except BlockingIOError:

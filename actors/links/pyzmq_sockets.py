@@ -45,7 +45,7 @@ class PyzmqPullSocket:
 
     def __init__(self, sockets: SocketPoller, context: Context, message_bytes_max: int) -> None:
         self._sockets = sockets
-        self.arrived: list[memoryview] = []
+        self.arrived: list[bytes] = []
         self._socket = context.socket(zmq.PULL)
         self._socket.setsockopt(zmq.RCVHWM, LOCAL_QUEUE_MESSAGES_MAX)
         self._socket.setsockopt(zmq.MAXMSGSIZE, message_bytes_max)
@@ -67,7 +67,7 @@ class PyzmqPullSocket:
         # `bind` also processes what has arrived at other addresses, and the descriptor does not signal that again.
         self._sockets.again(self._read)
 
-    def take(self) -> list[memoryview]:
+    def take(self) -> list[bytes]:
         """Return the messages that have arrived since the last call."""
         arrived, self.arrived = self.arrived, []
         return arrived
@@ -81,7 +81,7 @@ class PyzmqPullSocket:
             assert type(ready) is int, "events are bits"
             if not ready & _POLLIN:
                 return
-            self.arrived.append(memoryview(self._socket.recv(_NOBLOCK)))
+            self.arrived.append(self._socket.recv(_NOBLOCK))
         self._sockets.again(self._read)
 
     def close(self) -> None:
@@ -126,7 +126,7 @@ class PyzmqPushSocket:
         socket.connect(address)
         self._socket: Socket | None = socket
 
-    def send(self, parts: list[bytes | memoryview]) -> bool:
+    def send(self, parts: list[bytes]) -> bool:
         """Send one message, given in parts; return False if it is not accepted."""
         if self._socket is None or self._closing:
             return False

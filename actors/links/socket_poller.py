@@ -24,8 +24,10 @@ class SocketPoller:
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
-        self.receive_buffer = memoryview(mmap.mmap(-1, RECEIVE_BYTES, flags=mmap.MAP_PRIVATE))
+        self._poll = self._epoll.poll
+        self._received = mmap.mmap(-1, RECEIVE_BYTES, flags=mmap.MAP_PRIVATE)
         """The buffer into which all sockets read. Only used pages take memory."""
+        self._receive_buffer = memoryview(self._received)
         self._handlers: dict[int, Callable[[int], None]] = {}
         self._open: dict[int, Connection] = {}
         self.dialling: set[threading.Event] = set()
@@ -75,7 +77,7 @@ class SocketPoller:
         """
         ready = _NONE
         handlers = self._handlers
-        for descriptor, events in self._epoll.poll(timeout_ms / 1000, EVENTS_PER_WAIT_MAX):
+        for descriptor, events in self._poll(timeout_ms / 1000, EVENTS_PER_WAIT_MAX):
             handler = handlers.get(descriptor)
             if handler is not None:
                 handler(events)
@@ -84,6 +86,10 @@ class SocketPoller:
             else:
                 ready.append(descriptor)
         return ready
+
+    def receive(self, connection: Connection) -> bytes:
+        """Return up to `RECEIVE_BYTES` that have arrived; nothing after the end. Raises as `socket.recv`."""
+        return self._received[: connection.recv_into(self._receive_buffer)]
 
     def again(self, handler: Callable[[int], None]) -> None:
         """Call `handler` in the next `wait`, even if its descriptor is not ready."""

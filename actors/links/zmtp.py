@@ -7,6 +7,7 @@ Invariants: memory is allocated only for bytes that have arrived, not for an ann
 Example: after the greeting and READY, the message `b"hi"` is `00 02 68 69`.
 """
 
+import struct
 from typing import Final
 
 from protocol.errors import PeerFault
@@ -24,14 +25,22 @@ _PING_TTL_BYTES: Final = 2
 _PONG_CONTEXT_BYTES_MAX: Final = 16
 _PIECE_BYTES: Final = 64
 """Estimated memory overhead of each received piece of a message."""
-_NOTHING: Final[list[memoryview]] = []
+_NOTHING: Final[list[bytes]] = []
+_SHORT_HEADS: Final = [bytes((0, size)) for size in range(_SHORT_BYTES_MAX + 1)]
+_pack_long_head: Final = struct.Struct(">BQ").pack
+
+
+def read_uint32(data: bytes, at: int) -> int:
+    """Return the big-endian number in four bytes; compiled, this is several times as fast as `int.from_bytes`."""
+    return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 
 def frame_head(size: int) -> bytes:
     """Return the frame header of a message of `size` bytes."""
     if size <= _SHORT_BYTES_MAX:
-        return bytes((0, size))
-    return b"\x02" + size.to_bytes(8, "big")
+        return _SHORT_HEADS[size]
+    head: bytes = _pack_long_head(_LONG, size)
+    return head
 
 
 def handshake(socket_type: str) -> bytes:
@@ -70,8 +79,8 @@ class ZmtpParser:
         """Whether a frame is incomplete."""
         return bool(self._parts)
 
-    def feed(self, data: bytes) -> list[memoryview]:
-        """Return the messages that `data` completes; they share its memory.
+    def feed(self, data: bytes) -> list[bytes]:
+        """Return the messages that `data` completes.
 
         Raises:
             PeerFault: the peer does not speak this protocol, or a message is too large. Close the connection.
@@ -96,9 +105,8 @@ class ZmtpParser:
             at = GREETING_BYTES
         return self._frames(data, at)
 
-    def _frames(self, data: bytes, at: int) -> list[memoryview]:
-        messages: list[memoryview] = []
-        view = memoryview(data)
+    def _frames(self, data: bytes, at: int) -> list[bytes]:
+        messages: list[bytes] = []
         end = len(data)
         while at < end:
             flags = data[at]
@@ -106,7 +114,7 @@ class ZmtpParser:
             if body > end:
                 self._keep_partial_frame(data, at, body - at)
                 break
-            size = int.from_bytes(view[at + 1 : body], "big")
+            size = read_uint32(data, at + 1) << 32 | read_uint32(data, at + 5) if flags & _LONG else data[at + 1]
             if size > self._message_bytes_max:
                 raise PeerFault(f"a ZeroMQ frame of {size} bytes is over {self._message_bytes_max}")
             following = body + size
@@ -116,7 +124,7 @@ class ZmtpParser:
             if not flags & ~_LONG and self.established:
                 if size < self._message_bytes_min:
                     raise PeerFault(f"a ZeroMQ message of {size} bytes is under {self._message_bytes_min}")
-                messages.append(view[body:following])
+                messages.append(data[body:following])
             else:
                 self._on_command(flags, data[body:following])
             at = following

@@ -408,20 +408,20 @@ class RaftActor(ActorEffects):
     def _emit_ready(self, ready: Ready) -> None:
         encoded_message: peer.PeerMessage | None = None
         body = b""
-        for to, message, bulk, _ in ready.messages:
+        for each in ready.messages:
             # Consecutive messages to several followers are often the same object: encode it once.
-            if message is not encoded_message:
-                encoded_message, body = message, codec.encode(message)
-            self._effects.append(SendPeer(to, body, bulk))
-        for ticket, hard_state, entries, last, held, answer_within_ms in ready.writes:
-            outbound = tuple(raft_wal.PeerOutbound(to, bulk, codec.encode(message)) for to, message, bulk, _ in held)
+            if each.message is not encoded_message:
+                encoded_message, body = each.message, codec.encode(each.message)
+            self._effects.append(SendPeer(each.to, body, each.bulk))
+        for write in ready.writes:
+            held = [raft_wal.PeerOutbound(each.to, each.bulk, codec.encode(each.message)) for each in write.held]
             persist = raft_wal.PersistEntries.make(
-                ticket=ticket,
-                hard_state=hard_state,
-                entries=entries,
-                last=last,
-                outbound=outbound,
-                answer_within_ms=answer_within_ms,
+                ticket=write.ticket,
+                hard_state=write.hard_state,
+                entries=write.entries,
+                last=write.last,
+                outbound=tuple(held),
+                answer_within_ms=write.answer_within_ms,
             )
             self._effects.append(Send("wal", persist))
 
@@ -463,7 +463,7 @@ class RaftActor(ActorEffects):
         Otherwise another entry has taken its place in the log, and the gateway has already given the batch up.
         """
         early_reply, self._early_reply = self._early_reply, None
-        if early_reply is None or early_reply[1] != first.position:
+        if early_reply is None or early_reply[1].index != first.index or early_reply[1].term != first.term:
             return None
         return BatchCommitted.make(batch_number=early_reply[0], term=first.term, index=first.index)
 

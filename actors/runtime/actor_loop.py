@@ -178,7 +178,7 @@ class ActorLoop(BaseActorLoop):
         return source
 
     def _dial_senders(
-        self, peers: PeerLinks, peer_listener: PeerListener, arrived: list[tuple[peer.PeerHeader, list[memoryview]]]
+        self, peers: PeerLinks, peer_listener: PeerListener, arrived: list[tuple[peer.PeerHeader, list[bytes]]]
     ) -> None:
         """Connect now to members that just connected or sent something, instead of after the retry pause."""
         senders, peer_listener.connected = peer_listener.connected, []
@@ -187,9 +187,7 @@ class ActorLoop(BaseActorLoop):
             peers.dial_now(member)
             self._perform([Send("wal", PeerReached(member=member))])
 
-    def _relay(
-        self, peer_listener: PeerListener, header: peer.PeerHeader, bodies: list[memoryview], now: Millis
-    ) -> None:
+    def _relay(self, peer_listener: PeerListener, header: peer.PeerHeader, bodies: list[bytes], now: Millis) -> None:
         if header.actor in PEER_HELPERS:
             if peer_listener.is_known_member(header.sender, header.store) and self._links is not None:
                 self._links.relay(header.actor, bodies)

@@ -47,8 +47,8 @@ class BaseActorLoop:
 
     # --- messages ----------------------------------------------------------------------------------
 
-    def _receive_packets(self) -> list[tuple[Source, list[memoryview]]]:
-        """Return the packets of the node's other actors that have arrived. The next call reuses their memory."""
+    def _receive_packets(self) -> list[tuple[Source, list[bytes]]]:
+        """Return the packets of the node's other actors that have arrived."""
         assert self._links is not None, "only an actor with links receives packets"
         sources = self._sources
         return [

@@ -124,14 +124,14 @@ def ask_members(
     )
 
 
-def parse_join_reply(packet: bytes | memoryview) -> JoinedCluster | None:
+def parse_join_reply(packet: bytes) -> JoinedCluster | None:
     """Return the answer in a packet; None for other packets, such as the leader's first appends.
 
     Raises:
         StartRefused: the member refuses the request.
     """
     try:
-        header = PeerHeader.unpack(bytes(packet[:PEER_HEADER_BYTES]))
+        header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
         if header.version != PEER_WIRE_VERSION or header.actor != JOINER:
             return None
         for body in unpack_packet(packet, PEER_HEADER_BYTES):

@@ -140,7 +140,7 @@ def encode_batch(origin: Origin, kinds_and_bodies: Sequence[int | bytes]) -> byt
         kinds_and_bodies: `kind, body, kind, body, ...`; one flat list, because this is a hot path.
     """
     assert len(kinds_and_bodies) % 2 == 0, "kinds and bodies alternate"
-    return pack((COMMAND_FORMAT_VERSION, *origin, kinds_and_bodies))
+    return pack((COMMAND_FORMAT_VERSION, origin.member, origin.incarnation, origin.batch_number, kinds_and_bodies))
 
 
 def decode_kinds_and_bodies(data: bytes) -> tuple[Origin, list[Any]]:

@@ -6,7 +6,7 @@ compares index and term.
 """
 
 from collections import deque
-from typing import Final, NamedTuple
+from typing import Final
 
 from protocol.messages.peer import AppendEntriesReply, PeerMessage
 from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Millis, Term
@@ -16,35 +16,48 @@ WRITE_BYTES_MAX: Final = 16 << 20
 """Bytes of entries in one write; a turn with more entries makes several writes."""
 
 
-class OutboundMessage(NamedTuple):
+# Not named tuples: compiled code creates a plain class several times as fast, and each write needs all three.
+
+
+class OutboundMessage:
     """A message to a member; with `after_sync` it leaves only when all writes so far are on disk."""
 
-    to: MemberId
-    message: PeerMessage
-    bulk: bool
-    after_sync: bool
+    def __init__(self, to: MemberId, message: PeerMessage, bulk: bool, after_sync: bool) -> None:
+        self.to = to
+        self.message = message
+        self.bulk = bulk
+        self.after_sync = after_sync
 
 
-class PersistBatch(NamedTuple):
+class PersistBatch:
     """One write for the WAL: `last` is the log's last position after it, `held` are the messages to send after it."""
 
-    ticket: int
-    hard_state: HardState | None
-    entries: tuple[Entry, ...]
-    last: LogPosition
-    held: tuple[OutboundMessage, ...]
-    answer_within_ms: int
-    """How long the WAL can delay the acknowledgement; `held` is not delayed."""
+    def __init__(
+        self,
+        ticket: int,
+        hard_state: HardState | None,
+        entries: tuple[Entry, ...],
+        last: LogPosition,
+        answer_within_ms: int,
+    ) -> None:
+        self.ticket = ticket
+        self.hard_state = hard_state
+        self.entries = entries
+        self.last = last
+        self.held: list[OutboundMessage] = []
+        self.answer_within_ms = answer_within_ms
+        """How long the WAL can delay the acknowledgement; `held` is not delayed."""
 
 
-class Ready(NamedTuple):
+class Ready:
     """The output of a turn, as in etcd/raft: writes in order, and messages that can leave immediately."""
 
-    writes: tuple[PersistBatch, ...]
-    messages: tuple[OutboundMessage, ...]
+    def __init__(self, writes: list[PersistBatch], messages: list[OutboundMessage]) -> None:
+        self.writes = writes
+        self.messages = messages
 
 
-NOTHING_READY: Final = Ready((), ())
+NOTHING_READY: Final = Ready([], [])
 
 
 class PendingWrites:
@@ -108,7 +121,7 @@ class PendingWrites:
         """
         assert state.term >= self.saved.term, f"the term decreases from {self.saved.term} to {state.term}"
         writes: list[PersistBatch] = []
-        vote_changed = state[:2] != self.saved[:2]
+        vote_changed = state.term != self.saved.term or state.voted_for != self.saved.voted_for
         while vote_changed or self.written_to < log.last.index:
             # A new commit index alone causes no write: the next entries carry it.
             entries: tuple[Entry, ...] = ()
@@ -116,21 +129,21 @@ class PendingWrites:
                 missing = log.last.index - self.written_to
                 entries = log.slice(Index(self.written_to + 1), missing, WRITE_BYTES_MAX)
                 self.written_to = entries[-1].index
-            last = entries[-1].position if entries else log.last
-            durable = HardState(state.term, state.voted_for, min(state.commit, last.index))
+            last = log.last if self.written_to == log.last.index or not entries else entries[-1].position
+            durable = state if state.commit <= last.index else HardState(state.term, state.voted_for, last.index)
             writes.append(self._write(durable, entries, last, now, 0 if vote_changed else answer_within_ms))
             vote_changed = False
             self.saved = state
         held = [outbound for outbound in outbox if outbound.after_sync] if outbox else outbox
         if not held:
-            return Ready(tuple(writes), tuple(outbox))
+            return Ready(writes, outbox)
         if not writes and self.idle:
-            return Ready((), tuple(_newest_acknowledgements(outbox)))
+            return Ready([], _newest_acknowledgements(outbox))
         if not writes:
             # An empty write keeps the held messages in order after the writes in flight.
             writes.append(self._write(None, (), log.last, now, answer_within_ms))
-        writes[-1] = writes[-1]._replace(held=tuple(_newest_acknowledgements(held)))
-        return Ready(tuple(writes), tuple(outbound for outbound in outbox if not outbound.after_sync))
+        writes[-1].held = _newest_acknowledgements(held)
+        return Ready(writes, [outbound for outbound in outbox if not outbound.after_sync])
 
     def _write(
         self,
@@ -142,7 +155,7 @@ class PendingWrites:
     ) -> PersistBatch:
         self.ticket += 1
         self._in_flight.append((self.ticket, now))
-        return PersistBatch(self.ticket, state, entries, last, (), answer_within_ms)
+        return PersistBatch(self.ticket, state, entries, last, answer_within_ms)
 
 
 def _newest_acknowledgements(outbox: list[OutboundMessage]) -> list[OutboundMessage]:

@@ -87,7 +87,8 @@ _OLD_VERSION: Final = Struct(">BQ")
 _STATE: Final = Struct(">HQQQqqqQQ")
 _LEASE: Final = Struct(">BqQq")
 
-_pack_two: Final = _TWO_U64.pack
+_pack_two_signed: Final = Struct(">qq").pack
+"""`~n` with a sign has the bytes of `_U64 - n`, and needs no long integer."""
 
 TRAILER_BYTES: Final = _TRAILER.size
 
@@ -173,7 +174,8 @@ def unescape(escaped: bytes) -> bytes:
 def old_key(key: bytes, main: int, sub: int) -> bytes:
     """Return the key of an old version. The newest version of a user key sorts first."""
     # `escape` is inlined, because this runs for every overwrite.
-    return b"v%b\x00\x01%b" % (key.replace(b"\x00", b"\x00\xff"), _pack_two(_U64 - main, _U64 - sub))
+    escaped = key.replace(b"\x00", b"\x00\xff") if 0 in key else key
+    return b"v%b\x00\x01%b" % (escaped, _pack_two_signed(~main, ~sub))
 
 
 def old_bounds(key: bytes, revision: int) -> tuple[bytes, bytes]:

@@ -67,7 +67,7 @@ def header_frame(prefix: bytes, revision: bytes, term: bytes) -> bytes:
         term: from `term_field`.
     """
     body = b"%b\x18%b%b" % (prefix, revision, term)
-    return b"\x0a%c%b" % (len(body), body)
+    return b"\x0a%b%b" % (_LAST[len(body)], body)
 
 
 def inner_header_bytes(revision: int) -> bytes:

@@ -13,6 +13,7 @@ on ext4, syncs of 40 kB frames: p10 331 us, against 130 us with zeros written be
 blocks is followed by up to `ZEROS_AHEAD_BYTES` of zeros, under the same sync.
 """
 
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from protocol.errors import Corruption, StartRefused
@@ -38,7 +39,8 @@ class WalOwner(NamedTuple):
     store: int
 
 
-class Segment(NamedTuple):
+@dataclass
+class Segment:
     """One file of the log; `last_index` is the largest index of its valid entries (0: none)."""
 
     segment_number: int
@@ -106,8 +108,7 @@ class Wal:
             current = self._segments[-1]
             # `entries` can combine several writes of raft, and a conflict makes a later one start at a lower index.
             highest = last if len(entries) == 1 else max(entry.index for entry in entries)
-            if highest > current.last_index:
-                self._segments[-1] = Segment(current.segment_number, current.path, highest)
+            current.last_index = max(current.last_index, highest)
             self.last_index = last
         return size
 
@@ -120,7 +121,8 @@ class Wal:
         size = self._write(Frame(restart, self.hard_state, mark, ()))
         self.mark = mark
         if restart:
-            self._segments = [segment._replace(last_index=Index(0)) for segment in self._segments]
+            for segment in self._segments:
+                segment.last_index = Index(0)
             self.last_index = mark.index
         self.last_index = max(self.last_index, mark.index)
         self._drop_segments()

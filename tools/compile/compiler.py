@@ -33,23 +33,27 @@ COMPILED_MODULES: Final = {
         "lease_expiry_and_checkpoints hash_check_steps read_queue"
     ),
     "actors/gateway": (
-        "early_replies gateway_core gateway_loop open_calls open_streams proposed_batches request_batcher "
-        "read_answers_and_slow_reads serving_clients"
+        "catch_up_after_start early_replies gateway_core gateway_loop internal_requests open_calls open_streams "
+        "proposed_batches request_batcher read_answers_and_slow_reads serving_clients"
     ),
+    "actors/gateway/auth": "identity_from_credentials login_and_password_calls password_workers",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",
     "actors/gateway/http/v2": "v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
     "actors/gateway/http2": (
         "request_frames control_frames size_and_flood_limits frames hpack responses_and_goaway send_flow_control"
     ),
+    "actors/gateway/listener": "http2_buffers_and_stalls",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
-    "actors/gateway/services": "cluster_service",
-    "actors/gateway/validation": "learner_restrictions request_validation",
+    "actors/gateway/services": "cluster_service lease_keep_alives",
+    "actors/gateway/siblings": "read_order_barriers shared_tokens",
+    "actors/gateway/validation": "large_txns learner_restrictions request_validation",
     "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
     "actors/raft": "actor_effects member_requests_and_joins fitness_to_lead raft_actor log_cuts_and_snapshot_transfers",
     "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
+    "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
     "protocol/log_entries": "command_batch v2_command",
@@ -64,8 +68,8 @@ COMPILED_MODULES: Final = {
         "membership_rules"
     ),
     "storage": "key_range_index",
-    "storage/cluster_state": "batch_deduplication lease_store",
-    "storage/engine": "disk_interface engine_interface posix_disk rocksdb_engine",
+    "storage/cluster_state": "alarms_and_refusals batch_deduplication lease_store",
+    "storage/engine": "disk_interface duration_metrics engine_interface posix_disk rocksdb_engine",
     "storage/mvcc": (
         "apply_commands early_put_replies watch_event_history key_count key_writer mvcc_store puts_and_deletions "
         "record_format response_encoding unwritten_changes"

@@ -65,9 +65,9 @@ def sender(sockets: SocketPoller, local_context: Context | None) -> Iterator[Sen
         links.close(drain=False)
 
 
-def receive(links: LocalLinks, count: int = 1) -> list[tuple[str, list[memoryview]]]:
+def receive(links: LocalLinks, count: int = 1) -> list[tuple[str, list[bytes]]]:
     """Return the next `count` packets."""
-    arrived: list[tuple[str, list[memoryview]]] = []
+    arrived: list[tuple[str, list[bytes]]] = []
     while len(arrived) < count:
         assert arrives(links.sockets, links), f"only {len(arrived)} arrived"
         arrived += links.receive()
@@ -206,7 +206,7 @@ def helper(raft: LocalLinks, local_context: Context | None) -> Iterator[LocalLin
 def test_relay_drops_messages_when_the_helper_does_not_read(raft: LocalLinks, helper: LocalLinks) -> None:
     """Unsent messages would fill the memory of the raft process; members repeat them."""
     for _ in range(100):
-        raft.relay("snapshot_receiver", [memoryview(bytes(1 << 20))])
+        raft.relay("snapshot_receiver", [bytes(1 << 20)])
         raft.flush()
         raft.sockets.wait(0)
     assert RELAYED_BYTES_MAX <= raft.unsent("snapshot_receiver") <= RELAYED_BYTES_MAX + (2 << 20)
@@ -265,7 +265,7 @@ def test_every_arrival_wakes_the_reader_and_nothing_else_does(raft: LocalLinks, 
         for _ in range(burst):
             raft.stage("snapshot_receiver", bytes(10_000))
             raft.flush()
-        answers: list[tuple[str, list[memoryview]]] = []
+        answers: list[tuple[str, list[bytes]]] = []
         while not answers:
             wait_for_wakeup(raft)
             answers = raft.receive()
@@ -308,7 +308,7 @@ class PeerPair:
 
         wait_until(sent, 10, "a packet is sent")
 
-    def receive_packets(self) -> list[tuple[PeerHeader, list[memoryview]]]:
+    def receive_packets(self) -> list[tuple[PeerHeader, list[bytes]]]:
         """Return the packets that arrive next."""
         assert arrives(self.sockets, self.peer_listener), "nothing arrived"
         return self.peer_listener.receive()

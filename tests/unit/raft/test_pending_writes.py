@@ -30,7 +30,7 @@ def test_message_leaves_immediately_without_pending_writes() -> None:
     """If everything is on disk, a message with `after_sync` leaves immediately."""
     pending_writes = PendingWrites(EMPTY, Index(0))
     ready = pending_writes.take_ready(EMPTY, Log(), [acknowledgement(0)], NOW)
-    assert (ready.writes, len(ready.messages)) == ((), 1)
+    assert (ready.writes, len(ready.messages)) == ([], 1)
 
 
 def test_turn_makes_one_write() -> None:
@@ -38,14 +38,15 @@ def test_turn_makes_one_write() -> None:
     pending_writes, log = PendingWrites(EMPTY, Index(0)), Log()
     log.append([entry(1), entry(2)])
     heartbeat = OutboundMessage(N2, HeartbeatReply(term=Term(1), round=3), False, False)
-    ready = pending_writes.take_ready(state(1, 1), log, [acknowledgement(2), heartbeat], NOW)
+    held = acknowledgement(2)
+    ready = pending_writes.take_ready(state(1, 1), log, [held, heartbeat], NOW)
 
     (write,) = ready.writes
     assert write.hard_state == state(1, 1)
     assert [each.index for each in write.entries] == [1, 2]
     assert write.last == LogPosition(Term(1), Index(2))
-    assert write.held == (acknowledgement(2),)
-    assert ready.messages == (heartbeat,)
+    assert write.held == [held]
+    assert ready.messages == [heartbeat]
 
 
 def test_new_commit_index_alone_causes_no_write() -> None:
@@ -53,7 +54,7 @@ def test_new_commit_index_alone_causes_no_write() -> None:
     pending_writes, log = PendingWrites(EMPTY, Index(0)), Log()
     log.append([entry(1)])
     pending_writes.take_ready(state(1), log, [], NOW)
-    assert pending_writes.take_ready(state(1, 0, 1), log, [], NOW).writes == ()
+    assert pending_writes.take_ready(state(1, 0, 1), log, [], NOW).writes == []
     log.append([entry(2)])
     assert pending_writes.take_ready(state(1, 0, 1), log, [], NOW).writes[0].hard_state == state(1, 0, 1)
 
@@ -84,8 +85,8 @@ def test_last_acknowledgement_replaces_earlier_ones() -> None:
     log.append([entry(1), entry(2)])
     outbox = [acknowledgement(1), acknowledgement(9, rejected=True), acknowledgement(2), acknowledgement(1, N2)]
     ready = pending_writes.take_ready(state(1), log, outbox, NOW)
-    assert ready.writes[0].held == (acknowledgement(2), acknowledgement(1, N2))
-    assert ready.messages == (acknowledgement(9, rejected=True),)
+    assert ready.writes[0].held == outbox[2:]
+    assert ready.messages == [outbox[1]]
 
 
 def test_replaced_entries_are_written() -> None:
