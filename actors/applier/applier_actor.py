@@ -37,6 +37,7 @@ from protocol.messages.applier_gateway import (
     PiecesConsumed,
     ReadsServed,
     ReadsUnconfirmed,
+    V2ReadsOutdated,
 )
 from protocol.messages.early_replies import AwaitEntry
 from protocol.messages.event_subscription import SubscribeEvents
@@ -279,7 +280,7 @@ class ApplierActor:
         if not self._disk.exists(stage_path(message.stage)):
             raise Corruption(f"{STAGE_DIR}/{message.stage}: the staged snapshot is missing")
         old = self._require_store()
-        effects = self._reads.end(ErrorCode.LEADER_CHANGED, old)
+        effects = self._before_change(old) + self._reads.end(ErrorCode.LEADER_CHANGED, old)
         old.engine.close()
         self.store = None
         replace_store(self._disk, message.stage)
@@ -299,7 +300,7 @@ class ApplierActor:
     def _on_apply_entries(self, message: ApplyEntries) -> list[Effect]:
         store = self._require_store()
         self._commit = max(self._commit, message.commit)
-        effects: list[Effect] = []
+        effects = self._before_change(store)
         leads = self._leases.lessor.leader_term is not None
         answered = message.answered
         reports = self._reports
@@ -339,6 +340,13 @@ class ApplierActor:
         if self._held_until_applied:
             effects += self._handle_after_entry()
         return effects
+
+    def _before_change(self, store: MvccStore) -> list[Effect]:
+        """Return the message that empties the gateway's `V2GetCache`, if that can have responses."""
+        if not store.v2.was_read:
+            return []
+        store.v2.was_read = False
+        return [Send(self._gateways[0], V2ReadsOutdated())]
 
     def _on_await_entry(self, message: AwaitEntry) -> list[Effect]:
         """Queue later messages from the gateway until the entry is applied."""

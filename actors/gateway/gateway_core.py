@@ -14,6 +14,7 @@ from actors.gateway.auth.root_only_streams import root_only
 from actors.gateway.catch_up_after_start import CatchUp
 from actors.gateway.core_interface import PendingCall
 from actors.gateway.early_replies import EarlyReplies
+from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
 from actors.gateway.maintenance.periodic_tasks import PeriodicTasks
 from actors.gateway.maintenance.snapshot_save_service import SnapshotService
@@ -143,6 +144,7 @@ class GatewayCore:
         self.streams.serve(RAFT_TRACE, root_only(self._raft_traces.open, self._authentication.permit_root))
         self.client_list = ClientListService(self.watches, identity.gateway)
         self.streams.serve(LIST_CLIENTS, root_only(self.client_list.open, self._authentication.permit_root))
+        self.v2_get_cache = V2GetCache(self.metrics, is_enabled=len(identity.gateways) == 1)
         self._v2_waits = V2WaitService()
         self.streams.serve(V2_WAIT, self._v2_waits.open)
         self.catch_up = CatchUp(self, self._internal_requests, self._reads, self._response_steps)
@@ -179,6 +181,7 @@ class GatewayCore:
             "ExportPiece": lambda message, _now: self._snapshots.on_local(message),
             "HashComputed": lambda message, now: self._periodic_tasks.on_local(message, now, self.members.views),
             "MemberHashLogged": lambda message, now: self._periodic_tasks.on_local(message, now, self.members.views),
+            "V2ReadsOutdated": lambda _message, _now: self.v2_get_cache.clear(),
             "V2WaitAnswered": lambda message, _now: self._v2_waits.on_answered(message),
             "EventsApplied": lambda message, _now: self.watches.on_applied(message),
             "EventsRead": lambda message, _now: self.watches.on_read(message),
@@ -493,6 +496,7 @@ class GatewayCore:
         if applied > self.applied:
             self.applied = applied
             self.revision = revision
+            self.v2_get_cache.clear()
         elif applied == self.applied and revision != self.revision and applied:
             raise InvariantViolation(f"entry {applied} made revision {revision}, clients have seen {self.revision}")
 
@@ -534,6 +538,7 @@ class GatewayCore:
         if message.actor in GATEWAY_BY_NAME:
             return
         self.catch_up.restart()
+        self.v2_get_cache.clear()
         self._barriers.actor_started(message.actor)
         if message.actor == "raft":
             self.leader = NO_MEMBER

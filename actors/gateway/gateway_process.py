@@ -81,7 +81,7 @@ def _http_stacks(
     http, loop = context.config.http, shared.calls.loop
     v2_calls = V2Calls(shared, lambda: core.access.must_authorize, http.v2_key_space)
     rules = AccessRules(http.allowed_origins, http.allowed_hosts)
-    direct = V2DirectApi(v2_calls, context.identity.cluster, rules) if http.v2_api else None
+    direct = V2DirectApi(v2_calls, context.identity.cluster, rules, core.v2_get_cache) if http.v2_api else None
     return (
         HttpStack(loop, lambda: _http_app(context, core, view, v2_calls, only_metrics=False), direct),
         HttpStack(loop, lambda: _http_app(context, core, view, v2_calls, only_metrics=True)),

@@ -63,6 +63,10 @@ class ReadsServed(LocalMessage):
     revision: Revision
 
 
+class V2ReadsOutdated(LocalMessage):
+    """The store has changed since it has served a v2 read. Sent before all other messages about this change."""
+
+
 class PiecesConsumed(LocalMessage):
     """From gateway to applier: `size_bytes` of `AnswerPiece`s were handled, so as many more can be sent."""
 

@@ -89,6 +89,7 @@ _LEASE: Final = Struct(">BqQq")
 
 _pack_two_signed: Final = Struct(">qq").pack
 """`~n` with a sign has the bytes of `_U64 - n`, and needs no long integer."""
+_unpack_trailer: Final = _TRAILER.unpack_from
 
 TRAILER_BYTES: Final = _TRAILER.size
 
@@ -217,6 +218,12 @@ def old_range_bounds(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
 def trailer(record: bytes) -> Trailer:
     """Return the trailer of a record."""
     return Trailer._make(_TRAILER.unpack_from(record, len(record) - TRAILER_BYTES))
+
+
+def main_and_sub(record: bytes) -> tuple[int, int]:
+    """Return the revision of a record, which is faster than `trailer`."""
+    _, main, sub, _, _ = _unpack_trailer(record, len(record) - TRAILER_BYTES)
+    return main, sub
 
 
 def frame(record: bytes) -> bytes:

@@ -19,8 +19,7 @@ from storage.v2.v2_record_format import event_key, next_expiry
 from storage.v2.v2_writes import V2Writer
 
 _HEAD: Final = Struct(">HQQQ")
-
-
+_PLAIN_READS: Final = 'etcd_debugging_store_reads_total{action="get"}'
 EXPIRES_METRIC: Final = "etcd_debugging_store_expires_total"
 
 
@@ -31,12 +30,13 @@ def write_metric(action: V2Action, *, failed: bool = False) -> str:
 
 def read_metric(*, recursive: bool, failed: bool = False) -> str:
     """Return the counter of one kind of read."""
+    if not (recursive or failed):
+        return _PLAIN_READS
     action = "getRecursive" if recursive else "get"
     return f'etcd_debugging_store_reads_{"failed_" if failed else ""}total{{action="{action}"}}'
 
 
 _WRITES: Final = {action: write_metric(action) for action in ACTION_NAMES}
-_READS: Final = read_metric(recursive=False)
 
 
 class V2Response(NamedTuple):
@@ -86,6 +86,8 @@ class V2Commands:
         self._v2_writer = V2Writer(writer)
         self.counters: dict[str, int] = {}
         """The requests since the start, by metric of etcd."""
+        self.was_read = False
+        """Whether a read has ended since the applier has cleared this."""
         self._indexed_revision = -1
         self._newest_index = 0
 
@@ -96,8 +98,9 @@ class V2Commands:
         return self._newest_index
 
     def count_read(self, *, recursive: bool, failed: bool) -> None:
-        """Count a read."""
-        self._count(read_metric(recursive=recursive, failed=failed) if recursive or failed else _READS)
+        """Count a read that has ended."""
+        self.was_read = True
+        self._count(read_metric(recursive=recursive, failed=failed))
 
     def _count(self, metric: str) -> None:
         self.counters[metric] = self.counters.get(metric, 0) + 1

@@ -97,7 +97,8 @@ def _version_event(reader: Reader, main: int, sub: int, version: bytes) -> Event
             action = V2Action.EXPIRE if has_expired else V2Action.DELETE
         created = index_of(main, sub) if is_put or previous is None else previous.created
         # The time of a change by v3 is unknown, and so is the time to live that the pair had left.
-        previous = previous._replace(expires_ns=0) if previous is not None else None
+        if previous is not None:
+            previous.expires_ns = 0
     value = None if action in V2_REMOVALS else value_of(version)
     return Event(action, Node(path, value, False, index_of(main, sub), created, expires_ns), previous, now_ns)
 

@@ -4,7 +4,7 @@ import codecs
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from json.encoder import encode_basestring
-from typing import Final, NamedTuple
+from typing import Final
 
 from protocol.log_entries.v2_command import V2Action
 from protocol.v2_errors import MESSAGES, V2Error
@@ -24,13 +24,14 @@ _SECOND_NS: Final = 1_000_000_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class Event(NamedTuple):
+class Event:
     """A change as v2 clients see it."""
 
-    action: V2Action
-    node: Node
-    previous: Node | None
-    now_ns: int
+    def __init__(self, action: V2Action, node: Node, previous: Node | None, now_ns: int) -> None:
+        self.action = action
+        self.node = node
+        self.previous = previous
+        self.now_ns = now_ns
 
     @property
     def created_node(self) -> bool:

@@ -5,25 +5,26 @@ begin with it and a slash. So neither a key nor a directory of a v2 client disap
 with the same path, above or below it.
 """
 
-from typing import NamedTuple
-
 from protocol.v2_errors import V2Error, V2ErrorCode
-from storage.mvcc.record_format import KV, create_revision_and_version, trailer, value_of
+from storage.mvcc.record_format import KV, create_revision_and_version, main_and_sub, value_of
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_index import index_of
 from storage.v2.v2_record_format import directory_key, event_key, range_below, unpack_directory, unpack_event
 
 
-class Node(NamedTuple):
-    """A file or directory as v2 clients see it."""
+class Node:
+    """A file or directory as v2 clients see it. Not a named tuple, which compiled code creates much more slowly."""
 
-    path: bytes
-    value: bytes | None
-    """None for a directory, and for a file in the event that deletes it."""
-    is_directory: bool
-    modified: int
-    created: int
-    expires_ns: int = 0
+    def __init__(
+        self, path: bytes, value: bytes | None, is_directory: bool, modified: int, created: int, expires_ns: int = 0
+    ) -> None:
+        self.path = path
+        self.value = value
+        """None for a directory, and for a file in the event that deletes it."""
+        self.is_directory = is_directory
+        self.modified = modified
+        self.created = created
+        self.expires_ns = expires_ns
 
 
 def is_root(path: bytes) -> bool:
@@ -95,9 +96,9 @@ def implied_directory(path: bytes, record: bytes) -> Node:
 
 def file_node(reader: Reader, path: bytes, record: bytes) -> Node:
     """Return the file whose version is `record`. If v2 wrote nothing about it, it was set, so it is new."""
-    version = trailer(record)
-    index = index_of(version.main, version.sub)
-    data = reader.get(event_key(version.main)) if not version.sub else None
+    main, sub = main_and_sub(record)
+    index = index_of(main, sub)
+    data = reader.get(event_key(main)) if not sub else None
     if data is None:
         return Node(path, value_of(record), False, index, index)
     event = unpack_event(data)

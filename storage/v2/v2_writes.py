@@ -154,7 +154,8 @@ class V2Writer:
         self._keep_directories_above(node.path, is_new=False)
         value = node.value if command.refresh or node.is_directory else command.value
         index = index_of(self._writer.main, 0)
-        return self._write(command, node._replace(value=value, modified=index, expires_ns=command.expires_ns), node)
+        changed = Node(node.path, value, node.is_directory, index, node.created, command.expires_ns)
+        return self._write(command, changed, node)
 
     def _compared_node(self, command: V2Command) -> Node:
         """Return the file of a `COMPARE_...` command whose conditions hold."""
@@ -191,7 +192,7 @@ class V2Writer:
 
     def _record(self, event: Event, *, refresh: bool = False) -> None:
         """Write the `EventRecord`, unless the version says the same: a value was set, or a key deleted."""
-        action, node, previous, now_ns = event
+        action, node, previous, now_ns = event.action, event.node, event.previous, event.now_ns
         previous_expires_ns = previous.expires_ns if previous is not None else 0
         is_plain = action in (V2Action.SET, V2Action.DELETE) and not (refresh or node.is_directory)
         if is_plain and not node.expires_ns and not previous_expires_ns:

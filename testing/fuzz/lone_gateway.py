@@ -65,6 +65,7 @@ class AnsweringCore(GatewayCore):
             self._store = MvccStore(SimEngine(disk, "store"), CLUSTER, IDENTITY.member, max_response_bytes=1 << 20)
             self.applied, self.revision = Index(0), Revision(0)
             self._applier_waits = V2Waits()
+            self.v2_get_cache.clear()
 
     def _answer(self, message: Message, now: Millis) -> None:
         store = self._store

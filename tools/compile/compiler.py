@@ -36,9 +36,9 @@ COMPILED_MODULES: Final = {
         "catch_up_after_start early_replies gateway_core gateway_loop internal_requests open_calls open_streams "
         "proposed_batches request_batcher read_answers_and_slow_reads serving_clients"
     ),
-    "actors/gateway/auth": "identity_from_credentials login_and_password_calls password_workers",
+    "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",
-    "actors/gateway/http/v2": "v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
+    "actors/gateway/http/v2": "v2_get_cache v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
     "actors/gateway/http2": (
         "request_frames control_frames size_and_flood_limits frames hpack responses_and_goaway send_flow_control"

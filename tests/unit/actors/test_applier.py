@@ -15,9 +15,16 @@ from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.v2_command import V2Read, encode_v2_read
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
-from protocol.messages.applier_gateway import CommandAnswered, CommandsApplied, ReadsServed, StoreProgressed
+from protocol.messages.applier_gateway import (
+    CommandAnswered,
+    CommandsApplied,
+    ReadsServed,
+    StoreProgressed,
+    V2ReadsOutdated,
+)
 from protocol.messages.authentication import AuthChanged
 from protocol.messages.raft_applier import (
     ApplyEntries,
@@ -428,6 +435,17 @@ def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path
     assert not (node.root / "stage" / "t9").exists()
     (served,) = sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed)
     assert RangeResponse.FromString(served.results[0][2]).count == 5
+
+
+def test_first_change_after_a_v2_read_is_reported_first(node: Node, tmp_path: Path) -> None:
+    """The gateway caches the response until then. Further entries cost no message."""
+    read = encode_v2_read(V2Read(b"/a", False, 0))
+    node.read(ReadKind.V2, read)
+    assert sent(node.apply(node.puts(b"/a"))[:1], V2ReadsOutdated)
+    assert not sent(node.apply(node.puts(b"/a")), V2ReadsOutdated)
+    node.read(ReadKind.V2, read)
+    install = InstallSnapshot(stage="t9", index=stage_snapshot(node, tmp_path, "t9"), term=Term(2))
+    assert sent(node.turn(install)[:1], V2ReadsOutdated)
 
 
 def test_install_waits_for_a_running_flush(node: Node, tmp_path: Path) -> None:

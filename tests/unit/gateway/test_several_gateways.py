@@ -197,3 +197,10 @@ def test_metrics_page_has_one_series_with_the_sum_of_all_gateways() -> None:
     assert 'grpc_server_handling_seconds_count{grpc_method="Put"} 36.0' in lines
     assert "etcd_debugging_mvcc_watcher_total 10.0" in lines
     assert "etcd_server_quota_backend_bytes 2.147483648e+09" in lines
+
+
+def test_responses_to_v2_gets_are_not_cached() -> None:
+    """A cached response would not wait for the writes that another gateway has acknowledged."""
+    cache = serving_core(0).v2_get_cache
+    cache.add(b"request", b"response", "reads", cache.generation)
+    assert cache.get(b"request") is None
