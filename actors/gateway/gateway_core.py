@@ -58,13 +58,14 @@ from protocol.errors import ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, number_base
 from protocol.log_entries.caller_identity import NO_IDENTITY, encode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.plain_put_parser import plain_put
 from protocol.message import LocalMessage, Message
 from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, membership, raft_applier
 from protocol.messages.gateway_raft import RequestReads, SendLeaseRequests
 from protocol.node_identity import NodeIdentity
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision, Term
 from storage.mvcc.reads.status_response import complete_status
-from storage.mvcc.response_encoding import header_bytes, plain_put
+from storage.mvcc.response_encoding import header_bytes
 
 CONSUMED_REPORT_BYTES: Final = 4 * 1024 * 1024
 """The gateways of a node together acknowledge the pieces of large answers to the applier in steps of this size."""

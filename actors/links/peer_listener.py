@@ -15,6 +15,8 @@ from protocol.messages.peer import PEER_HEADER_BYTES, PeerHeader, is_from_joinin
 from protocol.node_identity import NodeIdentity
 from protocol.types import MemberId, StoreId
 
+PEER_WARNING_INTERVAL_MS: Final = 5000
+"""Minimum time between log lines, or refusals, about one member's packets."""
 HEADERS_CACHED_MAX: Final = 1000
 UNFINISHED_BYTES_MAX: Final = (16 << 20, 2 * MESSAGE_BYTES_MAX)
 """Limits of all unfinished messages together: from unknown senders, and from members."""

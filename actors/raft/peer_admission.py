@@ -16,6 +16,7 @@ Invariant: a refused message changes nothing except this object, whose size is b
 
 from typing import Final
 
+from actors.links.peer_listener import PEER_WARNING_INTERVAL_MS
 from actors.raft.actor_effects import ActorEffects
 from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.runtime.actor_interface import Source
@@ -31,8 +32,6 @@ from raft.membership import configuration_changes
 from raft.membership.configuration import MemberRecord
 from raft.quorum_arithmetic import majority
 
-PEER_WARNING_INTERVAL_MS: Final = 5000
-"""Minimum time between log lines, or refusals, about one member's packets."""
 REMOVAL_INTERVAL_MS: Final = 1000
 """Minimum time between refusals to a removed member; shorter, because the member waits for them."""
 REASON_CHARS_MAX: Final = 500

@@ -14,7 +14,7 @@ from typing import Final
 
 from actors.links.local_links import LocalLinks
 from actors.links.peer_links import PeerLinks
-from actors.links.peer_listener import HEADERS_CACHED_MAX, PeerListener
+from actors.links.peer_listener import HEADERS_CACHED_MAX, PEER_WARNING_INTERVAL_MS, PeerListener
 from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.base_actor_loop import METRICS_INTERVAL_MS, BaseActorLoop
 from actors.runtime.effects import DialPeer, Effect, Halt, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
@@ -27,7 +27,6 @@ from protocol.messages import actor_lifecycle, peer
 from protocol.messages.raft_wal import PeerReached
 from protocol.types import NO_MEMBER, MemberId, Millis
 
-PEER_WARNING_INTERVAL_MS: Final = 5000
 PEER_HELPERS: Final = ("snapshot_sender", "snapshot_receiver")
 """Helpers that other members send messages to. The raft process receives and relays them."""
 HELPERS: Final = (*PEER_HELPERS, "snapshot_exporter")

@@ -14,6 +14,7 @@ from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.log_entries.caller_identity import NO_IDENTITY, decode_token_assignment, decode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin
 from protocol.log_entries.hash_check import MemberHash, decode_hash_check, decode_member_hash
+from protocol.log_entries.plain_put_parser import plain_put
 from protocol.log_entries.v2_command import V2_REMOVALS, decode_v2_command
 from protocol.protobuf.rpc_pb2 import (
     AlarmRequest,
@@ -39,17 +40,11 @@ from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChange
 from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine_interface import Engine
+from storage.mvcc.compaction import check_compaction
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
-from storage.mvcc.response_encoding import (
-    header_frame,
-    header_prefix,
-    plain_put,
-    term_field,
-    value_and_lease_fields,
-    varint,
-)
+from storage.mvcc.response_encoding import header_frame, header_prefix, term_field, value_and_lease_fields, varint
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put, guarded_put_response
 from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose, has_put
 from storage.v2.v2_dispatch import V2Commands
@@ -272,10 +267,7 @@ class CommandHandlers:
 
     def _compact(self, body: bytes, origin: Origin, position: int, *, encode: bool) -> Result:
         request = CompactionRequest.FromString(body)
-        if request.revision <= self.compacted:
-            raise ClientError(ErrorCode.COMPACTED)
-        if request.revision > self.revision:
-            raise ClientError(ErrorCode.FUTURE_REVISION)
+        check_compaction(request.revision, self.compacted, self.revision)
         if not self.compacting:
             self.cursor = max(self.finished, 0)
         not_hashed_yet = CompactedChanges(self.compacted, request.revision)

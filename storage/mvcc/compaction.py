@@ -1,4 +1,4 @@
-"""Frees the space of compacted revisions, in slices.
+"""Compaction: which requests are refused, and how the space of compacted revisions is freed in slices.
 
 The walk scans the log once, from the last finished compaction to the new one. Each version names the version that it
 superseded, which is deleted; a tombstone below the compacted revision is deleted itself. Below the compacted revision,
@@ -10,6 +10,7 @@ Results of reads and HashKV do not depend on the progress of the walk.
 
 from typing import NamedTuple
 
+from protocol.errors import ClientError, ErrorCode
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
 from storage.engine.engine_interface import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES
@@ -25,6 +26,14 @@ class CompactionSlice(NamedTuple):
     """Main revision of the first row not scanned yet; above the target when the walk is complete."""
     freed_bytes: int
     freed_revisions: int
+
+
+def check_compaction(target: int, compacted: int, revision: int) -> None:
+    """Refuse a compaction to `target` of a store at `revision` that is compacted up to `compacted`."""
+    if target <= compacted:
+        raise ClientError(ErrorCode.COMPACTED)
+    if target > revision:
+        raise ClientError(ErrorCode.FUTURE_REVISION)
 
 
 def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> CompactionSlice:

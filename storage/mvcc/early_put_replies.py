@@ -10,8 +10,9 @@ from typing import Final
 
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind
+from protocol.log_entries.plain_put_parser import plain_put
 from protocol.types import Revision, Term
-from storage.mvcc.response_encoding import header_frame, plain_put, term_field, varint
+from storage.mvcc.response_encoding import header_frame, term_field, varint
 
 _OK: Final = int(ErrorCode.OK)
 _PUT: Final = int(CommandKind.PUT)

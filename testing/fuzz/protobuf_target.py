@@ -21,8 +21,8 @@ from actors.gateway.http.json_encoding import parts_of, read_message
 from actors.gateway.rpc_table import METHODS_BY_NUMBER, RoutingDecision
 from protocol.errors import Corruption
 from protocol.log_entries.command_batch import decode_batch
+from protocol.log_entries.plain_put_parser import plain_put
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.mvcc.response_encoding import plain_put
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 
 OPERATIONS_MAX: Final = 128

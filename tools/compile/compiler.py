@@ -56,7 +56,7 @@ COMPILED_MODULES: Final = {
     "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
-    "protocol/log_entries": "command_batch v2_command",
+    "protocol/log_entries": "command_batch plain_put_parser v2_command",
     "raft": (
         "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "
         "leadership_transfer member_state proposals_and_forwarding quorum_arithmetic read_index leader "

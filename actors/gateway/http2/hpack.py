@@ -17,6 +17,7 @@ from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 from actors.gateway.http2.frames import Http2ConnectionError, Http2ErrorCode
+from actors.gateway.http2.size_and_flood_limits import HEADER_FIELDS_MAX
 
 CACHED_BLOCKS_MAX: Final = 64
 """Blocks cached per connection. A client that sends more different blocks gains nothing from a cache."""
@@ -28,8 +29,6 @@ CACHED_HEAD_BYTES: Final = 4096
 VALID_FIELDS_KEPT_MAX: Final = 64
 """Valid fields that are remembered, so that only new fields are checked when every block of a client differs."""
 VALID_VALUE_BYTES_MAX: Final = 256
-FIELDS_MAX: Final = 256
-"""Fields in one header list; a longer list gets status 431."""
 
 _NAME: Final = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
 _VALUE: Final = re.compile(rb"(?:[^\x00\r\n\t ](?:[^\x00\r\n]*[^\x00\r\n\t ])?)?")
@@ -270,7 +269,7 @@ def request_head(fields: Fields, list_bytes_max: int, valid_fields: set[tuple[by
         regular.append(field)
     head.fields = tuple(regular)
     head.fault = fault or _pseudo_fault(head, seen)
-    head.oversized = size > list_bytes_max or len(fields) > FIELDS_MAX
+    head.oversized = size > list_bytes_max or len(fields) > HEADER_FIELDS_MAX
     return head
 
 

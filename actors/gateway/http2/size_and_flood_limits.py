@@ -8,6 +8,9 @@ Each request and each sent byte earns tokens for control frames, so that a worki
 
 from typing import Final, NamedTuple
 
+HEADER_FIELDS_MAX: Final = 256
+"""Fields in one header list; a longer list gets status 431."""
+
 
 class Http2Limits(NamedTuple):
     """The limits of one connection."""

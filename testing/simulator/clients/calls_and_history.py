@@ -13,6 +13,7 @@ from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import RangeResponse
 from testing.simulator.clients.kv_workload import (
     METHODS_WITHOUT_REVISION,
+    READ_BACK_SHARE,
     RESPONSES,
     ObservedState,
     Request,
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
 
 PROBES: Final = 3
 """A node that has answered this many probes (a put and each kind of read) serves clients."""
-READ_BACK_SHARE: Final = 0.3
-"""Share of the clients that read back what they have written."""
 ANSWER_GRACE_US: Final = 300_000
 """Maximum time between a call's deadline and its response, with clock drift and a busy gateway."""
 

@@ -38,6 +38,8 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from testing.simulator.cluster.size_and_settings import REQUEST_BYTES_MAX
 
+READ_BACK_SHARE: Final = 0.3
+"""Share of the clients that read back what they have written."""
 RESPONSES: Final[dict[str, type[ProtoMessage]]] = {
     "range": RangeResponse,
     "put": PutResponse,

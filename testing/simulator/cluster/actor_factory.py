@@ -21,7 +21,7 @@ from protocol.messages.actor_lifecycle import SpawnRequested
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 from storage.cluster_state.hash_kv import hash_slices
-from storage.mvcc.record_format import COUNTS_KEY, STATE_KEY, pack_state, unpack_state
+from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -160,14 +160,9 @@ class ProductionActorFactory:
         return applier.store is not None and not applier.store.compacting
 
     def dump(self, applier: ApplierActor) -> list[tuple[bytes, bytes]]:
-        """Return all rows that must be equal on all members.
-
-        The saved key counts and the size are left out: they depend on when each member flushes and compacts.
-        """
+        """Return all rows that must be equal on all members."""
         assert applier.store is not None, "a settled store is open"
-        rows = [row for row in applier.store.engine.scan(b"", b"\xff" * 8) if row[0] not in (COUNTS_KEY, STATE_KEY)]
-        state = unpack_state(applier.store.engine.get(STATE_KEY))
-        return [*rows, (STATE_KEY, pack_state(state._replace(size=0)))]
+        return compared_rows(applier.store.engine)
 
     def hash_kv(self, applier: ApplierActor) -> int:
         """Return HashKV at the current revision."""

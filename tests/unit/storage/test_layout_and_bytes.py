@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from protocol.errors import Corruption
+from protocol.log_entries.plain_put_parser import plain_put
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeResponse, ResponseHeader
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
@@ -16,7 +17,6 @@ from storage.mvcc.response_encoding import (
     inner_header_bytes,
     key_value_frame,
     mod_revision_field,
-    plain_put,
     read_varint,
     tombstone_frame,
     value_and_lease_fields,

@@ -1,0 +1,11 @@
+"""The rows of a store that must be equal on all members at the end of a simulation."""
+
+from storage.engine.engine_interface import Engine
+from storage.mvcc.record_format import COUNTS_KEY, STATE_KEY, pack_state, unpack_state
+
+
+def compared_rows(engine: Engine) -> list[tuple[bytes, bytes]]:
+    """Return all rows but the saved key counts and the size, which depend on when a member flushes and compacts."""
+    rows = [row for row in engine.scan(b"", b"\xff" * 8) if row[0] not in (COUNTS_KEY, STATE_KEY)]
+    state = unpack_state(engine.get(STATE_KEY))
+    return [*rows, (STATE_KEY, pack_state(state._replace(size=0)))]
