@@ -1,0 +1,82 @@
+"""Prints what one request of a load costs in each process: `python -m tools.bench.process_profile "go get 1"`.
+
+Each cell has the CPU time in µs, and in brackets how often the process got a core, from the scheduler's statistics.
+Both servers run side by side, as in `tools.bench`.
+"""
+
+from collections import Counter
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Annotated, Final
+
+import psutil
+import typer
+
+from tools.bench import load_runners
+from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, Tls
+from tools.bench.clients.api_server import start_api_server
+from tools.bench.compare_servers import measure_case, possible_cases, wanted_cases
+from tools.bench.go_programs import default_etcd
+from tools.bench.load_table import Case
+from tools.bench.report import Report
+
+LEADER_ACTORS: Final = ("gateway", "raft", "wal", "applier")
+OTHERS: Final = "others"
+
+app = typer.Typer(add_completion=False)
+
+
+def scheduler_counts(target: Target) -> tuple[Counter[str], Counter[str]]:
+    """Return the CPU time in ns and the number of time slices, for each of `LEADER_ACTORS` and for all others."""
+    leader = f"actd: n{target.clients.index(target.leader()) + 1} "
+    time_ns: Counter[str] = Counter()
+    slices: Counter[str] = Counter()
+    for pid in target.pids():
+        actor = psutil.Process(pid).cmdline()[0].removeprefix(leader)
+        column = actor if actor in LEADER_ACTORS else OTHERS
+        for file in Path(f"/proc/{pid}/task").glob("*/schedstat"):
+            with suppress(OSError):  # the thread has ended
+                running_ns, _, count = file.read_text().split()
+                time_ns[column] += int(running_ns)
+                slices[column] += int(count)
+    return time_ns, slices
+
+
+def cells_of(target: Target, case: Case, api_server_url: str) -> list[str]:
+    """Run a case; return a cell for each of `LEADER_ACTORS`, one for the other processes, and one for their sum."""
+    time_before, slices_before = scheduler_counts(target)
+    measure_case(target, case, Report(1, "", 0, Tls.NONE), api_server_url)
+    time_ns, slices = scheduler_counts(target)
+    time_ns, slices = time_ns - time_before, slices - slices_before
+    costs = [(time_ns[column], slices[column]) for column in (*LEADER_ACTORS, OTHERS)]
+    costs.append((time_ns.total(), slices.total()))
+    return [f"{ns / case.requests / 1000:,.0f} ({count / case.requests:.1f})" for ns, count in costs]
+
+
+@app.command(help=__doc__)
+def main(
+    only: Annotated[str, typer.Argument(help="cases or loads of tools.bench, separated by commas")],
+    kube_apiserver: Annotated[str, typer.Option(help="kube-apiserver binary, for the loads of Kubernetes")] = "",
+    directory: Annotated[Path, typer.Option(help="directory of the data")] = Path("build/bench"),
+) -> None:
+    """Print a Markdown table with a row for each case."""
+    cases = possible_cases(wanted_cases(only, quick=False), Tls.NONE, kube_apiserver)
+    targets = Actd(directory.resolve() / "actd"), Etcd(directory.resolve() / "etcd", default_etcd())
+    urls: dict[Target, str] = {}
+    typer.echo(f"| load | leader's {' | '.join(LEADER_ACTORS)} | followers | actd | etcd |\n{'|---' * 8}|")
+    with ExitStack() as running:
+        for target in targets:
+            target.wipe()
+            running.callback(target.wipe)
+            running.callback(target.stop)
+            target.start()
+            load_runners.prepare(target.leader(), cases)
+        for case in cases:
+            if case.needs_api_server and not urls:
+                urls = {target: start_api_server(kube_apiserver, target) for target in targets}
+            of_actd, of_etcd = (cells_of(target, case, urls.get(target, "")) for target in targets)
+            typer.echo(f"| {case.name} | {' | '.join(of_actd)} | {of_etcd[-1]} |")
+
+
+if __name__ == "__main__":
+    app()
