@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from storage.engine.engine_interface import Engine
+from storage.engine.slice_budget import SliceBudget
 from storage.mvcc.record_format import (
     META,
     TOMBSTONE,
@@ -104,12 +105,13 @@ def _extend(
     engine: Engine, crc: int, mains: range, revision: int, compacted: int, rows: int
 ) -> Generator[None, None, int]:
     """Return `crc` extended by the versions of the revisions `mains` that count for the hash at `revision`."""
-    for walked, (row_key, record) in enumerate(engine.scan(log_key(mains.start, 0), log_key(mains.stop, 0)), start=1):
+    budget = SliceBudget(rows)
+    for row_key, record in engine.scan(log_key(mains.start, 0), log_key(mains.stop, 0)):
         main, sub = parse_log_key(row_key)
         is_tombstone = trailer(record).kind == TOMBSTONE
         if main > compacted or (not is_tombstone and _kept(engine, record, main, sub, revision)):
             crc = google_crc32c.extend(crc, hashed_bytes(record, main, sub, is_tombstone=is_tombstone))
-        if walked % rows == 0:
+        if budget.is_spent_by(record):
             yield
     return crc
 

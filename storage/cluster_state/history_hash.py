@@ -16,6 +16,7 @@ import google_crc32c
 from protocol.log_entries.hash_check import INCONSISTENT_STORE
 from protocol.types import Index
 from storage.engine.engine_interface import Engine
+from storage.engine.slice_budget import SliceBudget
 from storage.mvcc.record_format import (
     KV,
     META,
@@ -56,7 +57,8 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
     """Return the hash, or `INCONSISTENT_STORE`. No compaction can write while this runs."""
     crc = 0
     parts: list[bytes] = []
-    for walked, (_, record) in enumerate(engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)), start=1):
+    budget = SliceBudget(ROWS_PER_SLICE)
+    for _, record in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
         version = trailer(record)
         superseded = 0
         counts = version.main > check.compacted
@@ -67,7 +69,7 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
             parts.append(record)
             if version.kind != TOMBSTONE and not superseded and engine.get(KV + record_key(record)) != record:
                 return INCONSISTENT_STORE
-        if walked % ROWS_PER_SLICE == 0:
+        if budget.is_spent_by(record):
             crc = int(google_crc32c.extend(crc, b"".join(parts)))
             parts.clear()
             yield

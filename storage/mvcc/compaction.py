@@ -13,6 +13,7 @@ from typing import NamedTuple
 from protocol.errors import ClientError, ErrorCode
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
 from storage.engine.engine_interface import Engine
+from storage.engine.slice_budget import row_cost
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.record_format import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.v2.v2_compaction import delete_events
@@ -37,7 +38,7 @@ def check_compaction(target: int, compacted: int, revision: int) -> None:
 
 
 def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> CompactionSlice:
-    """Scan about `rows` revisions from main revision `cursor` up to `target`.
+    """Scan about `rows` small revisions, or fewer large ones, from main revision `cursor` up to `target`.
 
     A main revision is not split between slices, because the cursor is a main revision. So a large txn makes a large
     slice.
@@ -52,7 +53,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> Com
         if walked >= rows and main != last_main:
             next_cursor = main
             break
-        walked += 1
+        walked += row_cost(len(record))
         last_main = main
         version = trailer(record)
         if hashed is not None and main > hashed.previous:
@@ -63,6 +64,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> Com
         key = record_key(record)
         if version.previous_main:
             freed = _drop(engine, changes, key, version.previous_main, version.previous_sub)
+            walked += row_cost(freed) - 1
             freed_bytes += freed
             freed_revisions += freed > 0
         if is_tombstone:

@@ -14,6 +14,7 @@ from protocol.log_entries.v2_command import PATH_PARTS_MAX, V2Read, decode_v2_re
 from protocol.types import Index, Term
 from protocol.v2_errors import V2Error
 from storage.engine.engine_interface import Engine
+from storage.engine.slice_budget import SliceBudget
 from storage.mvcc.reads.range_read import SLICE_ROWS, Slices
 from storage.mvcc.record_format import KV
 from storage.v2.v2_dispatch import V2Commands, pack_v2_response
@@ -64,13 +65,14 @@ def _listing_slices(engine: Engine, node: Node, read: V2Read, response_bytes_max
     below: list[Node] = []
     size = 0
     found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
-    for rows, child in enumerate(found, start=1):
+    budget = SliceBudget(SLICE_ROWS)
+    for child in found:
         if child is not None:
             below.append(child)
             size += NODE_JSON_BYTES_MIN + len(child.path) + len(child.value or b"")
         if size > response_bytes_max:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-        if rows % SLICE_ROWS == 0:
+        if budget.is_spent_by(None if child is None else child.value):
             yield None
     below.sort(key=_place_in_tree, reverse=True)
     pieces: list[bytes] = []
@@ -80,7 +82,7 @@ def _listing_slices(engine: Engine, node: Node, read: V2Read, response_bytes_max
         size += len(piece)
         if size > response_bytes_max:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-        if len(pieces) % SLICE_ROWS == 0:
+        if budget.is_spent_by(piece):
             yield None
     return b"".join(pieces)
 

@@ -69,7 +69,7 @@ COMPILED_MODULES: Final = {
     ),
     "storage": "key_range_index",
     "storage/cluster_state": "alarms_and_refusals batch_deduplication lease_store",
-    "storage/engine": "disk_interface duration_metrics engine_interface posix_disk rocksdb_engine",
+    "storage/engine": "disk_interface duration_metrics engine_interface posix_disk rocksdb_engine slice_budget",
     "storage/mvcc": (
         "apply_commands early_put_replies watch_event_history key_count key_writer mvcc_store puts_and_deletions "
         "record_format response_encoding unwritten_changes"

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import RangeRequest
+from storage.engine.slice_budget import SliceBudget
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.record_format import (
     LOG_END,
@@ -40,7 +41,7 @@ from storage.mvcc.response_encoding import varint
 from storage.mvcc.unwritten_changes import Reader
 
 SLICE_ROWS: Final = 500
-"""Rows per slice of a long read; about 0.5 ms."""
+"""Small rows per slice of a long read; about 0.5 ms."""
 PIECE_BYTES: Final = 1024 * 1024
 """Size of the pieces of large responses. To copy a whole response at once would delay other requests."""
 _LOG_COUNT_REVISIONS_MAX: Final = 2_000
@@ -158,14 +159,12 @@ class _Rows:
             ClientError: the records exceed the limit for a response.
         """
         request, plan, rows = self._request, self._plan, self.rows
-        seen = size = steps = 0
-        slice_end = PIECE_BYTES
+        seen = size = 0
+        budget = SliceBudget(SLICE_ROWS)
         keep = request.limit + 1 if request.limit > 0 and plan.sort_target >= 0 else 0
         strip = request.keys_only and plan.sort_target != RangeRequest.VALUE
         for record in records:
-            steps += 1
-            if steps % SLICE_ROWS == 0 or size > slice_end:
-                slice_end = size + PIECE_BYTES
+            if budget.is_spent_by(record):
                 yield
             if record is None:
                 continue
@@ -366,8 +365,9 @@ def _count(view: View, start: bytes, end: bytes | None, revision: int) -> Genera
     if view.revision - revision <= _LOG_COUNT_REVISIONS_MAX:
         return (yield from _count_by_log(view, start, end, revision))
     count = 0
-    for steps, record in enumerate(records_at(view.reader, start, end, revision, read=False), start=1):
-        if steps % SLICE_ROWS == 0:
+    budget = SliceBudget(SLICE_ROWS)
+    for record in records_at(view.reader, start, end, revision, read=False):
+        if budget.is_spent_by(record):
             yield
         count += record is not None
     return count
@@ -376,10 +376,9 @@ def _count(view: View, start: bytes, end: bytes | None, revision: int) -> Genera
 def _count_by_log(view: View, start: bytes, end: bytes | None, revision: int) -> Generator[None, None, int]:
     """Return the current count minus the creations and plus the deletions since `revision`."""
     count = view.keys.count(view.reader, start, end)
-    steps = 0
+    budget = SliceBudget(SLICE_ROWS)
     for _, record in view.reader.scan(log_key(revision + 1, 0), LOG_END):
-        steps += 1
-        if steps % SLICE_ROWS == 0:
+        if budget.is_spent_by(record):
             yield
         version: Trailer = trailer(record)
         if version.kind == PUT and version.previous_main:

@@ -10,6 +10,7 @@ from typing import Final
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import RangeRequest
+from storage.engine.slice_budget import SliceBudget
 from storage.mvcc.reads.range_read import (
     SLICE_ROWS,
     Slices,
@@ -49,8 +50,9 @@ def page_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
     strip = request.keys_only and not sorts_by_value
     size = 0
     more = False
-    for steps, record in enumerate(records, start=1):
-        if steps % SLICE_ROWS == 0:
+    budget = SliceBudget(SLICE_ROWS)
+    for record in records:
+        if budget.is_spent_by(record):
             yield None
         if record is None:
             continue
