@@ -102,12 +102,12 @@ class AsyncClient:
 
     async def close(self) -> None:
         """End open calls with `ClientClosed` and close the socket."""
-        self._session.close()
+        last_frames = self._session.close()
         if self._timer is not None:
             self._timer.cancel()
         if self._transport is not None and self._loop is not None and self._pid == os.getpid():
             self._loop.remove_reader(self._descriptor)
-            self._transport.close()
+            self._transport.close(last_frames)
             self._transport = None
 
     @property

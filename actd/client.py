@@ -119,8 +119,7 @@ class _Worker:
                 os.close(self._wake_write_fd)
             self._take_new_work()
             os.close(self._wake_read_fd)
-            self._session.close()
-            transport.close()
+            transport.close(self._session.close())
 
     def _run_until_closed(self, transport: DealerSocket) -> None:
         waiter = SocketPoller(self._wake_read_fd)

@@ -161,7 +161,9 @@ class StreamingCalls:
             self.on_end(call_id, Unavailable("the connection was lost", retryable=True), 0.0)
 
     def fail_all(self, make_error: Callable[[], ActdError]) -> None:
-        """End all streams with an error."""
+        """End all streams with an error, and cancel the open ones."""
+        for call_id in self._open:
+            self._send(CancelCalls(call_ids=(call_id,)))
         streams, self._streams, self._open = self._streams, {}, {}
         for stream in streams.values():
             stream.handler.on_end(make_error())

@@ -119,11 +119,16 @@ class Session:
         else:
             self.calls.add(call, until, done)
 
-    def close(self) -> None:
-        """End all calls and streams with `ClientClosed`."""
+    def close(self) -> list[bytes]:
+        """End all calls and streams with `ClientClosed`. Return the last frames to send.
+
+        They cancel the streams, because ZeroMQ does not tell the server that a client has disconnected.
+        """
         self.closed = True
         self.calls.fail_all(lambda unknown: ClientClosed("the client was closed", outcome_unknown=unknown))
         self.streams.fail_all(lambda: ClientClosed("the client was closed"))
+        frames, self._frames = self._frames, []
+        return frames
 
     # --- time --------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ Not thread-safe. No other module of this package uses ZeroMQ.
 """
 
 import math
+from collections.abc import Sequence
 from typing import Final
 
 import zmq
@@ -13,6 +14,7 @@ from protocol.codec import MESSAGE_BYTES_MAX
 
 RECEIVES_MAX: Final = 64
 SEND_QUEUE_MESSAGES_MAX: Final = 10_000
+LINGER_MS: Final = 100
 HEARTBEAT_MS: Final = 10_000
 HEARTBEAT_TIMEOUT_MS: Final = 30_000
 
@@ -89,10 +91,12 @@ class DealerSocket:
             pass
         return frames
 
-    def close(self) -> None:
-        """Close the socket and its context."""
+    def close(self, last_frames: Sequence[bytes] = ()) -> None:
+        """Close the socket and its context. Wait at most `LINGER_MS` until `last_frames` are sent."""
         if self._socket is not None:
-            self._socket.close(linger=0)
+            for frame in last_frames:
+                self.send(frame)
+            self._socket.close(linger=LINGER_MS if last_frames else 0)
             self._socket = None
         self._context.term()
 

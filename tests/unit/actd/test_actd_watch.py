@@ -132,13 +132,27 @@ def test_close_ends_iteration_and_stream(client: Client, node: SingleNode) -> No
 
 
 def test_closed_client_ends_its_watches(node: SingleNode) -> None:
-    """The iterator raises `ClientClosed`."""
+    """The iterator raises `ClientClosed`, and the server closes the stream."""
     client = Client(node.endpoint, timeout_s=TIMEOUT_S)
     watch = client.watch("k")
+    assert node.on_loop(lambda: len(node.core.streams)) == 1
     client.close()
 
     with pytest.raises(ClientClosed):
         next(watch)
+    wait_until(lambda: node.on_loop(lambda: len(node.core.streams)) == 0, TIMEOUT_S, "the stream is closed")
+
+
+def test_closed_async_client_ends_its_watches_at_the_server(node: SingleNode) -> None:
+    """ZeroMQ does not tell the server that the client has disconnected."""
+
+    async def run() -> None:
+        async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
+            await client.watch("k").__aenter__()
+            assert node.on_loop(lambda: len(node.core.streams)) == 1
+
+    asyncio.run(run())
+    wait_until(lambda: node.on_loop(lambda: len(node.core.streams)) == 0, TIMEOUT_S, "the stream is closed")
 
 
 def test_watch_resumes_after_restarts_without_gap_or_repetition(client: Client, node: SingleNode) -> None:
