@@ -170,7 +170,7 @@ def main(
                 built = restored.built
                 typer.echo(
                     f"{target}: {each.name} of cluster {config.cluster_id:x}, revision {built.revision}, compacted "
-                    f"{max(built.compacted, 0)}, {built.keys} keys, {built.leases} leases, {built.users} users, "
+                    f"{max(built.compacted, 0)}, keys {built.keys}, leases {built.leases}, users {built.users}, "
                     f"hash {restored.hash_kv:x}"
                 )
             del file
