@@ -15,7 +15,7 @@ from dashboard.responses import BadRequest, answer, json_body, live
 from dashboard.view_definition import View
 
 TRANSFER: Final = "transfer"
-"""The action that needs no launcher: a client can ask the leader for it."""
+"""The action that the dashboard requests from the leader instead of the launcher; also this only in a demo."""
 CONNECT_TIMEOUT_S: Final = 1.0
 
 
@@ -39,7 +39,7 @@ async def control(request: Request) -> Response:
     client_of(request)
     demo: DemoControls = request.app.state.demo_controls
     body = await json_body(request)
-    if body.get("action") == TRANSFER:
+    if body.get("action") == TRANSFER and demo.is_available:
         await transfer_leadership(request, str(body.get("member")))
         body = {"action": "show"}
     return answer(await demo.request(**body))

@@ -85,6 +85,8 @@ def test_unknown_login_must_log_in_again() -> None:
         ("/api/keys/put", b'{"text": "", "key": "a", "seen_revision": 0, "ttl_s": -1}', "time to live"),
         ("/api/keys/delete", b'{"key": "a\\\\", "seen_revision": 0}', "for a backslash"),
         ("/api/keys/delete", b'{"key": "a", "seen_revision": true}', "seen_revision is missing or has the wrong type"),
+        ("/api/raft/control", b'{"action": "kill", "member": "n1"}', "only the demo"),
+        ("/api/raft/control", b'{"action": "transfer", "member": "n1"}', "only the demo"),
     ],
 )
 def test_invalid_body_is_refused_with_a_reason(path: str, body: bytes, expected: str) -> None:
