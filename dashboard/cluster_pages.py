@@ -18,7 +18,7 @@ async def summary(request: Request) -> Response:
     status = await client.status()
     health: HealthHistory = request.app.state.health
     health.use_members(members)
-    last = health.points[-1]["members"] if health.points else {}
+    silent = await health.silent_members()
     return answer(
         {
             "user": user_of(request),
@@ -31,7 +31,7 @@ async def summary(request: Request) -> Response:
                     "name": member.name,
                     "is_leader": member.id == status.leader,
                     "is_learner": member.is_learner,
-                    "is_down": member.name in last and last[member.name] is None,
+                    "is_down": member.name in silent,
                 }
                 for member in members
             ],

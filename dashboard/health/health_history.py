@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from actd import ActdError, AsyncClient, Member
-from dashboard.health.metrics_text import Metrics, Unreachable, read_metrics
+from dashboard.health.metrics_text import Metrics, Unreachable, answers, read_metrics
 from dashboard.health.rates_and_latencies import WANTED, make_point
 
 INTERVAL_S: Final = 10.0
@@ -30,6 +30,12 @@ class HealthHistory:
         self._urls = {
             member.name or f"{member.id:x}": member.client_urls[0] for member in members if member.client_urls
         }
+
+    async def silent_members(self) -> set[str]:
+        """Return the names of the members that do not answer now. The last point can be `INTERVAL_S` old."""
+        urls = self._urls
+        found = await asyncio.gather(*(answers(url, self._tls) for url in urls.values()))
+        return {name for name, has_answered in zip(urls, found, strict=True) if not has_answered}
 
     async def run(self, client: AsyncClient) -> None:
         """Collect points until the task is cancelled.

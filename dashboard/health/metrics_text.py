@@ -1,4 +1,4 @@
-"""Reads the `/metrics` page of a member."""
+"""Reads the `/metrics` page of a member, and checks whether the member answers."""
 
 import asyncio
 import http.client
@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 TIMEOUT_S: Final = 15.0
 """A member that has ended refuses the connection at once; one that is only slow must not look dead."""
+PROBE_TIMEOUT_S: Final = 2.0
 PAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 _LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
@@ -29,23 +30,32 @@ async def read_metrics(url: str, wanted: frozenset[str], context: ssl.SSLContext
         Unreachable: the member does not serve them in time.
     """
     try:
-        text = await asyncio.to_thread(_get, url, context)
+        text = await asyncio.to_thread(_get, url, "/metrics", TIMEOUT_S, context)
     except (OSError, http.client.HTTPException) as error:
         raise Unreachable(str(error)) from error
     return parse(text, wanted)
 
 
-def _get(url: str, context: ssl.SSLContext | None) -> str:
+async def answers(url: str, context: ssl.SSLContext | None) -> bool:
+    """Return whether a member serves its cheapest page within `PROBE_TIMEOUT_S`."""
+    try:
+        await asyncio.to_thread(_get, url, "/version", PROBE_TIMEOUT_S, context)
+    except (OSError, http.client.HTTPException):
+        return False
+    return True
+
+
+def _get(url: str, path: str, timeout_s: float, context: ssl.SSLContext | None) -> str:
     parts = urlsplit(url)
     host, port = parts.hostname or "", parts.port
     if parts.scheme == "https":
         connection: http.client.HTTPConnection = http.client.HTTPSConnection(
-            host, port, timeout=TIMEOUT_S, context=context
+            host, port, timeout=timeout_s, context=context
         )
     else:
-        connection = http.client.HTTPConnection(host, port, timeout=TIMEOUT_S)
+        connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
     try:
-        connection.request("GET", "/metrics")
+        connection.request("GET", path)
         response = connection.getresponse()
         if response.status != 200:
             raise http.client.HTTPException(f"status {response.status}")
