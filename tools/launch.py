@@ -281,9 +281,12 @@ class Launcher:
                 highlight=False,
                 soft_wrap=True,
             )
-        if self._config.dashboard is not None:
-            console.print(f"\n{self.start_dashboard(self._config.dashboard)}", highlight=False, soft_wrap=True)
         sys.stdout.flush()
+        self._print_last_line("" if self._config.dashboard is None else self.start_dashboard(self._config.dashboard))
+
+    def _print_last_line(self, text: str) -> None:
+        if text:
+            print(f"\n{text}", flush=True)
 
     def start_dashboard(
         self, settings: DashboardConfig, more_options: Sequence[str] = (), descriptors: Sequence[int] = ()

@@ -4,6 +4,7 @@
 """
 
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -31,9 +32,9 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda _number, _frame: launcher.terminate())
     try:
         # Without a leader, the launcher has printed the reason, and ends. Another cluster may listen on the addresses.
-        if os.read(leader_found, 1):
+        if dashboard_line := os.read(leader_found, select.PIPE_BUF).decode():
             put_and_get(config)
-            print("\nThe cluster keeps running; Ctrl-C stops it.", flush=True)
+            print(f"\nThe cluster keeps running; Ctrl-C stops it.\n{dashboard_line}".rstrip(), flush=True)
         return launcher.wait()
     except KeyboardInterrupt:
         launcher.send_signal(signal.SIGINT)

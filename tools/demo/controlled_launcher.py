@@ -1,9 +1,10 @@
 """Starts the nodes of a cluster file like `tools.launch`, and lets the dashboard stop them and cut their links.
 
 `python -m tools.demo.controlled_launcher cluster.toml`. With the number of a file descriptor as second argument, it
-writes a byte there when the cluster has a leader. The dashboard has one end of a socket pair and sends requests
-as lines of JSON: `{"action": "kill", "member": "n1"}`, for links with `other`. The response is one line with the states
-of all `members`, the links in `cuts`, and an `error` if the request was refused.
+writes the line about the dashboard there when the cluster has a leader, instead of printing it. The dashboard has one
+end of a socket pair and sends requests as lines of JSON: `{"action": "kill", "member": "n1"}`, for links with `other`.
+The response is one line with the states of all `members`, the links in `cuts`, and an `error` if the request was
+refused.
 """
 
 from tools.compile import import_compiled
@@ -26,7 +27,6 @@ from config.dashboard_section import DashboardConfig
 from config.node_settings import NodeConfig
 from config.read_cluster_file import load_config
 from protocol.errors import ConfigError
-from protocol.messages import gateway_raft
 from tools.demo.breakable_links import LinkSwitches, with_breakable_links
 from tools.launch import EXIT_REFUSED, PRODUCTION_ROLES, Launcher, check_ports, preload
 
@@ -65,12 +65,12 @@ class ControlledLauncher(Launcher):
                 settings, [*more_options, "--controls-fd", str(descriptor)], [*descriptors, descriptor]
             )
 
-    def _announce(self, changed: gateway_raft.LeadershipChanged) -> None:
-        super()._announce(changed)
-        if self._announced and self._leader_found is not None:
-            os.write(self._leader_found, b"1")
+    def _print_last_line(self, text: str) -> None:
+        if self._leader_found is None:
+            super()._print_last_line(text)
+        else:
+            os.write(self._leader_found, f"{text}\n".encode())
             os.close(self._leader_found)
-            self._leader_found = None
 
     # --- requests ----------------------------------------------------------------------------------
 
@@ -87,7 +87,8 @@ class ControlledLauncher(Launcher):
             error = ""
         except Refused as refusal:
             error = str(refusal)
-        response = {"members": self._states(), "cuts": self._switches.all_cut(), "error": error}
+        members = {node.name: self._state_of(node) for node in self._nodes}
+        response = {"members": members, "cuts": self._switches.all_cut(), "error": error}
         self._requests.sendall(json.dumps(response).encode() + b"\n")
 
     def _carry_out(self, action: str, name: str, other: str) -> None:
@@ -101,7 +102,7 @@ class ControlledLauncher(Launcher):
                 raise Refused(f"there is no link between {name} and {other}")
             self._switches.cut(name, other, is_cut=action == "cut")
         elif action == "start":
-            if name in self._pids():
+            if self._state_of(nodes[name]) != "stopped":
                 raise Refused(f"{name} runs already")
             self._fork(nodes[name])
         elif action in SIGNALS:
@@ -129,13 +130,15 @@ class ControlledLauncher(Launcher):
     def _pids(self) -> dict[str, int]:
         return {name: pid for pid, (name, _) in self._running.items()}
 
-    def _states(self) -> dict[str, str]:
-        """Return for each member whether it is running, paused or stopped."""
-        pids = self._pids()
-        return {
-            node.name: "paused" if node.name in self._paused else "running" if node.name in pids else "stopped"
-            for node in self._nodes
-        }
+    def _state_of(self, node: NodeConfig) -> str:
+        """Return `running`, `paused`, `stopped`, or `external` if a process outside of the demo has its ports."""
+        if node.name in self._pids():
+            return "paused" if node.name in self._paused else "running"
+        try:
+            check_ports([node])
+        except ConfigError:
+            return "external"
+        return "stopped"
 
     # --- the end -----------------------------------------------------------------------------------
 

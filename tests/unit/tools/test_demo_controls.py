@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from clusters import free_ports
 
 from actors.supervisor.supervisor_link import SupervisorLink
 from config.cluster_settings import ClusterConfig
@@ -23,7 +24,8 @@ class SleepingNodes(ControlledLauncher):
     """A launcher whose nodes are processes that only sleep."""
 
     def __init__(self) -> None:
-        addresses = [[f"127.0.0.1:{10 * number + port}" for port in range(3)] for number in range(1, 4)]
+        self.ports = free_ports(9)
+        addresses = [[f"127.0.0.1:{port}" for port in self.ports[at : at + 3]] for at in (0, 3, 6)]
         nodes = [
             NodeConfig(name=f"n{number}", client=client, peer=peer, zmq=zmq)
             for number, (client, peer, zmq) in enumerate(addresses, 1)
@@ -95,6 +97,16 @@ def test_stopped_member_can_start_again(launcher: SleepingNodes, action: str) ->
     assert (launcher._failed, launcher.has_ended) == (False, False)
     assert launcher.request(action="start", member="n2")["members"] == RUNNING
     assert launcher.request(action="start", member="n2")["error"] == "n2 runs already"
+
+
+def test_member_started_outside_of_the_demo_is_not_shown_as_stopped(launcher: SleepingNodes) -> None:
+    """The demo does not start it a second time."""
+    launcher.request(action="kill", member="n1")
+    launcher._watch()
+    with socket.create_server(("127.0.0.1", launcher.ports[0])):
+        response = launcher.request(action="start", member="n1")
+    assert (response["members"], response["error"]) == ({**RUNNING, "n1": "external"}, "n1 runs already")
+    assert launcher.request(action="show")["members"] == {**RUNNING, "n1": "stopped"}
 
 
 def test_paused_member_continues(launcher: SleepingNodes) -> None:
