@@ -13,7 +13,10 @@ import { parseRecording, Replay } from "./raft/replay.js";
 import { Stage } from "./raft/member_ring.js";
 import { Timeline } from "./raft/timeline.js";
 
-const DRAW_MS = 125;
+const TICK_MS = 60;
+const DRAW_MS = 120;
+/** Without a GPU, each frame takes CPU time from nodes on the same machine. So nothing moves while they are busy. */
+const BUSY_TICK_MS = 2000;
 const LIVE_WINDOW_MS = 60_000;
 const SLOW_SPEED = 0.05;
 const SPEEDS = [[1, "real time"], [0.25, "4 × slower"], [SLOW_SPEED, "20 × slower"], [0.01, "100 × slower"]];
@@ -29,9 +32,10 @@ let live = null;
 const sentence = element("p", { class: "sentence", "aria-live": "polite" }, "Connecting to the members…");
 const elections = element("ol", { class: "elections" });
 const timeline = new Timeline();
+const busy = element("span", { class: "tag", hidden: true }, `many writes: one picture every ${BUSY_TICK_MS / 1000} s`);
 const player = element("div", { class: "player toolbar", hidden: true });
 const source = element("span", { class: "source" });
-const controls = new Controls(showControls, addFault);
+const controls = new Controls(showControls, addFault, () => (live?.isBusy ? BUSY_TICK_MS : 0));
 const stage = new Stage((a, b) => controls.run(stage.isCut(a, b) ? "repair" : "cut", a, b));
 const table = new MembersTable(controls);
 const director = new Director(applyRecord, sendMessage);
@@ -42,7 +46,6 @@ function applyRecord(record) {
   const text = shown.text ?? (shown.type === "event" ? sentenceOf(cluster, shown) : "");
   // A new page gets earlier events too.
   if (text && (replay || performance.now() - record.at < 10_000)) replace(sentence, text);
-  if (shown.type === "state") draw();
 }
 
 function sendMessage(record, ms) {
@@ -50,8 +53,10 @@ function sendMessage(record, ms) {
   const target = cluster.members.get(record.to);
   const isCut = stage.isCut(cluster.nameOf(record.member), cluster.nameOf(record.to));
   const arrives = record.arrives ? record.arrives.length > 0 : !isCut && target !== undefined && !["stopped", "paused", "silent"].includes(statusOf(target));
-  stage.send({ from: record.member, to: record.to, arrives, ...lookOf(record, isWhole) }, ms);
-  return arrives;
+  const message = { from: record.member, to: record.to, arrives, ...lookOf(record, isWhole) };
+  if (live?.isBusy) stage.place(message);
+  else stage.send(message, ms);
+  return arrives && !live?.isBusy;
 }
 
 function addFault({ node, what }) {
@@ -62,30 +67,42 @@ function addFault({ node, what }) {
 function showControls({ members, cuts }) {
   if (replay) return;
   stage.showLinks(cuts, members !== null);
-  for (const member of cluster.list) if (members?.[member.name]) cluster.change(member.id, { process: members[member.name] }, performance.now());
+  const changed = cluster.list.filter((member) => members?.[member.name] !== member.process);
+  for (const member of changed) cluster.change(member.id, { process: members?.[member.name] }, performance.now());
+  if (!changed.length) return;
+  tick();
+  dispatchEvent(new Event("memberschange"));
 }
 
 // --- drawing ---------------------------------------------------------------------------------------
 
+let timer = 0;
 let drawnAt = 0;
 let listed = "";
 
 function now() {
-  return replay ? replay.at : performance.now();
+  if (replay) return replay.at;
+  // The reports of busy members are rare. Their election timers are reset many times in between.
+  return live?.isBusy ? null : performance.now();
+}
+
+function tick() {
+  clearTimeout(timer);
+  stage.removePlaced();
+  live?.flush();
+  draw();
+  timer = setTimeout(tick, live?.isBusy ? BUSY_TICK_MS : TICK_MS);
 }
 
 function draw() {
   if (document.hidden || performance.now() - drawnAt < DRAW_MS) return;
   drawnAt = performance.now();
+  busy.hidden = !live?.isBusy;
   stage.draw(cluster, now());
   table.draw(cluster, !replay);
-}
-
-function drawSlowly() {
-  draw();
   const seconds = replay ? 0 : Math.floor(performance.now() / 1000);
   const key = `${cluster.elections.size} ${cluster.leader?.id} ${cluster.leader?.term} ${seconds}`;
-  if (key === listed || document.hidden) return;
+  if (key === listed) return;
   listed = key;
   const ago = (at) => (replay ? `at ${duration(at / 1000)}` : `${duration(Math.max(1, (performance.now() - at) / 1000))} ago`);
   showElections(elections, cluster, ago);
@@ -113,6 +130,7 @@ function showLive() {
       if (member && Boolean(member.isSilent) !== isSilent) cluster.change(id, { isSilent }, performance.now());
     },
     onConnection,
+    tick,
   );
 }
 
@@ -133,6 +151,7 @@ function start(next) {
 function showRecording(text) {
   const { run, records, end } = parseRecording(text);
   live?.stop();
+  live = null;
   whole = new Cluster();
   for (const record of records) whole.apply(record.type === "fault" ? describeFault(record) : record);
   replay = new Replay(records, end.at, director, (earlier, at) => {
@@ -147,6 +166,7 @@ function showRecording(text) {
   showPlayer(end);
   replay.seek(0);
   replay.playNextElection();
+  tick();
 }
 
 function showPlayer({ at: endAt, failure: failureText }) {
@@ -182,15 +202,15 @@ const openFile = element("button", { class: "quiet", title: "python -m tools.sim
 
 replace(
   document.querySelector("main"),
-  element("section", { class: "panel stage", "aria-label": "Members and messages" }, element("div", { class: "toolbar" }, source, element("span", { class: "spacer" }), file, openFile), sentence, stage.node, element("ul", { class: "legend" }, LEGEND.map(([kind, text]) => element("li", { class: kind }, text)))),
+  element("section", { class: "panel stage", "aria-label": "Members and messages" }, element("div", { class: "toolbar" }, source, busy, element("span", { class: "spacer" }), file, openFile), sentence, stage.node, element("ul", { class: "legend" }, LEGEND.map(([kind, text]) => element("li", { class: kind }, text)))),
   element("section", { class: "panel history" }, element("h2", "Elections"), elections),
   element("section", { class: "panel time" }, timeline.node, player),
   element("section", { class: "panel facts" }, table.node),
 );
-setInterval(drawSlowly, DRAW_MS);
 addEventListener("dragover", (event) => event.preventDefault());
 addEventListener("drop", (event) => {
   event.preventDefault();
   event.dataTransfer.files[0]?.text().then(showRecording).catch(failure);
 });
 showLive();
+tick();

@@ -23,6 +23,11 @@ export function replace(node, ...children) {
   return fill(node, children);
 }
 
+/** Set the text of `node`. An unchanged text causes no new frame. */
+export function setText(node, text) {
+  if (node.textContent !== text) node.textContent = text;
+}
+
 function fill(node, parts) {
   for (const part of parts.flat(Infinity)) {
     if (part === null || part === undefined || part === false) continue;

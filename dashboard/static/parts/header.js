@@ -26,7 +26,7 @@ function switchTheme() {
 
 function member(one) {
   const role = one.is_down ? "down" : one.is_leader ? "leader" : one.is_learner ? "learner" : "follower";
-  return element("span", { class: `member ${role}`, title: `${one.name || one.id}: ${role}` }, one.name || one.id);
+  return element("span", { class: `member ${role}`, title: `${one.name || one.id}: ${one.is_down ? "does not answer" : role}` }, one.name || one.id);
 }
 
 async function update() {
@@ -49,4 +49,5 @@ async function logOut() {
 showTheme();
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", showTheme);
 place.append(state, user, theme);
+addEventListener("memberschange", update);
 if (location.pathname !== "/login" || session()) repeat(update, INTERVAL_MS);

@@ -5,7 +5,7 @@ const SPANS_MAX = 5000;
 
 /** Return what a member is now: leader, follower, candidate, stopped, paused or silent. */
 export function statusOf(member) {
-  if (member.process && member.process !== "running") return member.process;
+  if (member.process === "stopped" || member.process === "paused") return member.process;
   if (member.is_running === false) return "stopped";
   if (!member.role || member.isSilent) return "silent";
   return member.role === "pre_candidate" ? "candidate" : member.role;

@@ -1,33 +1,44 @@
 /** Reads the reports of all members as they happen, and brings their records into one order. */
 
 import { listen } from "../parts/server.js";
+import { isElectionMessage } from "./animation_timing.js";
 
 const ORDER_MS = 120;
 const SAME_CLOCK_MS = 50;
 const NEW_CLOCK_MS = 5000;
 const SILENT_MS = 1500;
 const EVENTS_MAX = 5000;
+/** As in `actors/raft/raft_trace.py`: with this many new entries in a report, a member reports less often. */
+const BUSY_ENTRIES_MIN = 10;
+/** The time that the animation of an election needs. */
+const ELECTION_MS = 5000;
+/** The time in which the first report of a member is passed on and drawn. */
+const FIRST_REPORT_MS = 400;
 
 export class LiveSource {
   /**
    * @param {(record: object) => void} onRecord
    * @param {(member: string, isSilent: boolean) => void} onSilence
    * @param {(state: string, error?: Error) => void} onState see `listen`
+   * @param {() => void} onUrgent is called when a member appears or an election runs; these records need a `flush` soon
    */
-  constructor(onRecord, onSilence, onState) {
+  constructor(onRecord, onSilence, onState, onUrgent) {
     this.onRecord = onRecord;
     this.onSilence = onSilence;
+    this.onUrgent = onUrgent;
+    this.lastIndex = Infinity;
+    this.busyUntil = 0;
+    this.urgentUntil = 0;
     this.clocks = new Map();
     this.quietUntil = new Map();
     this.seen = new Set();
     this.waiting = [];
-    this.stopListening = listen("raft/events", {}, (report) => this.#receive(report), onState);
-    this.timer = setInterval(() => this.#flush(), ORDER_MS / 2);
+    this.stop = listen("raft/events", {}, (report) => this.#receive(report), onState);
   }
 
-  stop() {
-    this.stopListening();
-    clearInterval(this.timer);
+  /** Whether the leader gets many writes, and nothing urgent happens. */
+  get isBusy() {
+    return this.urgentUntil < performance.now() && performance.now() < this.busyUntil;
   }
 
   #receive(report) {
@@ -40,9 +51,18 @@ export class LiveSource {
     // A follower without messages of a leader reports nothing until its election timeout ends.
     this.quietUntil.set(report.member, now + SILENT_MS + (state.timeout_in_ms ?? 0));
     for (const record of report.records) this.waiting.push({ ...record, member: report.member, ownAt: record.at, received: now });
+    if (state.role === "leader") {
+      if (state.last - this.lastIndex >= BUSY_ENTRIES_MIN) this.busyUntil = now + SILENT_MS;
+      this.lastIndex = state.last;
+    }
+    const isElection = report.records.some(isElectionMessage);
+    if (!isElection && !isNew) return;
+    this.urgentUntil = Math.max(this.urgentUntil, now + (isElection ? ELECTION_MS : FIRST_REPORT_MS));
+    this.onUrgent();
   }
 
-  #flush() {
+  /** Pass on the records that have waited for `ORDER_MS`, and which members are silent. */
+  flush() {
     const now = performance.now();
     const offsets = [...this.clocks.values()];
     const isOneMachine = Math.max(...offsets) - Math.min(...offsets) < SAME_CLOCK_MS;

@@ -17,7 +17,8 @@ export class Stage {
     this.links = svg("g");
     this.nodes = svg("g");
     this.messages = svg("g", { "aria-hidden": "true" });
-    this.node = svg("svg", { class: "ring", role: "group", "aria-label": "Members" }, this.links, this.nodes, this.messages);
+    this.placed = svg("g", { "aria-hidden": "true" });
+    this.node = svg("svg", { class: "ring", role: "group", "aria-label": "Members" }, this.links, this.nodes, this.messages, this.placed);
     this.parts = new Map();
     this.places = new Map();
     this.cuts = new Set();
@@ -25,7 +26,7 @@ export class Stage {
     this.names = "";
   }
 
-  /** Draw the members of a cluster; `now` is on the clock of its records. */
+  /** Draw the members of a cluster; `now` is on the clock of its records. With null, timers are drawn as they were reported. */
   draw(cluster, now) {
     const members = cluster.list;
     const names = members.map((member) => member.id + member.name).join(" ");
@@ -64,7 +65,17 @@ export class Stage {
     marker.animate(frames, { duration: ms, easing: calm.matches ? "linear" : easing, fill: "both" }).finished.then(() => marker.remove(), () => {});
   }
 
-  /** Remove all messages. */
+  /** Show a message in the middle of its way until `removePlaced`. */
+  place({ from, to, text, kind }) {
+    const [start, end] = this.#track(from, to);
+    if (start) this.placed.append(svg("g", { transform: `translate(${(start.x + end.x) / 2} ${(start.y + end.y) / 2})` }, this.#marker(text, kind, from, to)));
+  }
+
+  removePlaced() {
+    this.placed.replaceChildren();
+  }
+
+  /** Remove all travelling messages. */
   clear() {
     for (const animation of this.messages.getAnimations({ subtree: true })) animation.cancel();
     this.messages.replaceChildren();
@@ -122,7 +133,7 @@ export class Stage {
       part.cells.forEach((cell, at) => cell.setAttribute("class", entryClass(member, Math.max(last, CELLS) - CELLS + 1 + at)));
     }
     const isWaiting = status === "follower" || status === "candidate";
-    const left = (member.timeout_in_ms ?? 0) - (now - (member.stateAt ?? now));
+    const left = (member.timeout_in_ms ?? 0) - (now === null ? 0 : now - (member.stateAt ?? now));
     const fraction = status === "leader" ? 1 : isWaiting ? Math.max(0, Math.min(1, left / (1.6 * member.election_timeout_ms))) : 0;
     if (Math.abs(fraction - part.fraction) < 0.02) return;
     part.fraction = fraction;

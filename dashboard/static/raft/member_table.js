@@ -1,6 +1,6 @@
 /** The table of members, with the controls of the demo. */
 
-import { element, replace } from "../parts/element.js";
+import { element, replace, setText } from "../parts/element.js";
 import { count } from "../parts/format.js";
 import { reporting } from "../parts/notice.js";
 import { get, post, repeat } from "../parts/server.js";
@@ -11,8 +11,8 @@ const LOSSES = { kill: "was killed", stop: "was stopped", pause: "was paused" };
 const ACTIONS = {
   running: [
     ["Kill", "kill", "End its processes immediately, as a crash does"],
-    ["Stop", "stop", "Stop it in order: a leader hands over first"],
-    ["Pause", "pause", "Let its processes stand still"],
+    ["Stop", "stop", "Shut it down cleanly: a leader hands over first"],
+    ["Pause", "pause", "Freeze its processes"],
   ],
   paused: [
     ["Continue", "continue", "Let its processes run again"],
@@ -20,16 +20,23 @@ const ACTIONS = {
   ],
   stopped: [["Start", "start", "Start it again with its data"]],
 };
+const HELP = "Kill is a crash. Stop is a clean shutdown: a leader hands over first. Pause freezes a member. Click a line between two members to cut their link.";
 const COLUMNS = [["Member"], ["Role"], ["Term", "term"], ["Last", "last"], ["On disk", "durable"], ["Committed", "committed"], ["Applied", "applied"]];
 
 /** The controls that the demo's launcher offers. */
 export class Controls {
-  /** @param {(state: {members: object | null, cuts: string[][]}) => void} onChange */
-  constructor(onChange, onFault) {
+  /**
+   * @param {(state: {members: object | null, cuts: string[][]}) => void} onChange
+   * @param {() => number} pauseMs returns a longer time between two updates, or 0
+   */
+  constructor(onChange, onFault, pauseMs) {
     this.onChange = onChange;
     this.onFault = onFault;
     this.state = { members: null, cuts: [] };
-    this.stop = repeat(async () => this.#set(await get("raft/controls").catch(() => this.state)), INTERVAL_MS);
+    this.stop = repeat(async () => {
+      this.#set(await get("raft/controls").catch(() => this.state));
+      return pauseMs();
+    }, INTERVAL_MS);
     this.run = reporting((action, member, other) => this.#run(action, member, other));
   }
 
@@ -51,7 +58,8 @@ export class MembersTable {
     this.controls = controls;
     this.body = element("tbody");
     this.head = element("tr");
-    this.node = element("table", { class: "table members-table" }, element("thead", this.head), this.body);
+    this.help = element("caption", { class: "faint", hidden: true }, HELP);
+    this.node = element("table", { class: "table members-table" }, this.help, element("thead", this.head), this.body);
     this.rows = new Map();
     this.layout = "";
   }
@@ -62,6 +70,7 @@ export class MembersTable {
     const layout = cluster.list.map((member) => `${member.name} ${processes?.[member.name]} ${statusOf(member) === "leader"}`).join();
     if (layout !== this.layout) {
       this.layout = layout;
+      this.help.hidden = !processes;
       const focused = document.activeElement?.dataset?.action;
       replace(this.head, COLUMNS.map(([title, field]) => element("th", { class: field && "number" }, title)), processes && element("th", "Demo"));
       this.rows = new Map(cluster.list.map((member) => [member.id, this.#row(member, processes)]));
@@ -71,9 +80,9 @@ export class MembersTable {
     }
     for (const member of cluster.list) {
       const row = this.rows.get(member.id);
-      row.role.textContent = { silent: "no contact", candidate: "candidate" }[statusOf(member)] ?? statusOf(member);
+      setText(row.role, statusOf(member) === "silent" ? "no contact" : statusOf(member));
       row.role.className = `role ${statusOf(member)}`;
-      for (const [field, cell] of row.numbers) cell.textContent = member[field] === undefined ? "" : count(member[field]);
+      for (const [field, cell] of row.numbers) setText(cell, member[field] === undefined ? "" : count(member[field]));
     }
   }
 
@@ -85,6 +94,7 @@ export class MembersTable {
   }
 
   #buttons(member, process) {
+    if (process === "external") return element("span", { class: "faint" }, "started outside of the demo");
     const button = ([text, action, title]) =>
       element("button", { title, "aria-label": `${text} ${member.name}`, "data-action": `${member.name} ${action}`, onclick: () => this.controls.run(action, member.name) }, text);
     const transfer = ["Make leader", "transfer", "Ask the leader to hand over to this member"];
