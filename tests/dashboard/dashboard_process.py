@@ -8,6 +8,17 @@ from collections.abc import Iterator, Sequence
 import psutil
 from clusters import ROOT
 
+OBSERVE_RAFT_VIEW = """
+    window.drawnAt = [];
+    const changes = {childList: true, subtree: true};
+    new MutationObserver(() => drawnAt.unshift(performance.now())).observe(document.querySelector('tbody'), changes);
+    new MutationObserver(() => {
+        const asked = [...document.querySelectorAll('.message.vote')].find((one) => one.textContent === 'vote?');
+        window.vote ??= asked?.getAnimations()[0];
+    }).observe(document.querySelector('.ring'), changes);
+"""
+"""Script that keeps what a slow test can miss: the times of changes in the table, and the animation of a vote."""
+
 
 class Dashboard:
     """A running dashboard."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from clusters import ROOT, START_S, Cluster, free_ports, wait_until
+from dashboard_process import OBSERVE_RAFT_VIEW
 
 from testing.browser import CHROMIUM, Page, running_browser
 
@@ -43,10 +44,14 @@ def page(tmp_path: Path) -> Iterator[Page]:
         demo.wait(START_S)
 
 
-def test_leader_is_killed_in_the_page_and_replaced(page: Page) -> None:
+def test_leader_is_killed_in_the_page_and_replaced(page: Page, tmp_path: Path) -> None:
     """The page says who was killed and who has voted. Leadership moves, and links are cut, by keyboard too."""
     leader = page.evaluate(LEADER)
+    page.wait_for_text("Kill is a crash.")
+    page.evaluate(OBSERVE_RAFT_VIEW)
     page.click(f"button[aria-label='Kill {leader}']")
+    page.wait_for("window.vote?.currentTime > 150")
+    page.screenshot(Path(os.environ.get("ACTD_SCREENSHOTS", tmp_path), "raft.png"))
     page.wait_for(f"{LEADER} && {LEADER} !== '{leader}'")
     successor = page.evaluate(LEADER)
     page.wait_for_text(f"{successor} was elected", ".elections li")
@@ -78,6 +83,21 @@ def test_member_is_paused_and_stopped_in_the_page(page: Page) -> None:
             f"[...document.querySelectorAll('.ring .{status} .name')].some((one) => one.textContent === '{leader}')"
         )
         page.wait_for(f"{LEADER} && {LEADER} !== '{leader}'")
+
+
+def test_member_started_outside_of_the_demo_follows_in_the_page(page: Page, tmp_path: Path) -> None:
+    """The demo has no buttons for it."""
+    leader = page.evaluate(LEADER)
+    page.click(f"button[aria-label='Kill {leader}']")
+    page.wait_for(f"document.querySelector(\"button[aria-label='Start {leader}']\")")
+    command = [sys.executable, "-m", "tools.launch", "cluster.toml", "--node", leader]
+    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}) as launcher:
+        try:
+            row = f"tr:has([data-member={leader}])"
+            page.wait_for_text("started outside of the demo", row)
+            page.wait_for(f"document.querySelector('{row} :is(.follower, .leader)')")
+        finally:
+            launcher.terminate()
 
 
 def test_recorded_run_is_replayed_step_by_step(page: Page, tmp_path: Path) -> None:

@@ -42,6 +42,10 @@ def test_user_changes_a_key_in_the_browser(make_cluster: Callable[..., Cluster],
         page.wait_for_text("+ {", "ins")
         assert page.evaluate("document.querySelector('img')") is None
         assert page.errors() == []
+        page.call("Network.clearBrowserCache")
+        page.show("/")
+        page.wait_for("document.querySelector('.ring .leader')")
+        assert page.received_bytes() < PAGE_BYTES_MAX
         with cluster.client() as client:
             assert client.get(key).text == '{"new": true}'
         assert dashboard.resident_bytes < PROCESS_BYTES_MAX

@@ -1,4 +1,4 @@
-"""All views of the dashboard in real Chromium: with real clients, while a member is killed, and for a restricted user.
+"""All views of the dashboard in real Chromium: with real clients, under load, while a member is killed, and for a user.
 
 With `ACTD_SCREENSHOTS=DIRECTORY` the tests write pictures of the views, for the documentation.
 """
@@ -6,13 +6,13 @@ With `ACTD_SCREENSHOTS=DIRECTORY` the tests write pictures of the views, for the
 import itertools
 import json
 import os
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from clusters import STABLE_LEADER, Cluster, put_until_acknowledged, running, wait_until
-from dashboard_process import Dashboard, running_dashboard
+from clusters import STABLE_LEADER, START_S, Cluster, put_until_acknowledged, running, wait_until
+from dashboard_process import OBSERVE_RAFT_VIEW, Dashboard, running_dashboard
+from loads import Load
 
 from actd import Client, Put
 from actd.errors import ActdError
@@ -168,6 +168,17 @@ def test_key_is_created_with_a_time_to_live(page: Page, cluster: Cluster) -> Non
         assert client.lease_time_to_live(client.get("/made/here").lease).granted_ttl_s == 600
 
 
+def test_yaml_and_kubernetes_objects_are_readable(page: Page, cluster: Cluster) -> None:
+    """The object is a ConfigMap as the API server stores it."""
+    with cluster.client() as client:
+        client.put("/registry/map", b"k8s\0\x0a\x0f\x0a\x02v1\x12\x09ConfigMap\x12\x08\x0a\x06\x0a\x04conf")
+    page.show("/keys?key=/registry/map")
+    page.wait_for_text("kind: ConfigMap", ".value")
+    page.show("/keys?key=/shop/config/checkout")
+    page.click("button", "YAML")
+    page.wait_for_text("name: checkout", ".value")
+
+
 def test_store_is_shown_as_it_was(page: Page, cluster: Cluster) -> None:
     """A key that was deleted later is there, and can be restored."""
     with cluster.client() as client:
@@ -286,23 +297,55 @@ def test_keys_and_clients_are_shown_while_a_member_is_killed(page: Page, cluster
     assert [error for error in page.errors() if "503" not in error] == []
 
 
+def test_each_view_follows_a_cluster_under_load(page: Page, cluster: Cluster) -> None:
+    """Each page shows new data without being loaded again."""
+    with Load(cluster).running():
+        for path, place in (
+            ("/raft", ".members-table tbody tr:has(.leader) td:last-child"),
+            ("/keys", ".events li"),
+            ("/clients", ".content tbody"),
+            ("/health", "[aria-label=Members] tbody"),
+            ("/health", ".revision"),
+        ):
+            page.show(path)
+            shown = f"document.querySelector('{place}')?.innerText"
+            page.wait_for(f"(window.first ||= {shown}) && {shown} && {shown} !== window.first")
+
+
+def test_raft_view_of_a_busy_cluster_animates_only_elections(page: Page, cluster: Cluster) -> None:
+    """Animations take CPU time from nodes on the same machine."""
+    page.show("/raft")
+    page.wait_for("document.querySelector('.message')?.getAnimations().length")
+    page.evaluate(OBSERVE_RAFT_VIEW)
+    with Load(cluster).running(), cluster.client() as client:
+        page.wait_for_text("many writes")
+        page.wait_for("drawnAt.length > 2 && drawnAt[0] - drawnAt[1] > 1900 && drawnAt[1] - drawnAt[2] > 1900")
+        page.wait_for("document.querySelector('.message') && !document.getAnimations().length")
+        leader = cluster.await_leader()
+        target = next(name for name in cluster.names if name != leader)
+        with client.at(cluster.zmq(leader)) as at_leader:
+            at_leader.move_leader(cluster.member(target))
+        page.wait_for("window.vote")
+        page.wait_for_text(f"{target} was elected", ".elections li")
+
+
+def test_header_shows_a_killed_follower_before_the_next_metrics(page: Page, cluster: Cluster) -> None:
+    """The first response after the kill has it."""
+    follower = next(name for name in cluster.names if name != cluster.await_leader())
+    request = "fetch('/api/cluster/', {headers: {'Dashboard-Session': ''}}).then((one) => one.json())"
+    cluster.kill_node(follower)
+    assert follower in [member["name"] for member in page.evaluate(request)["members"] if member["is_down"]]
+    page.wait_for_text(follower, ".member.down")
+    cluster.launch(follower)
+    cluster.await_serving(follower)
+    page.wait_for("document.querySelector('.member') && !document.querySelector('.member.down')")
+
+
 def test_health_view_survives_a_killed_leader(page: Page, cluster: Cluster, tmp_path: Path) -> None:
     """It names the dead member under load, and is well again when the member is back."""
     page.show("/health")
     page.wait_for_text("Written to the log")
-    stopped = threading.Event()
-
-    def write() -> None:
-        with cluster.client() as client:
-            while not stopped.wait(0.002):
-                try:
-                    client.put("/load", "x" * 100)
-                except ActdError:
-                    continue
-
-    thread = threading.Thread(target=write)
-    thread.start()
-    try:
+    with Load(cluster).running():
         leader = cluster.await_leader()
         cluster.kill_node(leader)
         page.wait_for_text(f"{leader} does not answer")
@@ -310,9 +353,40 @@ def test_health_view_survives_a_killed_leader(page: Page, cluster: Cluster, tmp_
         photograph(page, "health", tmp_path)
         cluster.launch(leader)
         page.wait_for(f"!document.body.innerText.includes('{leader} does not answer')")
-    finally:
-        stopped.set()
-        thread.join()
+
+
+def test_health_view_says_what_to_do_about_an_alarm(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """The store has reached its quota."""
+    cluster = make_cluster(nodes=1, storage={"quota_bytes": 100_000})
+    cluster.start()
+    with cluster.client() as client, pytest.raises(ActdError, match="space exceeded"):
+        put_many(client, "/full", folders=1, keys=20_000)
+    with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
+        page = browser.open(f"{dashboard.url}/health")
+        page.wait_for_text("No space: writes are refused", ".finding")
+        assert "etcdctl alarm disarm" in page.text(".finding")
+
+
+def test_name_of_a_member_is_never_markup(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """The views Raft and Health show no keys, but they show this name."""
+    name = HOSTILE[0] + HOSTILE[2]
+    cluster = make_cluster(nodes=1, node_lines=[f'data_dir = "{tmp_path}/hostile"'])
+    cluster.file.write_text(cluster.file.read_text().replace('"n1"', json.dumps(name)))
+    cluster.launch()
+    wait_until(lambda: "actd is up" in cluster.log, START_S, "the node starts")
+    with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
+        page = browser.open(dashboard.url)
+        with cluster.client() as client, client.watch("key"):
+            for path, places in (
+                ("/raft", [".members", ".stage", ".elections", ".timeline", ".members-table"]),
+                ("/health", [".charts", "[aria-label=Members]"]),
+                ("/clients", [".content"]),
+            ):
+                page.show(path)
+                for place in places:
+                    page.wait_for(f"document.querySelector('{place}')?.textContent.includes({json.dumps(name)})")
+                assert page.evaluate("document.querySelectorAll('img, [onload]').length") == 0
+        assert page.errors() == []
 
 
 def test_user_sees_only_what_it_may_read(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
