@@ -45,6 +45,11 @@ class Browser:
         self._last_id = 0
         self.events: list[dict[str, Any]] = []
 
+    @property
+    def pid(self) -> int:
+        """The first process; the others are its descendants."""
+        return self._process.pid
+
     def call(self, method: str, session: str = "", **parameters: Any) -> dict[str, Any]:
         """Run a command and return its result."""
         self._last_id += 1

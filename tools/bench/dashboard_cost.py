@@ -31,6 +31,8 @@ from tools.bench.targets import Actd, cpu_seconds
 
 CONNECTIONS: Final = 64
 WARM_UP_S: Final = 2.0
+PAGE_LOAD_S: Final = 1.0
+"""The time after the first picture in which the browser still works on the new page."""
 
 
 class ViewRequests(NamedTuple):
@@ -100,8 +102,10 @@ def real_browser(page: Page, name: str) -> OpenView:
     async def open_view() -> AsyncIterator[None]:
         page.show(f"/{name}")
         page.wait_for(f"document.querySelector('{VIEWS[name].ready}')")
+        await asyncio.sleep(PAGE_LOAD_S)
         yield
         page.show("/static/icon.svg")
+        await asyncio.sleep(PAGE_LOAD_S)
 
     return open_view
 
@@ -117,8 +121,16 @@ def first_load(page: Page, name: str) -> str:
     return text
 
 
-async def compare(endpoint: str, open_view: OpenView, dashboard: int, turns: int, turn_s: float) -> str:
-    """Return the rate with the open view, as a part of the rates in the turns before and after it."""
+def with_descendants(pids: list[int]) -> list[int]:
+    """Return these processes and all that they have started."""
+    return [*pids, *(child.pid for pid in pids for child in psutil.Process(pid).children(recursive=True))]
+
+
+async def compare(endpoint: str, open_view: OpenView, viewers: list[int], turns: int, turn_s: float) -> str:
+    """Return the rate with the open view, as a part of the rates in the turns before and after it.
+
+    The text also has the CPU time of the processes `viewers` while the view is open.
+    """
     async with AsyncClient(endpoint) as client:
 
         async def rate() -> float:
@@ -130,9 +142,10 @@ async def compare(endpoint: str, open_view: OpenView, dashboard: int, turns: int
         closed, opened, shares = [await rate()], [], []
         for _ in range(turns):
             async with open_view():
-                used_s, began = cpu_seconds([dashboard]), time.monotonic()
+                pids = with_descendants(viewers)
+                used_s, began = cpu_seconds(pids), time.monotonic()
                 opened.append(await rate())
-                shares.append((cpu_seconds([dashboard]) - used_s) / (time.monotonic() - began))
+                shares.append((cpu_seconds(pids) - used_s) / (time.monotonic() - began))
             closed.append(await rate())
     if not all(closed):
         raise BenchFailed("the load has stopped")
@@ -140,7 +153,7 @@ async def compare(endpoint: str, open_view: OpenView, dashboard: int, turns: int
     error = statistics.stdev(ratios) / turns**0.5
     return (
         f"{100 * statistics.mean(ratios):.1f} ± {100 * error:.1f} % of {statistics.mean(closed):,.0f} puts/s; "
-        f"the dashboard uses {100 * statistics.mean(shares):.1f} % of a core"
+        f"dashboard and browser use {100 * statistics.mean(shares):.1f} % of a core"
     )
 
 
@@ -189,16 +202,19 @@ def measure(
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         cluster, port = stack.enter_context(running_cluster(directory / "cluster"))
         dashboard = cluster.processes[-1].pid
-        page = None
+        page, viewers = None, [dashboard]
         start_load(cluster)
         if browser:
-            page = stack.enter_context(running_browser(directory)).open(f"http://127.0.0.1:{port}/static/icon.svg")
+            chromium = stack.enter_context(running_browser(directory))
+            viewers.append(chromium.pid)
+            page = chromium.open(f"http://127.0.0.1:{port}/static/icon.svg")
             time.sleep(WARM_UP_S)
             for name in views:
                 typer.echo(f"{name}: {first_load(page, name)}")
+            page.call("Network.disable")  # the reports to DevTools cost CPU time, and a user has none
         for name in views:
             open_view = real_browser(page, name) if page else cheap_client(port, VIEWS[name])
-            typer.echo(f"{name}: {asyncio.run(compare(leader_endpoint(cluster), open_view, dashboard, turns, turn_s))}")
+            typer.echo(f"{name}: {asyncio.run(compare(leader_endpoint(cluster), open_view, viewers, turns, turn_s))}")
         typer.echo(f"memory of the dashboard: {psutil.Process(dashboard).memory_info().rss / 1e6:.0f} MB")
 
 
