@@ -2,9 +2,9 @@
 
     python tests/workshop/run_pages.py docs/workshop/01-introduction.md docs/workshop/07-data.md
 
-The commands run in a copy of this checkout and in namespaces of their own, where the standard ports are free and
-`pkill` finds no other processes. With `--write`, an output that differs is written to the page instead, unless the page
-shortens it with `...`.
+The commands run in a copy of this checkout and in namespaces of their own, where the standard ports are free. With
+`--here` they run in the working directory and with the network of this machine, which podman needs. With `--write`, an
+output that differs is written to the page instead, unless the page shortens it with `...`.
 """
 
 import fcntl
@@ -27,10 +27,11 @@ from workshop_pages import File, ReadersValues, Step, steps_of
 
 ROOT = Path(__file__).parents[2]
 LEFT_OUT = {".git", ".venv", "data", "build", "dist"}
-INSIDE, WRITE = "--inside", "--write"
+HERE, INSIDE, WRITE = "--here", "--inside", "--write"
 END = "\x1e"
 """Each terminal prints it after a command, with the exit status."""
 TIMEOUT_S = 120.0
+BUILD_TIMEOUT_S = 3000.0
 SHOWS_STATE = re.compile(r"(?!.*( -d| -X|[;<>]))(curl|etcdctl (--\S+ \S+ )*(endpoint|member list|get)) ")
 """Commands that are repeated until their output is that of the page: a node may need a moment to get there."""
 
@@ -39,7 +40,7 @@ class Terminal:
     """A shell that runs one command after the other."""
 
     def __init__(self, directory: Path, name: str) -> None:
-        self._file = directory / f".output-{name or 'main'}"
+        self._file = Path(tempfile.gettempdir(), f".output-{name or 'main'}")
         self._position = 0
         with self._file.open("wb") as output:
             self._shell = subprocess.Popen(
@@ -70,17 +71,17 @@ class Terminal:
         """Skip the beginning of the output."""
         self._position += len(text.encode())
 
-    def finished_output(self) -> str:
+    def finished_output(self, timeout_s: float = TIMEOUT_S) -> str:
         """Wait until the command ends, and return the rest of its output."""
-        wait_until(lambda: "\n" in self.output.partition(END)[2])
+        wait_until(lambda: "\n" in self.output.partition(END)[2], timeout_s)
         output, _, rest = self.output.partition(END)
         self.skip(output + END + rest.partition("\n")[0] + "\n")
         return output if output.endswith("\n") or not output else output + "\n"
 
 
-def wait_until(condition: Callable[[], object]) -> bool:
-    """Return whether `condition()` becomes true within `TIMEOUT_S`."""
-    pause, give_up_at = threading.Event(), time.monotonic() + TIMEOUT_S
+def wait_until(condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> bool:
+    """Return whether `condition()` becomes true within `timeout_s`."""
+    pause, give_up_at = threading.Event(), time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > give_up_at:
             return False
@@ -116,7 +117,7 @@ class Reader:
         give_up_at = time.monotonic() + TIMEOUT_S
         while True:
             terminal.start(command)
-            output = terminal.finished_output()
+            output = terminal.finished_output(BUILD_TIMEOUT_S if command.startswith("podman build") else TIMEOUT_S)
             if "endpoint health" in command:  # it prints the members in the order of their answers
                 output = "".join(sorted(output.splitlines(keepends=True)))
             if self.values.matched(step.output, output) is not None:
@@ -183,9 +184,10 @@ def enable_loopback() -> None:
 
 def main() -> int:
     """Follow the pages in the arguments. Return the exit status."""
-    files = [Path(name).resolve() for name in sys.argv[1:] if name not in (INSIDE, WRITE)]
+    files = [Path(name).resolve() for name in sys.argv[1:] if name not in (HERE, INSIDE, WRITE)]
     if INSIDE in sys.argv:
         enable_loopback()
+    if INSIDE in sys.argv or HERE in sys.argv:
         return follow_pages(files, write=WRITE in sys.argv)
     with tempfile.TemporaryDirectory() as directory:
         for path in ROOT.iterdir():

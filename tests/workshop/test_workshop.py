@@ -102,5 +102,5 @@ def test_quick_chapters_show_what_their_commands_print() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_whole_workshop_shows_what_its_commands_print() -> None:
-    """A reader goes through all chapters without a break."""
-    follow(PAGES)
+    """A reader goes through all chapters without a break. `test_container_chapter.py` has the one with podman."""
+    follow([page for page in PAGES if page.name != "05-in-a-container.md"])
