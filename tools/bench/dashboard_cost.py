@@ -7,7 +7,6 @@ browser on another machine does.
 
 import asyncio
 import contextlib
-import itertools
 import statistics
 import struct
 import sys
@@ -127,7 +126,7 @@ def with_descendants(pids: list[int]) -> list[int]:
 
 
 async def compare(endpoint: str, open_view: OpenView, viewers: list[int], turns: int, turn_s: float) -> str:
-    """Return the rate with the open view, as a part of the rates in the turns before and after it.
+    """Return the rate with the open view, as a part of the rate in the turns between.
 
     The text also has the CPU time of the processes `viewers` while the view is open.
     """
@@ -139,7 +138,7 @@ async def compare(endpoint: str, open_view: OpenView, viewers: list[int], turns:
             await asyncio.sleep(turn_s)
             return ((await client.status()).revision - first) / (time.monotonic() - began)
 
-        closed, opened, shares = [await rate()], [], []
+        closed, opened, shares = [], [], []
         for _ in range(turns):
             async with open_view():
                 pids = with_descendants(viewers)
@@ -149,7 +148,8 @@ async def compare(endpoint: str, open_view: OpenView, viewers: list[int], turns:
             closed.append(await rate())
     if not all(closed):
         raise BenchFailed("the load has stopped")
-    ratios = [one / statistics.mean(pair) for one, pair in zip(opened, itertools.pairwise(closed), strict=True)]
+    # One divisor for all turns: the mean of quotients of two noisy rates is too high.
+    ratios = [1 + (one - other) / statistics.mean(closed) for one, other in zip(opened, closed, strict=True)]
     error = statistics.stdev(ratios) / turns**0.5
     return (
         f"{100 * statistics.mean(ratios):.1f} ± {100 * error:.1f} % of {statistics.mean(closed):,.0f} puts/s; "
