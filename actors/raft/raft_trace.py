@@ -100,7 +100,7 @@ class RaftTrace:
         has_leader = core.leader != NO_MEMBER and core.transfer.target == NO_MEMBER
         if has_leader and now < self._due and not self._unreported_events:
             return None
-        messages = [*ready.messages, *(outbound for write in ready.writes for outbound in write.held)]
+        messages = ready.messages + [outbound for write in ready.writes for outbound in write.held]
         is_election = any(outbound.message.kind in ELECTION_KINDS for outbound in messages)
         if (
             not is_election
@@ -115,7 +115,7 @@ class RaftTrace:
         events = list(self._events)[len(self._events) - self._unreported_events :]
         self._unreported_events = 0
         sent = [describe_message(outbound.to, outbound.message) for outbound in messages[:MESSAGES_MAX]]
-        records = [*events, *({**record, "at": now} for record in (*sent, describe_state(core)))]
+        records = events + [{**record, "at": now} for record in [*sent, describe_state(core)]]
         identity = self._identity
         report = {"member": id_text(identity.member), "name": identity.name, "now": now, "records": records}
         return json.dumps(report, separators=(",", ":")).encode()

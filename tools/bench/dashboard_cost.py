@@ -7,6 +7,8 @@ browser on another machine does.
 
 import asyncio
 import contextlib
+import os
+import signal
 import statistics
 import struct
 import sys
@@ -30,6 +32,8 @@ from tools.bench.load_table import Case
 
 CONNECTIONS: Final = 64
 WARM_UP_S: Final = 2.0
+SHORT_TURN_S: Final = 0.13
+"""Not a divisor of the intervals of the pages and the nodes."""
 PAGE_LOAD_S: Final = 1.0
 """The time after the first picture in which the browser still works on the new page."""
 
@@ -157,6 +161,34 @@ async def compare(endpoint: str, open_view: OpenView, viewers: list[int], turns:
     )
 
 
+async def compare_with_pauses(endpoint: str, open_view: OpenView, viewers: list[int], turns: int) -> str:
+    """Return the rate with the open view, as a part of the rate while the processes `viewers` are paused.
+
+    The turns are too short for the machine to change its speed, so the error is much smaller than that of `compare`.
+    The viewers catch up after each pause, so the mean of all turns is the rate with an open view. The nodes report in
+    all turns: their part of the cost is not in the result.
+    """
+    async with AsyncClient(endpoint) as client, open_view():
+        pids = with_descendants(viewers)
+
+        async def rate(signal_number: int) -> float:
+            first, began = (await client.status()).revision, time.monotonic()
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal_number)
+            await asyncio.sleep(SHORT_TURN_S)
+            return ((await client.status()).revision - first) / (time.monotonic() - began)
+
+        try:
+            pairs = [(await rate(signal.SIGSTOP), await rate(signal.SIGCONT)) for _ in range(turns)]
+        finally:
+            await rate(signal.SIGCONT)
+    without = statistics.mean(paused for paused, _ in pairs)
+    ratios = [1 + (running - paused) / 2 / without for paused, running in pairs]
+    error = statistics.stdev(ratios) / turns**0.5
+    return f"{100 * statistics.mean(ratios):.1f} ± {100 * error:.1f} % of {without:,.0f} puts/s with paused viewers"
+
+
 @contextlib.contextmanager
 def running_cluster(directory: Path) -> Iterator[tuple[Actd, int]]:
     """Return a context with three nodes, and the port of their dashboard, which is the last of their processes."""
@@ -194,6 +226,9 @@ def measure(
     browser: Annotated[bool, typer.Option("--browser", help="use Chromium, and measure the first load too")] = False,
     turns: Annotated[int, typer.Option(min=2, help="turns with an open view")] = 40,
     turn_s: Annotated[float, typer.Option(help="length of a turn")] = 3.0,
+    pauses: Annotated[
+        bool, typer.Option("--pauses", help="keep the view open, and pause dashboard and browser in short turns")
+    ] = False,
 ) -> None:
     """Print the figures of each view, with the standard error of the rate."""
     if unknown := set(views) - set(VIEWS):
@@ -214,7 +249,9 @@ def measure(
             page.call("Network.disable")  # the reports to DevTools cost CPU time, and a user has none
         for name in views:
             open_view = real_browser(page, name) if page else cheap_client(port, VIEWS[name])
-            typer.echo(f"{name}: {asyncio.run(compare(leader_endpoint(cluster), open_view, viewers, turns, turn_s))}")
+            arguments = leader_endpoint(cluster), open_view, viewers, turns
+            text = asyncio.run(compare_with_pauses(*arguments) if pauses else compare(*arguments, turn_s))
+            typer.echo(f"{name}: {text}")
         typer.echo(f"memory of the dashboard: {psutil.Process(dashboard).memory_info().rss / 1e6:.0f} MB")
 
 

@@ -51,7 +51,9 @@ COMPILED_MODULES: Final = {
     "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
-    "actors/raft": "actor_effects member_requests_and_joins fitness_to_lead raft_actor log_cuts_and_snapshot_transfers",
+    "actors/raft": (
+        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace log_cuts_and_snapshot_transfers"
+    ),
     "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
     "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
