@@ -130,26 +130,29 @@ class GatewayCore:
             self._authentication.permit_watch,
         )
         self._barriers = Barriers(self, self._calls, self._publish)
-        self.streams.serve(WATCH, self._barriers.before_messages(self._watch_service.open))
         self._grants = LeaseGrants(identity, config.raft)
         self.unix_ns: Callable[[], int] = lambda: 0
         """The time of day in nanoseconds; set by the process."""
         self._periodic_tasks = PeriodicTasks(identity, config, self._propose, self.answer, lambda: self.unix_ns())
         self._quota = self._periodic_tasks.quota
-        self.streams.serve(KEEP_ALIVE_STREAM, KeepAlives(self._internal_requests.submit).open)
         self.service_sessions = ServiceSessions(self._internal_requests.submit, self.watches, lambda: self.now)
         self._multi_step_calls = serve_services(self.streams, self.service_sessions, self._internal_requests.submit)
         self._snapshots = SnapshotService(identity)
-        self.streams.serve(SNAPSHOT, root_only(self._snapshots.open, self._authentication.permit_root))
         self._raft_traces = RaftTraceService(self.name)
-        self.streams.serve(RAFT_TRACE, root_only(self._raft_traces.open, self._authentication.permit_root))
         self.client_list = ClientListService(self.watches, identity.gateway)
-        self.streams.serve(LIST_CLIENTS, root_only(self.client_list.open, self._authentication.permit_root))
         self.v2_get_cache = V2GetCache(self.metrics, is_enabled=len(identity.gateways) == 1)
         self._v2_waits = V2WaitService()
-        self.streams.serve(V2_WAIT, self._v2_waits.open)
         self.catch_up = CatchUp(self, self._internal_requests, self._reads, self._response_steps)
         self.handlers = self._make_handlers()
+        self._serve_streams()
+
+    def _serve_streams(self) -> None:
+        self.streams.serve(WATCH, self._barriers.before_messages(self._watch_service.open))
+        self.streams.serve(KEEP_ALIVE_STREAM, KeepAlives(self._internal_requests.submit).open)
+        self.streams.serve(SNAPSHOT, root_only(self._snapshots.open, self._authentication.permit_root))
+        self.streams.serve(RAFT_TRACE, root_only(self._raft_traces.open, self._authentication.permit_root))
+        self.streams.serve(LIST_CLIENTS, root_only(self.client_list.open, self._authentication.permit_root))
+        self.streams.serve(V2_WAIT, self._v2_waits.open)
 
     def _make_handlers(self) -> dict[str, Callable[[Any, Millis], None]]:
         incarnation = self.identity.incarnation

@@ -121,7 +121,7 @@ def test_new_cluster_starts_with_the_snapshot(saved: Saved, tmp_path: Path) -> N
     snapshot, wanted, _, _ = saved
     with running(Cluster(tmp_path / "restored", raft=STABLE_LEADER)) as cluster:
         printed = restore(snapshot, cluster)
-        assert printed.count("2 leases") == 3, printed
+        assert printed.count("leases 2") == 3, printed
         assert [accessible_to_others(cluster.data / name) for name in cluster.names] == [[], [], []]
         assert "is not empty" in restore(snapshot, cluster)
         cluster.start()
@@ -163,7 +163,7 @@ def test_cluster_starts_with_a_snapshot_of_real_etcd(tmp_path: Path) -> None:
         endpoint.channel.close()
     with running(Cluster(tmp_path / "restored", nodes=1)) as cluster:
         printed = restore(snapshot, cluster, "--bump-revision=1000", "--mark-compacted")
-        assert "2 leases" in printed, printed
+        assert "leases 2" in printed, printed
         cluster.start()
         endpoint = GrpcEndpoint(cluster.client_address("n1"))
         pairs, (_, compacted), leases = read(endpoint)

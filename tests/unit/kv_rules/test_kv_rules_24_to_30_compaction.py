@@ -8,6 +8,7 @@ from config.cluster_settings import StorageConfig
 from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from storage.engine.rocksdb_engine import RocksEngine
+from storage.engine.slice_budget import row_cost
 from storage.mvcc.record_format import log_key
 from testing.simulator.storage.store_driver import StoreDriver
 
@@ -226,7 +227,7 @@ def test_rule_27_compaction_does_not_read_unchanged_keys(store: StoreDriver) -> 
         store.put(b"7", bytes(700_000))
     before = store.hash_kv(104).response
     store.compact(104)
-    store.store.compact_step(4)
+    store.store.compact_step(3 * row_cost(700_000) + 4)
     assert not store.store.compacting
     assert store.hash_kv(104).response == before
 
