@@ -18,7 +18,6 @@ from protocol.log_entries.v2_command import V2_REMOVALS
 from protocol.message import Message
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.v2_errors import V2Error, V2ErrorCode
-from storage.engine.slice_budget import SliceBudget
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.range_read import SLICE_ROWS
 from storage.mvcc.record_format import log_key
@@ -133,12 +132,11 @@ class V2Waits:
             insort(self._later_order, (wait.main, wait.sub, number))
             return
         changes = read_events(store.engine, wait.main, wait.sub, store.revision)
-        budget = SliceBudget(SLICE_ROWS)
-        for main, sub, event in changes:
+        for rows, (main, sub, event) in enumerate(changes, start=1):
             if event is not None and concerns(event, wait.path, recursive=wait.recursive):
                 effects.append(_event_answer((number,), event, store))
                 return
-            if budget.is_spent_by(None if event is None else event.node.value):
+            if rows == SLICE_ROWS:
                 self._searching[number] = wait._replace(main=main, sub=sub + 1)
                 return
         if not self._parked:
@@ -159,13 +157,11 @@ class V2Waits:
             return
         last_main = self._next_main
         ordered: list[_Group] = []
-        budget, is_spent = SliceBudget(SLICE_ROWS), False
-        for main, _, event in read_events(store.engine, last_main, 0, store.revision):
-            if is_spent and main != last_main:
+        for rows, (main, _, event) in enumerate(read_events(store.engine, last_main, 0, store.revision)):
+            if rows >= SLICE_ROWS and main != last_main:
                 self._next_main = main
                 return
             last_main = main
-            is_spent |= budget.is_spent_by(None if event is None else event.node.value)
             if event is not None:
                 self._publish(event, ordered, store, effects)
         self._next_main = store.revision + 1

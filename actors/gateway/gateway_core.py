@@ -385,7 +385,9 @@ class GatewayCore:
             self.members.send(now, effects)
         local_reads = self._local_reads
         effects += self._serving_clients.end_turn(
-            now, has_watchers=self.watches.watchers > 0, has_local_reads=bool(local_reads.queue)
+            now,
+            has_watchers=self.watches.watchers > 0,
+            has_local_reads=self.v2_get_cache.take_hit() or bool(local_reads.queue),
         )
         if local_reads.queue and local_reads.resume(now):
             self._send(local_reads, "applier", raft_applier.ServeReads, now, effects)

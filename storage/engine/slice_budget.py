@@ -28,3 +28,8 @@ class SliceBudget:
             return False
         self._spent = 0
         return True
+
+
+def further_steps(size_bytes: int) -> list[None]:
+    """Return what a generator yields after a row of this size, if its caller counts each item as a small row."""
+    return [None] * (size_bytes // ROW_BYTES)

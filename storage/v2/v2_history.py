@@ -7,6 +7,7 @@ Nodes that are hidden from a listing are hidden from a recursive wait too.
 from collections.abc import Iterator
 
 from protocol.log_entries.v2_command import V2_REMOVALS, V2Action, is_v2_path
+from storage.engine.slice_budget import further_steps
 from storage.mvcc.record_format import PUT, log_key, parse_log_key, record_key, trailer, value_of
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_index import index_of
@@ -30,6 +31,7 @@ def read_events(reader: Reader, main: int, sub: int, revision: int) -> Iterator[
     """Yield main and sub-revision of all changes from (main, sub) up to `revision`, each with its event.
 
     Changes without an event have None: a refresh, a key that v2 cannot name, and the keys of a removed directory.
+    Large values are followed by further items with None, which make the slices of the caller shorter.
     """
     of_directories = _directory_events(reader, main + (sub > 0), revision)
     event_main, event = next(of_directories, (revision + 1, None))
@@ -42,7 +44,11 @@ def read_events(reader: Reader, main: int, sub: int, revision: int) -> Iterator[
             event_main, event = next(of_directories, (revision + 1, None))
         # A directory's event stands for all versions of its revision.
         if row_main != covered_main:
-            yield row_main, row_sub, _version_event(reader, row_main, row_sub, version)
+            of_row = _version_event(reader, row_main, row_sub, version)
+            yield row_main, row_sub, of_row
+            previous = None if of_row is None or of_row.previous is None else of_row.previous.value
+            for step in further_steps(len(version) + len(previous or b"")):
+                yield row_main, row_sub, step
         elif row_sub:
             yield row_main, row_sub, None
     while event_main <= revision:

@@ -14,7 +14,7 @@ from protocol.log_entries.v2_command import PATH_PARTS_MAX, V2Read, decode_v2_re
 from protocol.types import Index, Term
 from protocol.v2_errors import V2Error
 from storage.engine.engine_interface import Engine
-from storage.engine.slice_budget import SliceBudget
+from storage.engine.slice_budget import SliceBudget, further_steps
 from storage.mvcc.reads.range_read import SLICE_ROWS, Slices
 from storage.mvcc.record_format import KV
 from storage.v2.v2_dispatch import V2Commands, pack_v2_response
@@ -65,18 +65,18 @@ def _listing_slices(engine: Engine, node: Node, read: V2Read, response_bytes_max
     below: list[Node] = []
     size = 0
     found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
-    budget = SliceBudget(SLICE_ROWS)
-    for child in found:
+    for rows, child in enumerate(found, start=1):
         if child is not None:
             below.append(child)
             size += NODE_JSON_BYTES_MIN + len(child.path) + len(child.value or b"")
         if size > response_bytes_max:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-        if budget.is_spent_by(None if child is None else child.value):
+        if rows % SLICE_ROWS == 0:
             yield None
     below.sort(key=_place_in_tree, reverse=True)
     pieces: list[bytes] = []
     size = 0
+    budget = SliceBudget(SLICE_ROWS)
     for piece in read_pieces(node, below, read.now_ns):
         pieces.append(piece)
         size += len(piece)
@@ -108,6 +108,7 @@ def _first_level(engine: Engine, path: bytes) -> Iterator[Node | None]:
         found.add(name)
         yield directory_node(begin + name, data)
     for name, record, is_above in keys:
+        yield from further_steps(len(record))
         # A key sorts before all keys below it, so a file is found before a directory of the same name.
         if name in found or not _is_visible(name):
             yield None
@@ -151,6 +152,7 @@ def _all_below(engine: Engine, path: bytes) -> Iterator[Node | None]:
         else:
             yield None
     for key, record in pairs:
+        yield from further_steps(len(record))
         child = key[1:]
         visible = _visible_part(child, size)
         if child in directories:

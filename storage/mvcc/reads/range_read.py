@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import RangeRequest
-from storage.engine.slice_budget import SliceBudget
+from storage.engine.slice_budget import SliceBudget, further_steps
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.record_format import (
     LOG_END,
@@ -306,10 +306,9 @@ def _merge_at(
             group = _next_group(old)
         if trailer(record).main <= revision:
             yield record
-        elif group and group[0] == key:
-            yield _old_record(reader, group)
         else:
-            yield None
+            yield _old_record(reader, group) if group and group[0] == key else None
+            yield from further_steps(len(record))
         if group and group[0] == key:
             group = _next_group(old)
     while group is None or group:

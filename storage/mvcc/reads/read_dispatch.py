@@ -31,6 +31,7 @@ from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
 from storage.cluster_state.hash_kv import compacted_changes, hash_before_compaction_slices, hash_slices
 from storage.cluster_state.lease_store import leases_from
 from storage.engine.duration_metrics import HASH, HASH_REVISION
+from storage.engine.slice_budget import SliceBudget
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.range_read import SLICE_ROWS, Slices, View, check_revision, range_slices, single_response
@@ -240,10 +241,12 @@ def _hash(store: MvccStore, _request: HashRequest, header: bytes) -> Slices:
     timings = store.engine.timings
     began = timings.clock()
     crc = yield from hash_slices(store.engine, store.revision, store.compacted, SLICE_ROWS)
+    budget = SliceBudget(SLICE_ROWS)
     for start, end in _COMMON_TABLES:
-        for walked, row in enumerate(store.engine.scan(start, end), start=1):
-            crc = int(google_crc32c.extend(crc, b"".join(row)))
-            if walked % SLICE_ROWS == 0:
+        for key, value in store.engine.scan(start, end):
+            row = key + value
+            crc = int(google_crc32c.extend(crc, row))
+            if budget.is_spent_by(row):
                 yield None
     timings.note(HASH, timings.clock() - began)
     return header + HashResponse(hash=crc).SerializeToString()

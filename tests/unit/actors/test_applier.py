@@ -341,7 +341,7 @@ def test_answer_over_max_response_bytes_is_refused(node: Node) -> None:
     """The error tells the client to read in pages."""
     big = PutRequest(key=b"a", value=b"x" * 700_000), PutRequest(key=b"b", value=b"x" * 700_000)
     node.apply(node.commands(*[part for put in big for part in (CommandKind.PUT, put.SerializeToString())]))
-    (served,) = sent(node.read(ReadKind.RANGE, range_of(b"a", b"z")) + node.turn(), ReadsServed)
+    (served,) = sent(node.read(ReadKind.RANGE, range_of(b"a", b"z")) + node.work(), ReadsServed)
     assert served.results == ((0, ErrorCode.RESPONSE_TOO_LARGE, b""),)
 
 

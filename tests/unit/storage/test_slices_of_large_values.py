@@ -89,19 +89,21 @@ SCANS: dict[str, Scan] = {
     "keys only": whole_range(keys_only=True),
     "filter": whole_range(min_mod_revision=1000),
     "count at an old revision": whole_range(count_only=True, revision=2),
+    "range at an old revision": whole_range(revision=2),
     "page of keys": whole_range(ReadKind.RANGE_PAGE, keys_only=True),
     "v2 directory": read(ReadKind.V2, encode_v2_read(V2Read(b"/", True, 0))),
     "v2 wait": v2_wait,
 }
 
 
+@pytest.mark.parametrize("key", [b"/%d", b"/_hidden/%d", b"/no//path/%d"])
 @pytest.mark.parametrize("name", SCANS)
-def test_slice_of_large_values_is_short(name: str) -> None:
-    """In a store of 20 GB, a get waited 40 ms for each slice of a compaction."""
+def test_slice_of_large_values_is_short(name: str, key: bytes) -> None:
+    """Rows that a scan skips count too. In a store of 20 GB, a get waited 40 ms for each slice of a compaction."""
     engine = CountingEngine(SimDisk(Random(1)), "store")
     driver = StoreDriver(lambda: engine, max_response_bytes=1 << 30)
     for number in range(KEYS):
-        driver.put(b"/%d" % number, VALUE)
+        driver.put(key % number, VALUE)
     slices = SCANS[name](driver)
     engine.scanned_bytes = 0
     marks = [0, *(engine.scanned_bytes for _ in slices), engine.scanned_bytes]

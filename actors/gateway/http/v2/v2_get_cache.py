@@ -21,6 +21,7 @@ class V2GetCache:
         """Several gateways cannot use it: one could show less than another has acknowledged."""
         self.generation = 0
         """Grows with each `clear`."""
+        self._was_hit = False
         self._metrics = metrics
         self._is_enabled = is_enabled
         self._responses: dict[bytes, tuple[bytes, str]] = {}
@@ -33,7 +34,13 @@ class V2GetCache:
             return None
         response, counter = found
         self._metrics.count(counter)
+        self._was_hit = True
         return response
+
+    def take_hit(self) -> bool:
+        """Return whether a client has got a response from here since the last call."""
+        was_hit, self._was_hit = self._was_hit, False
+        return was_hit
 
     def add(self, request: bytes, response: bytes, counter: str, generation: int) -> None:
         """Keep a response, unless the store may have changed since the request arrived.
