@@ -29,7 +29,7 @@ class RaftConfig(BaseModel):
         1000, ge=5, description="time without a leader after which a follower campaigns; random, 1x to 2x"
     )
     commit_update_delay_ms: int = Field(
-        5,
+        0,
         ge=0,
         description="longest delay of a new commit index for a follower without waiting clients; an append carries it",
     )

@@ -20,7 +20,7 @@ REQUEST_BYTES_MAX: Final = 3000
 SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "raft.heartbeat_interval_ms": (100, (10, 30, 500)),
     "raft.election_timeout_ms": (10, (5, 7)),
-    "raft.commit_update_delay_ms": (5, (0, 100)),
+    "raft.commit_update_delay_ms": (0, (5, 100)),
     "raft.lazy_replication_delay_ms": (20, (0, 200)),
     "raft.snapshot_count": (20, (1, 5, 50, 10_000)),
     "raft.snapshot_catchup_entries": (5, (0, 1, 20, 5_000)),

@@ -217,3 +217,13 @@ def test_reply_of_lazy_follower_can_commit_removal_of_leader() -> None:
     cluster.advance(CONFIG.lazy_replication_delay_ms)
     assert core.leading is None, "the leader was removed"
     assert core.configuration.voters == (2, 3, 4)
+
+
+def test_follower_with_clients_learns_of_a_commit_immediately_by_default() -> None:
+    """An API server repeats an update if the event of the previous one has not reached its watch."""
+    cluster = new_cluster(config=RaftConfig())
+    for follower in (2, 3):
+        cluster.core(follower).note_clients(cluster.core(follower).now)
+    cluster.advance(CONFIG.heartbeat_interval_ms)
+    propose_now(cluster)
+    assert cluster.commands(2) == cluster.commands(3) == [b"x"]
