@@ -16,7 +16,7 @@ import { Timeline } from "./raft/timeline.js";
 const TICK_MS = 60;
 const DRAW_MS = 120;
 /** Without a GPU, each frame takes CPU time from nodes on the same machine. So nothing moves while they are busy. */
-const BUSY_TICK_MS = 2000;
+const BUSY_TICK_MS = 3000;
 const LIVE_WINDOW_MS = 60_000;
 const SLOW_SPEED = 0.05;
 const SPEEDS = [[1, "real time"], [0.25, "4 × slower"], [SLOW_SPEED, "20 × slower"], [0.01, "100 × slower"]];
