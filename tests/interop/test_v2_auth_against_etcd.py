@@ -107,7 +107,11 @@ WITH_AUTHENTICATION = [
     Request("PUT", "/auth/enable"),
     *(get(page, who) for page in ("/auth/users", "/auth/roles/r") for who in ("", BOB, "root:wrong", ROOT)),
     Request("DELETE", "/auth/users/root", None, ROOT),
-    *(get(path, who) for path in ("/keys/a/b", "/keys/f", "/keys/?recursive=true") for who in ("", BOB, ROOT)),
+    *(
+        get(path, who)
+        for path in ("/keys/a/b", "/keys/f", "/keys/?recursive=true&sorted=true")
+        for who in ("", BOB, ROOT)
+    ),
     get("/keys/a/b", "bob:old"),
     get("/keys/a/b", "unknown:x"),
     *(Request("PUT", "/keys/a/c?value=1", None, who) for who in ("", BOB, ROOT)),
