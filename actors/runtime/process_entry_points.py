@@ -212,7 +212,9 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
     from storage.engine.rocksdb_engine import RocksEngine
 
     def open_engine(path: str) -> RocksEngine:
-        return RocksEngine(context.data_dir, path, context.config.storage, read_only=True)
+        engine = RocksEngine(context.data_dir, path, context.config.storage, read_only=True)
+        engine.on_progress = context.supervisor_link.progress.step  # the export skips compacted rows without a turn
+        return engine
 
     os.nice(EXPORTER_NICENESS)
     actor = SnapshotExporter(context.disk(), open_engine, context.arguments)

@@ -1,7 +1,7 @@
 """Converts a checkpoint of the store into a snapshot file in etcd's format, for `etcdctl snapshot save`.
 
-This is a process of its own, so that the applier and clients do not wait for it. It needs memory for `ROWS_PER_SLICE`
-rows and one buffer. Only this node reads the file, so it is not synced.
+This is a process of its own, so that the applier and clients do not wait for it. It needs memory for one slice
+and one buffer. Only this node reads the file, so it is not synced.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,11 +16,13 @@ from protocol.messages import actor_lifecycle, maintenance
 from protocol.types import Millis
 from storage.engine.disk_interface import Disk, DiskFile
 from storage.engine.engine_interface import Engine
+from storage.engine.slice_budget import SliceBudget
 from storage.snapshots.bbolt_file import BoltWriter
 from storage.snapshots.snapshot_directories import export_path, snapshot_path
 from storage.snapshots.snapshot_file_contents import etcd_buckets
 
-ROWS_PER_SLICE: Final = 2000
+ROWS_PER_SLICE: Final = 1000
+"""Small rows between two turns of the actor's loop, which the watchdog expects."""
 BUFFER_BYTES: Final = 1024 * 1024
 """Bytes in one write to the file."""
 
@@ -76,11 +78,12 @@ class SnapshotExporter:
         try:
             buffered = _BufferedFile(file)
             writer = BoltWriter(buffered.write_at)
+            budget = SliceBudget(ROWS_PER_SLICE)
             for bucket, pairs in etcd_buckets(engine):
                 writer.begin(bucket)
-                for count, (key, value) in enumerate(pairs, start=1):
+                for key, value in pairs:
                     writer.put(key, value)
-                    if count % ROWS_PER_SLICE == 0:
+                    if budget.is_spent_by(value):
                         yield 0
                 writer.end()
             size = writer.finish()

@@ -7,15 +7,17 @@ from random import Random
 import pytest
 
 from actors.applier.v2_wait_matching import V2Waits
+from actors.snapshots.snapshot_exporter import SnapshotExporter
 from protocol.log_entries.command_batch import ReadKind
 from protocol.log_entries.v2_command import V2Read, encode_v2_read
 from protocol.messages.v2_waits import BeginV2Wait
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Index
+from protocol.types import Index, Millis
 from storage.cluster_state.history_hash import hash_check_slices, next_hash_check
 from storage.mvcc.reads.range_read import SLICE_ROWS
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields
+from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, export_dir
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -81,6 +83,17 @@ def v2_wait(driver: StoreDriver) -> Iterator[object]:
         yield waits.advance(driver.store)
 
 
+def snapshot_export(driver: StoreDriver) -> Iterator[object]:
+    """Write the file for `etcdctl snapshot save`. The watchdog killed the exporter in a slice of 2 GB."""
+    disk = SimDisk(Random(1))
+    disk.make_dir(SNAPSHOT_DIR)
+    disk.make_dir(export_dir("a"))
+    exporter = SnapshotExporter(disk, lambda _path: driver.store.engine, {"name": "a"})
+    yield exporter.start(Millis(0))
+    while exporter.deadline is not None:
+        yield exporter.wake(Millis(0))
+
+
 SCANS: dict[str, Scan] = {
     "compaction": compaction,
     "hash check": hash_check,
@@ -93,6 +106,7 @@ SCANS: dict[str, Scan] = {
     "page of keys": whole_range(ReadKind.RANGE_PAGE, keys_only=True),
     "v2 directory": read(ReadKind.V2, encode_v2_read(V2Read(b"/", True, 0))),
     "v2 wait": v2_wait,
+    "snapshot export": snapshot_export,
 }
 
 
