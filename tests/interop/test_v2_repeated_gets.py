@@ -85,13 +85,6 @@ def test_get_shows_later_writes_after_a_restart_of_the_applier(cluster: Cluster,
     wait_until(lambda: v2.send("/v2/keys/a").get("node", {}).get("value") == "second", START_S, "the new value")
 
 
-def test_time_to_live_decreases_without_a_write(v2: V2Client) -> None:
-    """A response with a time to live is not cached."""
-    v2.send("/v2/keys/t?ttl=1000", "PUT")
-    first = v2.repeated("/t")["ttl"]
-    wait_until(lambda: v2.send("/v2/keys/t")["node"]["ttl"] < first, 4, "a second has passed")
-
-
 def test_get_is_refused_when_authentication_is_enabled(cluster: Cluster, v2: V2Client) -> None:
     """The role `guest` has no rights."""
     v2.repeated("/a")

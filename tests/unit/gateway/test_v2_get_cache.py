@@ -1,16 +1,27 @@
 """The cache of responses to v2 GETs: its limit, and the events that empty it."""
 
+from contextlib import closing
+from typing import Any
+
 import pytest
 from core_parts import applied, lead, make_core, tell
 
+from actors.gateway.grpc.grpc_connection import GrpcServerState
+from actors.gateway.grpc.health_service import HealthService
+from actors.gateway.http.cors_and_allowed_hosts import AccessRules
+from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
 from actors.gateway.http.v2.v2_get_cache import CACHE_BYTES_MAX, V2GetCache
+from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
+from actors.gateway.http1.http1_messages import Http1Request
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Send
+from config.cluster_settings import LimitsConfig
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.applier_gateway import V2ReadsOutdated
 from protocol.messages.gateway_raft import ServingClientsChanged
 from protocol.types import Incarnation, Millis
+from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
 
 
 @pytest.mark.parametrize(
@@ -47,3 +58,39 @@ def test_memory_is_limited() -> None:
     for request in requests:
         cache.add(request, bytes(60_000), "reads", cache.generation)
     assert 0 < sum(len(cache.get(request) or b"") for request in requests) <= CACHE_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    ("change", "is_cached"),
+    [
+        ({}, True),
+        ({"must_authorize": True}, False),
+        ({"host": b"other"}, False),
+        ({"method": b"HEAD"}, False),
+        ({"keep_alive": False}, False),
+        ({"target": b"/v2/keys/a?quorum=true"}, False),
+        ({"target": b"/v2/keys/expiring"}, False),
+    ],
+)
+def test_only_responses_for_all_clients_are_cached(change: dict[str, Any], is_cached: bool) -> None:
+    """The request arrives with TLS and a certificate. A client without either could send the same bytes."""
+    usual = {"must_authorize": False, "host": b"a", "method": b"GET", "keep_alive": True, "target": b"/v2/keys/a"}
+    case: dict[str, Any] = usual | change
+    lone = LoneGateway()
+    shared = GrpcServerState(lone.gateway, {}, LimitsConfig(), HealthService())
+    calls = V2Calls(shared, lambda: case["must_authorize"])
+    api = V2DirectApi(calls, CLUSTER, AccessRules((), ("a",)), lone.core.v2_get_cache)
+    statuses: list[int] = []
+
+    def send(method: bytes, target: bytes, received: bytes) -> None:
+        request = Http1Request(method, target, "1.1", [(b"host", case["host"])], case["keep_alive"])
+        request.received = received
+        assert api.begin(request, True, "alice", lambda status, _fields, _body: statuses.append(status))
+        lone.turn()
+
+    with closing(lone.loop):
+        send(b"PUT", b"/v2/keys/a?value=1", b"")
+        send(b"PUT", b"/v2/keys/expiring?ttl=100", b"")
+        send(case["method"], case["target"], b"request")
+    assert statuses == [201, 201, 200]
+    assert (api.cached_response(b"request") is not None) == is_cached
