@@ -33,7 +33,6 @@ def join_body(body: Body) -> bytes:
     return body if isinstance(body, bytes) else b"".join(body)
 
 
-_TIMEOUT: Final = ErrorCode.TIMEOUT
 _SIZE_BITS: Final = 32
 _SIZE_MASK: Final = (1 << _SIZE_BITS) - 1
 
@@ -57,7 +56,7 @@ class OpenCalls:
         """
         if len(self._calls) >= self._calls_max or self._bytes + size > self._bytes_max:
             return False
-        code = _TIMEOUT
+        code = ErrorCode.TIMEOUT
         until = now + timeout_ms
         if deadline is not None and deadline < until:
             # A client can send any deadline; one in the past becomes "now", so that bucket numbers stay in range.

@@ -31,7 +31,7 @@ _pack_long_head: Final = struct.Struct(">BQ").pack
 
 
 def read_uint32(data: bytes, at: int) -> int:
-    """Return the big-endian number in four bytes; compiled, this is several times as fast as `int.from_bytes`."""
+    """Return the big-endian number in four bytes; compiled, this needs no call, unlike `int.from_bytes`."""
     return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 
@@ -114,7 +114,7 @@ class ZmtpParser:
             if body > end:
                 self._keep_partial_frame(data, at, body - at)
                 break
-            size = read_uint32(data, at + 1) << 32 | read_uint32(data, at + 5) if flags & _LONG else data[at + 1]
+            size = (read_uint32(data, at + 1) << 32 | read_uint32(data, at + 5)) if flags & _LONG else data[at + 1]
             if size > self._message_bytes_max:
                 raise PeerFault(f"a ZeroMQ frame of {size} bytes is over {self._message_bytes_max}")
             following = body + size

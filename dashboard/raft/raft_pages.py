@@ -15,7 +15,7 @@ from dashboard.responses import BadRequest, answer, json_body, live
 from dashboard.view_definition import View
 
 TRANSFER: Final = "transfer"
-"""The action that the dashboard requests from the leader instead of the launcher; also this only in a demo."""
+"""The leader carries out this action, not the launcher. Like the others, it is allowed only in a demo."""
 CONNECT_TIMEOUT_S: Final = 1.0
 
 

@@ -16,7 +16,7 @@ WRITE_BYTES_MAX: Final = 16 << 20
 """Bytes of entries in one write; a turn with more entries makes several writes."""
 
 
-# Not named tuples: compiled code creates a plain class several times as fast, and each write needs all three.
+# Not named tuples: compiled code needs the interpreter to create those, and each write needs all three.
 
 
 class OutboundMessage:

@@ -91,7 +91,7 @@ class V2DirectApi:
         return self._loop.submit(store_method, message, None, call.on_answer, credentials)
 
     def _can_cache(self, request: Http1Request) -> bool:
-        """Whether all connections would get the same response to these bytes: without TLS, and with any certificate."""
+        """Whether every client would get the same response, whatever its certificate, and also without TLS."""
         return (
             bool(request.received)
             and request.method == b"GET"
