@@ -60,6 +60,7 @@ def test_memory_is_limited() -> None:
     assert 0 < sum(len(cache.get(request) or b"") for request in requests) <= CACHE_BYTES_MAX
 
 
+@pytest.mark.sources
 @pytest.mark.parametrize(
     ("change", "is_cached"),
     [
