@@ -7,7 +7,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import struct
@@ -21,7 +20,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from built_programs import PROGRAMS, conda_program, program, python_packages
+from built_programs import PROGRAMS, built, conda_program, go, program, python_packages
 from clusters import ROOT, Cluster, free_ports, put_until_acknowledged, running, wait_until
 
 from actd import Client
@@ -194,13 +193,14 @@ def test_traefik_follows_routes(site: Site, cluster: Cluster, client: Client) ->
     wait_until(lambda: not served(), WAIT_S, "the deleted route is not served")
 
 
-@pytest.mark.skipif(shutil.which("confd") is None, reason="confd is in no registry: put its release 0.16.0 on the PATH")
 @pytest.mark.parametrize("backend", ["etcd", "etcdv3"])
 def test_confd_writes_changes_to_its_file(site: Site, cluster: Cluster, client: Client, backend: str) -> None:
     """The keys are written by v3 clients, also for the backend that uses the v2 API."""
+    build = [go(26), "build", "-mod=readonly", "-o"]
+    made = built("confd", ["go.mod", "go.sum"], lambda target: [*build, str(target), "tool"])
     site.change("confd.toml", {"etcdv3": backend})
     site.run_script("add-upstream.sh")
-    site.start("confd", "confd", "-config-file", "confd.toml")
+    site.start("confd", made / "confd", "-config-file", "confd.toml")
     expected = "server 10.0.0.1:80;\n"
 
     def is_written() -> bool:
