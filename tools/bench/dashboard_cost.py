@@ -247,6 +247,9 @@ def measure(
             for name in views:
                 typer.echo(f"{name}: {first_load(page, name)}")
             page.call("Network.disable")  # the reports to DevTools cost CPU time, and a user has none
+        if pauses:  # what the dashboard and the browser cost even without a page
+            text = asyncio.run(compare_with_pauses(leader_endpoint(cluster), contextlib.nullcontext, viewers, turns))
+            typer.echo(f"no page: {text}")
         for name in views:
             open_view = real_browser(page, name) if page else cheap_client(port, VIEWS[name])
             arguments = leader_endpoint(cluster), open_view, viewers, turns
