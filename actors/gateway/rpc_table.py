@@ -1,4 +1,4 @@
-"""The table of RPCs. For each request it decides whether it is refused, and which part of the node handles it.
+"""The table of RPCs. For each request it calls `request_validation`, and decides which part of the node handles it.
 
 Invariant: numbers are part of the ZeroMQ protocol and never reused; those of streaming RPCs begin at 101.
 """
@@ -18,8 +18,6 @@ from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import LEASE_TTL_S_MAX
-from protocol.urls import parse_peer_urls
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
 
 
@@ -172,7 +170,8 @@ def _route_lease_grant(body: bytes, _operations_max: int) -> RoutingDecision:
         request = rpc.LeaseGrantRequest.FromString(body)
     except DecodeError:
         return _malformed()
-    return _refuse(ErrorCode.LEASE_TTL_TOO_LARGE) if request.TTL > LEASE_TTL_S_MAX else _GRANT
+    code = request_validation.check_lease_grant(request)
+    return _refuse(code) if code else _GRANT
 
 
 def _parsed(request: type[Message], decision: RoutingDecision) -> "RouteRequest":
@@ -215,15 +214,13 @@ def _route_downgrade(body: bytes, _operations_max: int) -> RoutingDecision:
         request = rpc.DowngradeRequest.FromString(body)
     except DecodeError:
         return _malformed()
-    if request.action == rpc.DowngradeRequest.VALIDATE:
-        return _DOWNGRADE_VALIDATE
-    known = request.action in (rpc.DowngradeRequest.ENABLE, rpc.DowngradeRequest.CANCEL)
-    return _DOWNGRADE if known else _refuse(ErrorCode.UNKNOWN_DOWNGRADE_ACTION)
+    code = request_validation.check_downgrade(request)
+    if code:
+        return _refuse(code)
+    return _DOWNGRADE_VALIDATE if request.action == rpc.DowngradeRequest.VALIDATE else _DOWNGRADE
 
 
 RouteRequest = Callable[[bytes, int], RoutingDecision]
-PEER_URLS_MAX: Final = 100
-"""Limit of peer URLs of one member; etcd has none."""
 
 
 def _route_member_urls(
@@ -231,12 +228,10 @@ def _route_member_urls(
 ) -> RouteRequest:
     def route_request(body: bytes, _operations_max: int) -> RoutingDecision:
         try:
-            urls = request.FromString(body).peerURLs
+            code = request_validation.check_peer_urls(request.FromString(body).peerURLs)
         except DecodeError:
             return _malformed()
-        if len(urls) > PEER_URLS_MAX or parse_peer_urls(urls) is None:
-            return _refuse(ErrorCode.MEMBER_BAD_URLS)
-        return RoutingDecision(ErrorCode.OK, Route.RAFT, int(kind))
+        return _refuse(code) if code else RoutingDecision(ErrorCode.OK, Route.RAFT, int(kind))
 
     return route_request
 

@@ -55,13 +55,13 @@ class MembershipMessages:
         if kind == RaftRequestKind.ADD:
             adding = rpc.MemberAddRequest.FromString(body)
             urls = parse_peer_urls(adding.peerURLs)
-            assert urls is not None, "`rpc_table` has refused invalid URLs"
+            assert urls is not None, "`check_peer_urls` has refused invalid URLs"
             member = self._added[batch_number] = member_id_of(list(urls), str(self.unix_s()))
             return MemberChange(ChangeKind.ADD, member, urls, adding.isLearner)
         if kind == RaftRequestKind.UPDATE:
             updating = rpc.MemberUpdateRequest.FromString(body)
             urls = parse_peer_urls(updating.peerURLs)
-            assert urls is not None, "`rpc_table` has refused invalid URLs"
+            assert urls is not None, "`check_peer_urls` has refused invalid URLs"
             return MemberChange(ChangeKind.UPDATE, MemberId(updating.ID), urls)
         if kind == RaftRequestKind.PROMOTE:
             return MemberChange(ChangeKind.PROMOTE, MemberId(rpc.MemberPromoteRequest.FromString(body).ID))

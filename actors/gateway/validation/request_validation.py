@@ -3,15 +3,19 @@
 Source: etcd-semantics, rules 5, 9, 14, 21, 22. Invariant: applying a request does not need these checks again.
 """
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from actors.gateway.validation.written_key_sets import NO_WRITES, KeyRange, Writes
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import LEASE_TTL_S_MAX
+from protocol.urls import parse_peer_urls
 
 OPERATIONS_PER_STEP: Final = 1000
 """Operations of a txn that are checked in one step, which takes one or two milliseconds."""
+PEER_URLS_MAX: Final = 100
+"""Limit of peer URLs of one member; etcd has none."""
 T = TypeVar("T")
 
 
@@ -49,6 +53,24 @@ def check_put(request: rpc.PutRequest) -> ErrorCode:
 def check_delete(request: rpc.DeleteRangeRequest) -> ErrorCode:
     """Return OK, or why a DeleteRange is refused."""
     return ErrorCode.OK if request.key else ErrorCode.EMPTY_KEY
+
+
+def check_lease_grant(request: rpc.LeaseGrantRequest) -> ErrorCode:
+    """Return OK, or why a LeaseGrant is refused."""
+    return ErrorCode.LEASE_TTL_TOO_LARGE if request.TTL > LEASE_TTL_S_MAX else ErrorCode.OK
+
+
+def check_peer_urls(urls: Sequence[str]) -> ErrorCode:
+    """Return OK, or why a MemberAdd or MemberUpdate with these peer URLs is refused."""
+    if len(urls) > PEER_URLS_MAX or parse_peer_urls(urls) is None:
+        return ErrorCode.MEMBER_BAD_URLS
+    return ErrorCode.OK
+
+
+def check_downgrade(request: rpc.DowngradeRequest) -> ErrorCode:
+    """Return OK, or why a Downgrade is refused."""
+    known = request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE, rpc.DowngradeRequest.CANCEL)
+    return ErrorCode.OK if known else ErrorCode.UNKNOWN_DOWNGRADE_ACTION
 
 
 class TxnCheckResult(NamedTuple):
