@@ -22,8 +22,16 @@ from actors.gateway.open_calls import Body, OpenCalls, ResponseStep, join_body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.proposed_batches import ProposedBatches
 from actors.gateway.read_answers_and_slow_reads import ReadBatches
-from actors.gateway.request_batcher import Batch, RequestBatcher, check_no_call_is_lost
-from actors.gateway.request_timeouts import LONG_TIMEOUTS_MS, REQUEST_TIMEOUT_BASE_MS
+from actors.gateway.request_batcher import (
+    Batch,
+    RequestBatcher,
+    check_no_call_is_lost,
+    command_batcher,
+    lease_request_batcher,
+    linearizable_read_batcher,
+    serializable_read_batcher,
+)
+from actors.gateway.request_timeouts import LONG_TIMEOUTS_MS, request_timeout_ms
 from actors.gateway.rpc_table import (
     KEEP_ALIVE_STREAM,
     LIST_CLIENTS,
@@ -94,15 +102,13 @@ class GatewayCore:
         self.leader_since = Millis(0)
         self.applied = Index(0)
         self.revision = Revision(0)
-        self._timeout_ms = REQUEST_TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
+        self._timeout_ms = request_timeout_ms(config.raft)
         self._request_bytes_max, self._txn_operations_max = config.limits.max_request_bytes, config.limits.max_txn_ops
         self._calls = OpenCalls(config.limits.max_pending_requests, config.limits.max_pending_bytes)
-        self._commands = RequestBatcher(
-            "commands", unanswered_max=8, inflight_max=8, delays_small_batches=True, as_user=CommandKind.AS_USER
-        )
-        self._reads = RequestBatcher("reads", unanswered_max=2, inflight_max=64)
-        self._local_reads = RequestBatcher("local_reads", unanswered_max=64, inflight_max=64)
-        self._lease_requests = RequestBatcher("lease_requests", unanswered_max=4, inflight_max=64)
+        self._commands = command_batcher()
+        self._reads = linearizable_read_batcher()
+        self._local_reads = serializable_read_batcher()
+        self._lease_requests = lease_request_batcher()
         self.members = MembershipCalls(self, self._calls.is_open)
         self._batchers = [self._commands, self._reads, self._local_reads, self._lease_requests, self.members.batcher]
         self._serving_clients = ServingClients(config.raft.election_timeout_ms)

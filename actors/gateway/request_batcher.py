@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from actors.gateway.open_calls import Body, OpenCalls
-from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind
+from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind
 from protocol.messages.applier_gateway import ReadsServed
 from protocol.types import Index, Millis, Revision
 
@@ -227,6 +227,28 @@ class RequestBatcher:
         assert calls == self._unanswered_calls, (
             f"{self.name}: {self._unanswered_calls} calls counted, {calls} in flight"
         )
+
+
+def command_batcher() -> RequestBatcher:
+    """Return the batcher of writes and other commands, which go to raft."""
+    return RequestBatcher(
+        "commands", unanswered_max=8, inflight_max=8, delays_small_batches=True, as_user=CommandKind.AS_USER
+    )
+
+
+def linearizable_read_batcher() -> RequestBatcher:
+    """Return the batcher of reads that go to raft for a read index."""
+    return RequestBatcher("reads", unanswered_max=2, inflight_max=64)
+
+
+def serializable_read_batcher() -> RequestBatcher:
+    """Return the batcher of reads that go directly to the applier."""
+    return RequestBatcher("local_reads", unanswered_max=64, inflight_max=64)
+
+
+def lease_request_batcher() -> RequestBatcher:
+    """Return the batcher of keep-alives and requests for a lease's time to live, which go to the leader."""
+    return RequestBatcher("lease_requests", unanswered_max=4, inflight_max=64)
 
 
 def check_no_call_is_lost(open_calls: list[int], batchers: Iterable[RequestBatcher], held: Iterable[int]) -> None:
