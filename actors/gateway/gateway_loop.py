@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.core_interface import Core
+from actors.gateway.listener.graceful_shutdown import GracefulShutdown, Listener
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead, StreamMethod
 from actors.gateway.rpc_table import Method
@@ -32,10 +33,6 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle
 from protocol.types import Millis
 
-DRAIN_MS_MAX: Final = 2000
-"""After a request to stop, open calls have this time to end."""
-LAST_WRITES_MS_MAX: Final = 500
-"""After that, clients have this time to read their last answers."""
 SLICE_MS_MAX: Final = 10
 """Longest work between two looks at other sockets; clients send pings and take a late answer for a failure."""
 ANSWERS_PER_SLICE: Final = 256
@@ -48,27 +45,6 @@ OnAnswer = Callable[[int, Body], None]
 OnStream = Callable[[list[tuple[bytes, ...]], ErrorCode | None], int]
 """Receives messages of a stream, each in pieces, and its status if it has ended; returns the connection's unsent bytes
 for this stream."""
-
-
-class Listener(Protocol):
-    """A port or endpoint for clients."""
-
-    def start(self) -> None:
-        """Listen; called before the loop runs. Raises `OSError` if the address is not available."""
-        ...
-
-    def drain(self) -> None:
-        """Refuse further requests and tell clients to go elsewhere; open calls continue."""
-        ...
-
-    @property
-    def idle(self) -> bool:
-        """Whether all output has been written."""
-        ...
-
-    def stop(self) -> None:
-        """Close all sockets immediately."""
-        ...
 
 
 class Flushable(Protocol):
@@ -120,7 +96,7 @@ class GatewayLoop(BaseActorLoop):
         self._turn_planned = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = Millis(0)
-        self._stop_due = Millis(0)
+        self._shutdown = GracefulShutdown(loop, self.listeners, self._plan_turn)
 
     # --- for listeners and connections --------------------------------------------------------------
 
@@ -281,22 +257,18 @@ class GatewayLoop(BaseActorLoop):
         return self._halt
 
     def stop(self) -> None:
-        """Refuse further requests, wait up to `DRAIN_MS_MAX` for open calls, then end. Safe to call twice."""
+        """Refuse further requests, wait for open calls, then end (`GracefulShutdown`). Safe to call twice."""
         if self.stopping:
             return
         self.stopping = True
-        now = self.now_ms()
-        self._stop_due = Millis(now + DRAIN_MS_MAX)
-        for listener in self.listeners:
-            listener.drain()
+        self._shutdown.begin_drain(self.now_ms())
         self.core.streams.end_all(ErrorCode.STOPPED)
-        self.loop.call_later(DRAIN_MS_MAX / 1000, self._plan_turn)
         self._plan_turn()
 
     def _advance_stop(self, now: Millis) -> None:
         """Continue to stop: first calls end, then the core, then the connections."""
         if self._halt is None:
-            if self._calls and now < self._stop_due:
+            if not self._shutdown.is_drained(now, len(self._calls)):
                 return
             self._handle_message(actor_lifecycle.StopActor(), Source("supervisor"), now)
             self._deliver_all()
@@ -304,12 +276,8 @@ class GatewayLoop(BaseActorLoop):
                 on_answer(ErrorCode.STOPPED, b"")
             self._calls.clear()
             self._flush_connections()
-            self._stop_due = Millis(now + LAST_WRITES_MS_MAX)
-            self.loop.call_later(LAST_WRITES_MS_MAX / 1000, self._plan_turn)
-        if now >= self._stop_due or all(listener.idle for listener in self.listeners):
-            self.loop.stop()
-        else:
-            self.loop.call_later(0.01, self._plan_turn)
+            self._shutdown.begin_last_writes(now)
+        self._shutdown.stop_loop_if_written(now)
 
     def _end(self, halt: Halt) -> None:
         super()._end(halt)

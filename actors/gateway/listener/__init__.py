@@ -1,1 +1,1 @@
-"""Ports for clients, and limits on what connections use."""
+"""Ports for clients, limits on what connections use, and their shutdown."""

@@ -35,7 +35,7 @@ from actd import (
 )
 from actd.connection import connection_state
 from actd.txn import TxnParts
-from actors.gateway import gateway_loop
+from actors.gateway.listener import graceful_shutdown
 from config.read_cluster_file import load_config
 from protocol.errors import ErrorCode
 from protocol.types import ClusterId
@@ -405,7 +405,7 @@ def test_clients_of_stopping_node_fail_over_without_error(
     """No call fails when a node stops cleanly, and the order of calls is kept."""
     # Long timeouts, so that the open call is answered on a slow machine too.
     monkeypatch.setattr(connection_state, "DRAIN_TIMEOUT_S", TIMEOUT_S)
-    monkeypatch.setattr(gateway_loop, "DRAIN_MS_MAX", TIMEOUT_S * 1000)
+    monkeypatch.setattr(graceful_shutdown, "DRAIN_MS_MAX", TIMEOUT_S * 1000)
     first, second = pair
     with Client([first.endpoint, second.endpoint], timeout_s=TIMEOUT_S) as client:
         client.put("k", "v")
