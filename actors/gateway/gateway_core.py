@@ -517,7 +517,7 @@ class GatewayCore:
 
     def _on_leadership_changed(self, message: gateway_raft.LeadershipChanged, now: Millis) -> None:
         self.update_members(message.members)
-        self.streams.on_leader_changed(message.leader, now)
+        self.streams.require_leader.on_leader_changed(message.leader, now)
         if (message.term, message.leader) == (self.term, self.leader):
             return
         self.term = message.term
@@ -554,7 +554,7 @@ class GatewayCore:
         self._barriers.actor_started(message.actor)
         if message.actor == "raft":
             self.leader = NO_MEMBER
-            self.streams.on_leader_changed(NO_MEMBER, now)
+            self.streams.require_leader.on_leader_changed(NO_MEMBER, now)
             self._proposed.fail_all(ErrorCode.TIMEOUT_CONNECTION_LOST)
             for batcher in (self._reads, self._lease_requests):
                 batcher.requeue_all(self._calls.is_open)

@@ -16,8 +16,9 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.validation.require_leader import RequireLeader
 from protocol.errors import ErrorCode
-from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.types import Millis
 
 HIGH_WATER_BYTES: Final = 1024 * 1024
 """A service pauses when a stream has this many unsent bytes."""
@@ -25,8 +26,6 @@ STREAM_UNSENT_BYTES_MAX: Final = 16 * 1024 * 1024
 """A stream is aborted if its client sends a request while more than this is unsent."""
 ALL_UNSENT_BYTES_MAX: Final = 256 * 1024 * 1024
 """Unsent bytes of all streams of a gateway."""
-NO_LEADER_TIMEOUTS: Final = 3
-"""A stream that requires a leader ends after this number of election timeouts without one, as in etcd."""
 
 
 class StreamMethod(NamedTuple):
@@ -46,7 +45,7 @@ class StreamHead(NamedTuple):
     """The metadata with which a client opens a stream."""
 
     require_leader: bool = False
-    """End the stream if this member has no leader for `NO_LEADER_TIMEOUTS`."""
+    """End the stream if this member has no leader for too long (`RequireLeader`)."""
     deadline: Millis | None = None
     credentials: Credentials = NO_CREDENTIALS
 
@@ -164,14 +163,11 @@ class StreamTable:
         self.unsent_bytes = 0
         self.open_refusal: ErrorCode | None = None
         """The error code for new streams while none can be opened."""
+        self.require_leader = RequireLeader(election_timeout_ms)
         self._streams_max = streams_max
-        self._leader_timeout_ms = NO_LEADER_TIMEOUTS * election_timeout_ms
         self._openers: dict[StreamMethod, Opener] = {}
         self._streams: dict[int, Stream] = {}
         self._deadlines: list[tuple[Millis, int]] = []
-        self._leader: MemberId = NO_MEMBER
-        self._leaderless_since: Millis | None = Millis(0)
-        self._need_leader: dict[int, None] = {}
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -200,7 +196,7 @@ class StreamTable:
             refusal = self.open_refusal
         elif len(self._streams) >= self._streams_max:
             refusal = ErrorCode.TOO_MANY_REQUESTS
-        elif head.require_leader and self.leaderless:
+        elif head.require_leader and self.require_leader.refuses_calls:
             refusal = ErrorCode.NO_LEADER
         self._streams[call_id] = stream
         if opener is None or refusal is not None:
@@ -209,7 +205,7 @@ class StreamTable:
         if head.deadline is not None:
             self._add_deadline(head.deadline, call_id)
         if head.require_leader:
-            self._need_leader[call_id] = None
+            self.require_leader.streams[call_id] = None
         stream.handler = opener(stream, now)
 
     def message(self, call_id: int, body: bytes, now: Millis) -> None:
@@ -263,16 +259,11 @@ class StreamTable:
     # --- for the core ------------------------------------------------------------------------------
 
     @property
-    def leaderless(self) -> bool:
-        """Whether this member knows no leader."""
-        return self._leader == NO_MEMBER
-
-    @property
     def deadline(self) -> Millis | None:
         """When `wake` has something to do."""
         due = self._deadlines[0][0] if self._deadlines else None
-        if self._need_leader and self._leaderless_since is not None:
-            leader_timeout_at = Millis(self._leaderless_since + self._leader_timeout_ms)
+        leader_timeout_at = self.require_leader.streams_end_at
+        if leader_timeout_at is not None and self.require_leader.streams:
             due = leader_timeout_at if due is None else min(due, leader_timeout_at)
         return due
 
@@ -280,17 +271,8 @@ class StreamTable:
         """End streams whose deadline has passed, or which have been without a leader for too long."""
         while self._deadlines and self._deadlines[0][0] <= now:
             self._abort_id(heapq.heappop(self._deadlines)[1], ErrorCode.DEADLINE_EXCEEDED)
-        if self._leaderless_since is not None and now >= self._leaderless_since + self._leader_timeout_ms:
-            for call_id in list(self._need_leader):
-                self._abort_id(call_id, ErrorCode.NO_LEADER)
-
-    def on_leader_changed(self, leader: MemberId, now: Millis) -> None:
-        """Note the new leader, or `NO_MEMBER`."""
-        self._leader = leader
-        if leader != NO_MEMBER:
-            self._leaderless_since = None
-        elif self._leaderless_since is None:
-            self._leaderless_since = now
+        for call_id in self.require_leader.expired_streams(now):
+            self._abort_id(call_id, ErrorCode.NO_LEADER)
 
     def end_all(self, code: ErrorCode) -> None:
         """Abort every stream with this status."""
@@ -302,7 +284,7 @@ class StreamTable:
         if not stream.outbox:
             self.ready_list(stream).append(stream)
         stream.outcome = code
-        self._need_leader.pop(stream.call_id, None)
+        self.require_leader.streams.pop(stream.call_id, None)
         self.paused.pop(stream.call_id, None)
 
     def check(self) -> None:
@@ -337,5 +319,5 @@ class StreamTable:
             self.unsent_bytes -= stream.unsent_bytes
         stream.outbox = []
         stream.outbox_bytes = stream.buffered_bytes = 0
-        self._need_leader.pop(stream.call_id, None)
+        self.require_leader.streams.pop(stream.call_id, None)
         self.paused.pop(stream.call_id, None)

@@ -47,7 +47,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service lease_keep_alives",
     "actors/gateway/siblings": "read_order_barriers shared_tokens",
-    "actors/gateway/validation": "large_txns learner_restrictions request_validation",
+    "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
     "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",

@@ -411,7 +411,7 @@ class GrpcConnection:
             self._check_health(stream_id, entry, message)
             return
         grpc_head.call_counts[UNARY] += 1
-        if grpc_head.require_leader and self._calls.core.streams.leaderless:
+        if grpc_head.require_leader and self._calls.core.streams.require_leader.refuses_calls:
             entry.handled[GrpcCode.UNAVAILABLE] += 1
             self.responses.send_headers(stream_id, error_block(ErrorCode.NO_LEADER), end_stream=True)
             return

@@ -193,7 +193,7 @@ class JsonGateway:
         self, route: JsonRoute, fields: RequestFields, message: bytes, receive: Receive
     ) -> tuple[int, Body]:
         """Make the call; cancel it if the client disconnects."""
-        if fields.require_leader and self.calls.core.streams.leaderless:
+        if fields.require_leader and self.calls.core.streams.require_leader.refuses_calls:
             return ErrorCode.NO_LEADER, b""
         timeout_ms = fields.timeout_ms()
         deadline = None if timeout_ms is None else Millis(self.calls.now_ms() + timeout_ms)

@@ -68,7 +68,7 @@ class EchoCore:
         """The delay of every response."""
         self._later: list[tuple[Millis, tuple[int, int, bytes]]] = []
         self.streams = StreamTable(streams_max=100, election_timeout_ms=1000)
-        self.streams.on_leader_changed(self.leader, Millis(0))
+        self.streams.require_leader.on_leader_changed(self.leader, Millis(0))
 
     @property
     def deadline(self) -> Millis | None:

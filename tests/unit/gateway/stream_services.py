@@ -87,5 +87,5 @@ def echo_table(streams_max: int = 10, leader: int = 1) -> tuple[StreamTable, lis
         return made[-1]
 
     table.serve(ECHO, opener)
-    table.on_leader_changed(MemberId(leader), Millis(0))
+    table.require_leader.on_leader_changed(MemberId(leader), Millis(0))
     return table, made

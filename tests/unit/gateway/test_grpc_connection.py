@@ -138,7 +138,7 @@ def test_call_that_requires_leader_fails_immediately_without_leader(
     gateway: EchoGateway, channel: grpc.Channel
 ) -> None:
     """With `hasleader` the call fails at once; without it the core decides."""
-    gateway.call(gateway.core.streams.on_leader_changed, MemberId(0), Millis(0))
+    gateway.call(gateway.core.streams.require_leader.on_leader_changed, MemberId(0), Millis(0))
 
     with pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary(PUT)(put(b"k"), timeout=CALL_S, metadata=[("hasleader", "true")])

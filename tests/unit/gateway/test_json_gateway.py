@@ -291,7 +291,7 @@ def test_stream_error_is_status_before_first_result_and_line_after_it(gateway: E
 def test_call_that_requires_leader_fails_without_leader(gateway: EchoGateway) -> None:
     """`Grpc-Metadata-hasleader` works for streams and for unary calls."""
     serve(gateway, Echo)
-    gateway.call(gateway.core.streams.on_leader_changed, MemberId(0), Millis(0))
+    gateway.call(gateway.core.streams.require_leader.on_leader_changed, MemberId(0), Millis(0))
 
     with posted(gateway, STREAM, {"ID": 1}, grpc_metadata_hasleader="true") as response:
         assert (response.status, lines(response)) == (

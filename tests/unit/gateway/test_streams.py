@@ -106,10 +106,10 @@ def test_stream_that_requires_a_leader_ends_without_one() -> None:
     table.open(1, ECHO, StreamHead(require_leader=True), NOW)
     assert taken(table) == {1: ([], ErrorCode.NO_LEADER)}
 
-    table.on_leader_changed(MemberId(3), Millis(10))
+    table.require_leader.on_leader_changed(MemberId(3), Millis(10))
     table.open(2, ECHO, StreamHead(require_leader=True), Millis(10))
     table.open(3, ECHO, PLAIN, Millis(10))
-    table.on_leader_changed(NO_MEMBER, Millis(1000))
+    table.require_leader.on_leader_changed(NO_MEMBER, Millis(1000))
     assert table.deadline == 4000
     table.wake(Millis(3999))
     assert taken(table) == {}
@@ -123,8 +123,8 @@ def test_stream_that_requires_a_leader_survives_an_election() -> None:
     """The election takes less than three election timeouts."""
     table, _ = echo_table()
     table.open(1, ECHO, StreamHead(require_leader=True), NOW)
-    table.on_leader_changed(NO_MEMBER, Millis(1000))
-    table.on_leader_changed(MemberId(2), Millis(3000))
+    table.require_leader.on_leader_changed(NO_MEMBER, Millis(1000))
+    table.require_leader.on_leader_changed(MemberId(2), Millis(3000))
 
     assert table.deadline is None
     table.wake(Millis(10_000))

@@ -189,7 +189,7 @@ class WatchWorld:
         self.to_gateway: deque[bytes] = deque()
         self.shown = 1
         self.table = StreamTable(1000, 1000)
-        self.table.on_leader_changed(MemberId(1), Millis(0))
+        self.table.require_leader.on_leader_changed(MemberId(1), Millis(0))
         self.hub = WatchHub(Incarnation(1), lambda: self.shown, 1000)
         self.now = Millis(0)
 
