@@ -12,6 +12,7 @@ from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import Batch, RequestBatcher
 from actors.gateway.rpc_table import Route
 from actors.gateway.services.cluster_service_encoding import MembershipMessages, RaftRequestKind
+from actors.gateway.validation.learner_restrictions import restrict_streams
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from protocol.errors import WIRE_ERRORS, ErrorCode
@@ -68,10 +69,7 @@ class MembershipCalls:
         self.is_learner = is_caught_up and any(
             view.is_learner for view in views if view.member == self._core.identity.member
         )
-        streams = self._core.streams
-        streams.open_refusal = ErrorCode.NOT_SUPPORTED_FOR_LEARNER if self.is_learner else None
-        if streams.open_refusal is not None:
-            streams.end_all(streams.open_refusal)
+        restrict_streams(self._core.streams, is_learner=self.is_learner)
         return self.is_learner
 
     def route(

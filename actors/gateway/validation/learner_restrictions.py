@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from actors.gateway.open_streams import StreamTable
 from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, Method
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind
@@ -13,3 +14,10 @@ def learner_refusal(method: Method, kind: int, *, own_state: bool) -> ErrorCode:
     """Return OK or the refusal of a request to a learner (etcd-semantics, rule 68); `own_state`: it is serializable."""
     served = method.number == INTERNAL_METHOD_NUMBER or (own_state and kind in _LEARNER_SERVES)
     return ErrorCode.OK if served else ErrorCode.NOT_SUPPORTED_FOR_LEARNER
+
+
+def restrict_streams(streams: StreamTable, *, is_learner: bool) -> None:
+    """End all streams of a learner and refuse new ones, such as watches; allow them again after its promotion."""
+    streams.open_refusal = ErrorCode.NOT_SUPPORTED_FOR_LEARNER if is_learner else None
+    if is_learner:
+        streams.end_all(ErrorCode.NOT_SUPPORTED_FOR_LEARNER)
