@@ -14,21 +14,9 @@ from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import all_methods
-from actors.gateway.http.asgi_over_http2 import AsgiApp
-from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts
 from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView, grpc_samples
-from actors.gateway.http.pages_of_each_port import (
-    JSON_PAGES,
-    METRICS_PAGES,
-    V2_PAGES,
-    with_only_pages,
-    without_common_names,
-    without_pages,
-)
-from actors.gateway.http.path_normalization import with_clean_paths
-from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
-from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
+from actors.gateway.http.pages_of_each_port import PortPages
 from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
@@ -47,45 +35,6 @@ from actors.tls.contexts_and_revocation_lists import ServerTls
 from protocol.etcd_version import ETCD_VERSION, STORAGE_VERSION
 from protocol.messages import gateway_raft
 from protocol.urls import Address
-
-
-def _http_app(
-    context: ProcessContext, core: GatewayCore, view: NodeView, v2_calls: V2Calls, *, only_metrics: bool
-) -> AsgiApp:
-    """Return the application for requests that are not gRPC: pages, and the JSON gateway if it is configured.
-
-    With `only_metrics`, return that of the metrics port.
-    """
-    from actors.gateway.http.http_pages import build_app
-    from actors.gateway.http.json_gateway import JsonGateway
-    from actors.gateway.http.v2.v2_routes import v2_routes
-
-    http = context.config.http
-    routes = v2_routes(v2_calls, context.identity.cluster, view)
-    app: AsgiApp = build_app(view, JsonGateway(v2_calls.shared), routes)
-    if only_metrics:
-        app = with_only_pages(app, METRICS_PAGES)
-    elif http.json_gateway:
-        app = without_common_names(app, lambda: core.access.enabled)
-    else:
-        app = without_pages(app, JSON_PAGES)
-    if not http.v2_api:
-        app = without_pages(app, V2_PAGES)
-    return with_allowed_origins_and_hosts(with_clean_paths(app), http.allowed_origins, http.allowed_hosts)
-
-
-def _http_stacks(
-    context: ProcessContext, core: GatewayCore, view: NodeView, shared: GrpcServerState
-) -> tuple[HttpStack, HttpStack]:
-    """Return what serves HTTP on the client ports, and on the metrics ports."""
-    http, loop = context.config.http, shared.calls.loop
-    v2_calls = V2Calls(shared, lambda: core.access.must_authorize, http.v2_key_space)
-    rules = AccessRules(http.allowed_origins, http.allowed_hosts)
-    direct = V2DirectApi(v2_calls, context.identity.cluster, rules, core.v2_get_cache) if http.v2_api else None
-    return (
-        HttpStack(loop, lambda: _http_app(context, core, view, v2_calls, only_metrics=False), direct),
-        HttpStack(loop, lambda: _http_app(context, core, view, v2_calls, only_metrics=True)),
-    )
 
 
 def _node_view(gateway: GatewayLoop, core: GatewayCore, page: MetricsPage) -> NodeView:
@@ -158,7 +107,8 @@ def run_gateway(context: ProcessContext) -> int:
         yield from grpc_samples(shared)
 
     view = _node_view(gateway, core, MetricsPage(core.metrics, samples))
-    http1, pages = _http_stacks(context, core, view, shared)
+    pages = PortPages(core, view, shared)
+    http1 = pages.for_client_ports()
     limits = context.config.limits
     tls = open_tls(context.node, context.data_dir, core.metrics)
     memory = ClientMemory(limits.max_pending_bytes, core.metrics)
@@ -166,9 +116,9 @@ def run_gateway(context: ProcessContext) -> int:
     for addresses in addresses_by_socket(context.node.client_listeners):
         ports.open(addresses, shared, http1)
     if context.node.metrics_listeners:
-        no_calls = GrpcServerState(gateway, {}, limits, health)
+        no_calls, metrics_pages = pages.for_metrics_ports()
         for address in context.node.metrics_listeners:
-            ports.open((address,), no_calls, pages)
+            ports.open((address,), no_calls, metrics_pages)
     memory.sources += [port.buffering_connections for port in ports.opened]
     core.client_list.sources += [port.client_connections for port in ports.opened]
     if has_zmq_port:
