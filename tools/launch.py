@@ -58,7 +58,7 @@ HTTP_MODULES: Final = (
     "actors.gateway.http.json_gateway",
     "actors.gateway.http.process_metrics",
     "actors.gateway.http.v2.v2_routes",
-    "actors.gateway.http1.websocket_protocol",
+    "actors.gateway.http1.websockets",
     "prometheus_client.core",
     "uvicorn.lifespan.off",
     "uvicorn.protocols.http.auto",

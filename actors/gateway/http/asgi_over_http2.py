@@ -45,6 +45,8 @@ Send = Callable[[Event], Awaitable[None]]
 AsgiApp = Callable[[Any, Receive, Send], Awaitable[None]]
 
 
+WEBSOCKET: Final = "actd.websocket"
+"""A key in the scope of a request that is a WebSocket."""
 COMMON_NAME: Final = "actd.common_name"
 """The scope's key for the common name in the client's certificate; missing if no certificate was requested."""
 

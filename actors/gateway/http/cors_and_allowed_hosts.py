@@ -7,8 +7,7 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from actors.gateway.http.asgi_bodies_and_calls import send_text
-from actors.gateway.http.asgi_over_http2 import AsgiApp, Event, Receive, Send
-from actors.gateway.http.websockets import WEBSOCKET
+from actors.gateway.http.asgi_over_http2 import WEBSOCKET, AsgiApp, Event, Receive, Send
 
 WILDCARD: Final = "*"
 METHODS_ALLOWED: Final = b"POST, GET, OPTIONS, PUT, DELETE"

@@ -8,16 +8,13 @@ Invariants: a connection is in `pending` or in the server's list, never in both;
 
 import asyncio
 import copy
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import structlog
 
-from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, AsgiApp, AsgiBridge, PageQueue, with_common_name
-from actors.gateway.http.path_normalization import with_absolute_urls
-from actors.gateway.http.websockets import with_websockets
+from actors.gateway.http.asgi_over_http2 import AsgiApp, AsgiBridge, PageQueue, with_common_name
 from actors.gateway.http1.http1_parser_and_keep_alive import DirectApi, Http1Protocol, Http1Server
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 
@@ -67,28 +64,10 @@ class HttpStack:
 
     def _load(self) -> "tuple[Config, ServerState]":
         """Import the libraries and build the application; runs on another thread."""
-        from uvicorn.config import Config
-        from uvicorn.server import ServerState
+        from actors.gateway.http1.websockets import configure_uvicorn
 
-        # Warnings are about invalid requests. Errors of the application are still logged.
-        logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
         self._app = app = self._make_app()
-        config = Config(
-            with_absolute_urls(with_websockets(app)),
-            ws="wsproto",
-            ws_max_size=BODY_BYTES_MAX,
-            ws_per_message_deflate=False,
-            lifespan="off",
-            interface="asgi3",
-            log_config=None,
-            access_log=False,
-            proxy_headers=False,
-            server_header=False,
-        )
-        config.load()
-        state = ServerState()
-        state.connections = self._server.connections
-        return config, state
+        return configure_uvicorn(app, self._server.connections)
 
     async def app(self) -> AsgiApp:
         """Return the application; load it first if necessary."""
@@ -126,7 +105,7 @@ class HttpStack:
             self._log.error("http_stack_failed", error=repr(error), exc_info=error)
 
     def _serve(self, pending: _PendingConnection, config: "Config", state: "ServerState") -> None:
-        from actors.gateway.http1.websocket_protocol import open_websocket
+        from actors.gateway.http1.websockets import open_websocket
 
         self.pending.pop(pending, None)
         if pending.common_name:

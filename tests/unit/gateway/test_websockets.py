@@ -14,8 +14,8 @@ from websocket_client import TIMEOUT_S, WebSocket
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME
 from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
 from actors.gateway.http.json_gateway import BODY_FACTOR
-from actors.gateway.http.websockets import with_websockets
 from actors.gateway.http1.http1_server import HttpStack
+from actors.gateway.http1.websockets import with_websockets
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis

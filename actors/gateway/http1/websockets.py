@@ -1,22 +1,50 @@
 """WebSockets as HTTP requests, for browsers, which cannot send a request body in parts.
 
 As in etcd's gateway, each message of the client is a part of the request body, and each line of the response is a text
-message. The method is always POST for the JSON gateway's paths.
+message. The method is always POST for the JSON gateway's paths. uvicorn serves the connection after the upgrade.
 
 Invariants: the handshake is accepted when the application reads the body, so that it can refuse a request with an HTTP
 status before that; the socket is closed after the response.
 """
 
+import asyncio
+import logging
 from typing import Any, Final
 
-from actors.gateway.http.asgi_over_http2 import AsgiApp, Event, Receive, Send
-from actors.gateway.http.json_paths import API_PREFIX, CLIENT_STREAMING_PATHS, OLD_API_PREFIX
+import structlog
+from uvicorn.config import Config
+from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
+from uvicorn.server import ServerState
 
-WEBSOCKET: Final = "actd.websocket"
-"""A key in the scope of a request that is a WebSocket."""
+from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, WEBSOCKET, AsgiApp, Event, Receive, Send
+from actors.gateway.http.json_paths import API_PREFIX, CLIENT_STREAMING_PATHS, OLD_API_PREFIX
+from actors.gateway.http.path_normalization import with_absolute_urls
+
 BEARER: Final = "Bearer"
 """The first item of a subprotocol `Bearer, TOKEN`, the only place where a page can send a token."""
 _DROPPED_FIELDS: Final = (b"content-length", b"transfer-encoding")
+
+
+def configure_uvicorn(app: AsgiApp, connections: set[Any]) -> tuple[Config, ServerState]:
+    """Return uvicorn's settings for the WebSockets of `app`, and its state, which lists them in `connections`."""
+    # Warnings are about invalid requests. Errors of the application are still logged.
+    logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
+    config = Config(
+        with_absolute_urls(with_websockets(app)),
+        ws="wsproto",
+        ws_max_size=BODY_BYTES_MAX,
+        ws_per_message_deflate=False,
+        lifespan="off",
+        interface="asgi3",
+        log_config=None,
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+    )
+    config.load()
+    state = ServerState()
+    state.connections = connections
+    return config, state
 
 
 def with_websockets(app: AsgiApp) -> AsgiApp:
@@ -99,3 +127,23 @@ class _WebSocketRequest:
                 await self._send({"type": "websocket.send", "text": line.decode()})
         if not more:
             await self._send({"type": "websocket.close", "code": 1000})
+
+
+class WebSocketProtocol(WSProtocol):
+    """uvicorn's protocol, whose errors end only its connection."""
+
+    def data_received(self, data: bytes) -> None:
+        """Process `data`. wsproto raises errors that it does not declare, for example for a host that is not ASCII."""
+        try:
+            super().data_received(data)
+        except Exception as error:  # noqa: BLE001 - the loop would end the gateway
+            structlog.get_logger().debug("websocket_failed", actor="gateway", error=repr(error))
+            self.transport.abort()
+
+
+def open_websocket(config: Config, state: ServerState, transport: asyncio.Transport, head: bytes) -> None:
+    """Take over a connection; `head` is that of its request for a WebSocket."""
+    protocol = WebSocketProtocol(config, state, {})
+    protocol.connection_made(transport)
+    transport.set_protocol(protocol)
+    protocol.data_received(head)
