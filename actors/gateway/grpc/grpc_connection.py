@@ -1,7 +1,6 @@
 """gRPC on one HTTP/2 connection: requests become calls of the loop, their results become frames.
 
-This module owns what gRPC adds to HTTP/2: content type, message framing, timeouts and statuses. Requests that are not
-gRPC go to another handler.
+`grpc_headers_and_framing` reads the header fields and the messages. Requests that are not gRPC go to another handler.
 
 Invariants:
 * every request gets exactly one response, or its stream is gone;
@@ -15,38 +14,33 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, read_credentials
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.client_version_metrics import (
-    INVALID_VERSION,
     STREAM,
     UNARY,
-    UNKNOWN_VERSION,
-    VERSION_FIELD,
-    CallCounts,
     ClientVersionCounts,
 )
 from actors.gateway.grpc.grpc_headers_and_framing import (
-    CONTENT_TYPE,
-    ENCODINGS,
     MESSAGE_PREFIX,
     MESSAGE_PREFIX_BYTES,
     OK_TRAILERS,
     RECEIVE_OVERHEAD_BYTES,
     RESPONSE_BLOCK,
     GrpcError,
+    GrpcRequestHead,
     MessageReader,
     decompress_message,
     error_block,
     frame_message,
-    parse_timeout,
+    read_head,
     too_large,
     trailers_block,
     trailers_only_block,
+    truncated,
 )
 from actors.gateway.grpc.grpc_streams import GrpcStream, GrpcStreams
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import HEALTH_SERVICE, GrpcMethod, unknown_method
+from actors.gateway.grpc.method_metrics import GrpcMethod
 from actors.gateway.http2.hpack import RequestHead
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.open_calls import Body
@@ -78,106 +72,6 @@ class GrpcServerState:
         """Bytes of incomplete messages of all connections."""
         self.received_bytes = 0
         self.sent_bytes = 0
-
-
-class GrpcRequestHead:
-    """What a header block means to gRPC; cached with the block and shared by all calls that repeat it."""
-
-    __slots__ = (
-        "call_counts",
-        "credentials",
-        "encoding",
-        "is_grpc",
-        "method",
-        "refusal",
-        "require_leader",
-        "status",
-        "timeout_ms",
-        "version",
-    )
-
-    def __init__(self) -> None:
-        self.is_grpc = False
-        self.method: GrpcMethod | None = None
-        self.refusal = b""
-        """The header block of the response, if the head already decides it."""
-        self.status = int(GrpcCode.UNIMPLEMENTED)
-        """The status in `refusal`, for the counters."""
-        self.timeout_ms = -1
-        self.encoding = b""
-        self.credentials = NO_CREDENTIALS
-        self.require_leader = False
-        """Whether the client wants an error instead of a wait when this member knows no leader."""
-        self.version = UNKNOWN_VERSION
-        """The version of the client library, from its `client-api-version`."""
-        self.call_counts: CallCounts = [0, 0]
-        """The counters of this client version."""
-
-
-def read_head(head: RequestHead, methods: Mapping[bytes, GrpcMethod], common_name: str = "") -> GrpcRequestHead:
-    """Return what `head` means to gRPC; never raises."""
-    result = GrpcRequestHead()
-    content_type = head.field(b"content-type") or b""
-    known = methods.get(head.path)
-    announced = content_type.startswith(CONTENT_TYPE)
-    if not announced and (known is None or head.method != b"POST"):
-        return result
-    result.is_grpc = True
-    result.method = known
-    result.encoding = head.field(b"grpc-encoding") or b""
-    result.require_leader = head.field(b"hasleader") == b"true"
-    result.credentials = read_credentials(head.field, common_name)
-    version = head.field(VERSION_FIELD)
-    try:
-        if version is not None:
-            result.version = _text_of(version)
-        _check_head(head, content_type, known, result.encoding, methods)
-        timeout = head.field(b"grpc-timeout")
-        if timeout is not None:
-            result.timeout_ms = parse_timeout(timeout)
-    except GrpcError as fault:
-        result.refusal = trailers_only_block(fault.code, fault.text, fault.http_status)
-        result.status = int(fault.code)
-    return result
-
-
-def _text_of(version: bytes) -> str:
-    try:
-        return version.decode()
-    except UnicodeDecodeError:
-        raise GrpcError(*INVALID_VERSION) from None
-
-
-def _check_head(
-    head: RequestHead,
-    content_type: bytes,
-    known: GrpcMethod | None,
-    encoding: bytes,
-    methods: Mapping[bytes, GrpcMethod],
-) -> None:
-    """Raise `GrpcError` if the head alone decides the response; the texts are grpc-go's."""
-    if content_type[len(CONTENT_TYPE) :][:1] not in (b"", b"+", b";") or not content_type.startswith(CONTENT_TYPE):
-        text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
-        raise GrpcError(GrpcCode.INVALID_ARGUMENT, text, 415)
-    if head.method != b"POST":
-        method = head.method.decode("latin-1")
-        raise GrpcError(GrpcCode.INTERNAL, f"parsed a :method field: {method} which should be POST", 405)
-    if known is None:
-        raise GrpcError(GrpcCode.UNIMPLEMENTED, unknown_method(head.path, methods))
-    if known.method is None and known.stream is None and known.service != HEALTH_SERVICE:
-        raise GrpcError(GrpcCode.UNIMPLEMENTED, f"method {known.name} not implemented")
-    if encoding not in ENCODINGS:
-        text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding.decode("latin-1")}"'
-        raise GrpcError(GrpcCode.UNIMPLEMENTED, text)
-
-
-def _truncated(held: int) -> GrpcError:
-    """Return the status of a request that ended inside its message."""
-    if held:
-        return GrpcError(GrpcCode.INTERNAL, "unexpected EOF")
-    return GrpcError(
-        GrpcCode.INTERNAL, "cardinality violation: received no request message from non-client-streaming RPC"
-    )
 
 
 class GrpcConnection:
@@ -247,13 +141,13 @@ class GrpcConnection:
         size = len(body) - MESSAGE_PREFIX_BYTES
         try:
             if size < 0:
-                raise _truncated(len(body))
+                raise truncated(len(body))
             flag, length = MESSAGE_PREFIX.unpack_from(body)
             bytes_max = self._shared.message_bytes_max
             if length > bytes_max:
                 raise too_large(length, bytes_max)
             if length > size:
-                raise _truncated(len(body))
+                raise truncated(len(body))
             message = body[MESSAGE_PREFIX_BYTES : MESSAGE_PREFIX_BYTES + length]
             if flag:
                 message = decompress_message(flag, message, grpc_head.encoding, bytes_max)
@@ -300,7 +194,7 @@ class GrpcConnection:
         try:
             message = self._feed(reader, data)
             if message is None and ended:
-                raise _truncated(reader.buffered_bytes)
+                raise truncated(reader.buffered_bytes)
         except GrpcError as fault:
             self._discard_partial(stream_id)
             self._send_error(stream_id, grpc_head, fault)
@@ -382,7 +276,7 @@ class GrpcConnection:
                 if grpc_stream.reader.buffered_bytes or (
                     not grpc_stream.message_received and grpc_stream.entry.kind == "server_stream"
                 ):
-                    raise _truncated(grpc_stream.reader.buffered_bytes)
+                    raise truncated(grpc_stream.reader.buffered_bytes)
                 streams.half_close(grpc_stream)
         except GrpcError as fault:
             streams.cancel(stream_id, fault.code)

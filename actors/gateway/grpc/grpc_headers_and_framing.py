@@ -1,4 +1,4 @@
-"""gRPC over HTTP/2 on the wire: message prefixes, timeouts, statuses and their header blocks.
+"""gRPC over HTTP/2 on the wire: the header fields of requests and their checks, message prefixes, and statuses.
 
 The error texts are those of grpc-go. Example: the message `0a 01` is sent as `00 | 00 00 00 02 | 0a 01` (not
 compressed, length 2).
@@ -7,10 +7,19 @@ compressed, length 2).
 import functools
 import re
 import zlib
+from collections.abc import Mapping
 from struct import Struct
 from typing import Final
 
-from actors.gateway.http2.hpack import encode_fields
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, read_credentials
+from actors.gateway.grpc.client_version_metrics import (
+    INVALID_VERSION,
+    UNKNOWN_VERSION,
+    VERSION_FIELD,
+    CallCounts,
+)
+from actors.gateway.grpc.method_metrics import HEALTH_SERVICE, SERVICES, GrpcMethod
+from actors.gateway.http2.hpack import RequestHead, encode_fields
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 
 MESSAGE_PREFIX_BYTES: Final = 5
@@ -59,6 +68,112 @@ def parse_timeout(value: bytes) -> int:
         text = f"malformed grpc-timeout: {value.decode('latin-1')!r}"
         raise GrpcError(GrpcCode.INTERNAL, text, 400)
     return -int(-int(digits) * unit // 1)
+
+
+class GrpcRequestHead:
+    """What a header block means to gRPC; cached with the block and shared by all calls that repeat it."""
+
+    __slots__ = (
+        "call_counts",
+        "credentials",
+        "encoding",
+        "is_grpc",
+        "method",
+        "refusal",
+        "require_leader",
+        "status",
+        "timeout_ms",
+        "version",
+    )
+
+    def __init__(self) -> None:
+        self.is_grpc = False
+        self.method: GrpcMethod | None = None
+        self.refusal = b""
+        """The header block of the response, if the head already decides it."""
+        self.status = int(GrpcCode.UNIMPLEMENTED)
+        """The status in `refusal`, for the counters."""
+        self.timeout_ms = -1
+        self.encoding = b""
+        self.credentials = NO_CREDENTIALS
+        self.require_leader = False
+        """Whether the client wants an error instead of a wait when this member knows no leader."""
+        self.version = UNKNOWN_VERSION
+        """The version of the client library, from its `client-api-version`."""
+        self.call_counts: CallCounts = [0, 0]
+        """The counters of this client version."""
+
+
+def read_head(head: RequestHead, methods: Mapping[bytes, GrpcMethod], common_name: str = "") -> GrpcRequestHead:
+    """Return what `head` means to gRPC; never raises."""
+    result = GrpcRequestHead()
+    content_type = head.field(b"content-type") or b""
+    known = methods.get(head.path)
+    announced = content_type.startswith(CONTENT_TYPE)
+    if not announced and (known is None or head.method != b"POST"):
+        return result
+    result.is_grpc = True
+    result.method = known
+    result.encoding = head.field(b"grpc-encoding") or b""
+    result.require_leader = head.field(b"hasleader") == b"true"
+    result.credentials = read_credentials(head.field, common_name)
+    version = head.field(VERSION_FIELD)
+    try:
+        if version is not None:
+            result.version = _text_of(version)
+        _check_head(head, content_type, known, result.encoding, methods)
+        timeout = head.field(b"grpc-timeout")
+        if timeout is not None:
+            result.timeout_ms = parse_timeout(timeout)
+    except GrpcError as fault:
+        result.refusal = trailers_only_block(fault.code, fault.text, fault.http_status)
+        result.status = int(fault.code)
+    return result
+
+
+def _text_of(version: bytes) -> str:
+    try:
+        return version.decode()
+    except UnicodeDecodeError:
+        raise GrpcError(*INVALID_VERSION) from None
+
+
+def _check_head(
+    head: RequestHead,
+    content_type: bytes,
+    known: GrpcMethod | None,
+    encoding: bytes,
+    methods: Mapping[bytes, GrpcMethod],
+) -> None:
+    """Raise `GrpcError` if the head alone decides the response; the texts are grpc-go's."""
+    if content_type[len(CONTENT_TYPE) :][:1] not in (b"", b"+", b";") or not content_type.startswith(CONTENT_TYPE):
+        text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
+        raise GrpcError(GrpcCode.INVALID_ARGUMENT, text, 415)
+    if head.method != b"POST":
+        method = head.method.decode("latin-1")
+        raise GrpcError(GrpcCode.INTERNAL, f"parsed a :method field: {method} which should be POST", 405)
+    if known is None:
+        raise GrpcError(GrpcCode.UNIMPLEMENTED, _unknown_method(head.path, methods))
+    if known.method is None and known.stream is None and known.service != HEALTH_SERVICE:
+        raise GrpcError(GrpcCode.UNIMPLEMENTED, f"method {known.name} not implemented")
+    if encoding not in ENCODINGS:
+        text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding.decode("latin-1")}"'
+        raise GrpcError(GrpcCode.UNIMPLEMENTED, text)
+
+
+def _unknown_method(path: bytes, table: Mapping[bytes, GrpcMethod]) -> str:
+    """Return grpc-go's error text for a path that is not in the table."""
+    text = path.decode("utf-8", "backslashreplace")
+    service, slash, name = text[1:].rpartition("/")
+    if not slash:
+        return f"malformed method name: {_quoted(text)}"
+    if table and service in SERVICES:
+        return f"unknown method {name} for service {service}"
+    return f"unknown service {service}"
+
+
+def _quoted(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def percent_encode(text: str) -> bytes:
@@ -118,6 +233,15 @@ def too_large(size: int, bytes_max: int) -> GrpcError:
     """Return the error for a message over the receive limit."""
     text = f"grpc: received message larger than max ({size} vs. {bytes_max})"
     return GrpcError(GrpcCode.RESOURCE_EXHAUSTED, text)
+
+
+def truncated(held: int) -> GrpcError:
+    """Return the status of a request that ended inside its message."""
+    if held:
+        return GrpcError(GrpcCode.INTERNAL, "unexpected EOF")
+    return GrpcError(
+        GrpcCode.INTERNAL, "cardinality violation: received no request message from non-client-streaming RPC"
+    )
 
 
 def decompress_message(flag: int, data: bytes, encoding: bytes, bytes_max: int) -> bytes:

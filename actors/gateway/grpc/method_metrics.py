@@ -24,7 +24,7 @@ _FILES: Final[tuple[FileDescriptor, ...]] = (
     election_pb2.DESCRIPTOR,
     health_pb2.DESCRIPTOR,
 )
-_SERVICES: Final = frozenset(service.full_name for file in _FILES for service in file.services_by_name.values())
+SERVICES: Final = frozenset(service.full_name for file in _FILES for service in file.services_by_name.values())
 CODE_NAMES: Final[dict[int, str]] = {
     int(code): "".join(word.capitalize() for word in code.name.split("_")) for code in GrpcCode
 } | {0: "OK"}
@@ -110,21 +110,6 @@ def all_methods(served: Mapping[bytes, Method], streams: Mapping[bytes, StreamMe
     missing = sorted({*served, *streams} - set(table))
     assert not missing, f"in no .proto file: {missing}"
     return table
-
-
-def unknown_method(path: bytes, table: Mapping[bytes, GrpcMethod]) -> str:
-    """Return grpc-go's error text for a path that is not in the table."""
-    text = path.decode("utf-8", "backslashreplace")
-    service, slash, name = text[1:].rpartition("/")
-    if not slash:
-        return f"malformed method name: {_quoted(text)}"
-    if table and service in _SERVICES:
-        return f"unknown method {name} for service {service}"
-    return f"unknown service {service}"
-
-
-def _quoted(text: str) -> str:
-    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def _regrouped(name: str, counts: Sequence[int]) -> list[int]:
