@@ -41,7 +41,8 @@ COMPILED_MODULES: Final = {
     "actors/gateway/http/v2": "v2_get_cache v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
     "actors/gateway/http2": (
-        "request_frames control_frames size_and_flood_limits frames hpack responses_and_goaway send_flow_control"
+        "request_frames control_frames size_and_flood_limits frames header_validation hpack responses_and_goaway "
+        "send_flow_control"
     ),
     "actors/gateway/listener": "http2_buffers_and_stalls",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",

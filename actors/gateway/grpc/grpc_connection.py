@@ -41,7 +41,7 @@ from actors.gateway.grpc.grpc_headers_and_framing import (
 from actors.gateway.grpc.grpc_streams import GrpcStream, GrpcStreams
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcMethod
-from actors.gateway.http2.hpack import RequestHead
+from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead

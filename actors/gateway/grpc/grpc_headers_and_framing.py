@@ -19,7 +19,8 @@ from actors.gateway.grpc.client_version_metrics import (
     CallCounts,
 )
 from actors.gateway.grpc.method_metrics import HEALTH_SERVICE, SERVICES, GrpcMethod
-from actors.gateway.http2.hpack import RequestHead, encode_fields
+from actors.gateway.http2.header_validation import RequestHead
+from actors.gateway.http2.hpack import encode_fields
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 
 MESSAGE_PREFIX_BYTES: Final = 5

@@ -20,7 +20,8 @@ from typing import Any, Final
 import structlog
 
 from actors.gateway.http2.frames import Http2ErrorCode
-from actors.gateway.http2.hpack import RequestHead, encode_fields
+from actors.gateway.http2.header_validation import RequestHead
+from actors.gateway.http2.hpack import encode_fields
 from actors.gateway.http2.responses_and_goaway import Http2Responses
 
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024

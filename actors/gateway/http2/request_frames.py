@@ -41,7 +41,8 @@ from actors.gateway.http2.frames import (
     Http2ErrorCode,
     Http2StreamError,
 )
-from actors.gateway.http2.hpack import CACHED_HEAD_BYTES, HeaderDecoder, RequestHead, encode_fields
+from actors.gateway.http2.header_validation import RequestHead
+from actors.gateway.http2.hpack import CACHED_HEAD_BYTES, HeaderDecoder, encode_fields
 from actors.gateway.http2.responses_and_goaway import Http2Handler
 from actors.gateway.http2.send_flow_control import Stream
 from actors.gateway.http2.size_and_flood_limits import DEFAULT_LIMITS, Http2Limits

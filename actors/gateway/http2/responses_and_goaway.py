@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.frames import Http2ErrorCode
-from actors.gateway.http2.hpack import RequestHead
+from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.send_flow_control import Sender, Stream
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 

@@ -25,7 +25,8 @@ from actors.gateway.http2.frames import (
     frame_header,
     headers_and_continuations,
 )
-from actors.gateway.http2.hpack import TABLE_SIZE_ZERO, RequestHead
+from actors.gateway.http2.header_validation import RequestHead
+from actors.gateway.http2.hpack import TABLE_SIZE_ZERO
 
 _DATA_HEAD: Final = Struct(">IBI")
 

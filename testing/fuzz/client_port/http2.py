@@ -13,7 +13,8 @@ from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.hpack import RequestHead, encode_fields
+from actors.gateway.http2.header_validation import RequestHead
+from actors.gateway.http2.hpack import encode_fields
 from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS

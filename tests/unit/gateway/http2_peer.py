@@ -6,7 +6,7 @@ from typing import NamedTuple
 from hpack import Decoder, Encoder
 
 from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.hpack import RequestHead
+from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 
