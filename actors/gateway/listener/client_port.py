@@ -1,7 +1,7 @@
 """The client port: gRPC and HTTP on one listening socket.
 
-The first bytes of a connection select its protocol: HTTP/2 (`actors.gateway.listener.http2_buffers_and_stalls`) or
-HTTP/1.1 (`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
+`protocol_detection` selects HTTP/2 (`actors.gateway.listener.http2_buffers_and_stalls`) or HTTP/1.1
+(`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
 This module owns the listening socket and the timer of the checks for stalls.
 `actors.gateway.listener.connection_limits` limits the number of connections.
 
@@ -16,13 +16,13 @@ from typing import Final, Protocol, cast
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection, ProtocolInspector
-from actors.gateway.http2.frames import PREFACE
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX, ConnectionTable
 from actors.gateway.listener.http2_buffers_and_stalls import (
     Http2Protocol,
 )
+from actors.gateway.listener.protocol_detection import ProtocolDetector
 from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.runtime.listening_sockets import (
@@ -36,17 +36,8 @@ from actors.tls.client_port_handshake import Handshakes, TlsConnection
 from actors.tls.contexts_and_revocation_lists import ServerTls
 from config.cluster_settings import LimitsConfig
 
-DETECTION_BYTES: Final = len(b"PRI * HTTP/2.0\r\n")
-"""The part of the HTTP/2 preface that selects the protocol; `Http2Connection` checks the rest."""
-HTTP1_METHODS: Final = tuple(
-    method + b" "
-    for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
-)
-"""An HTTP/1.1 connection begins with one of these. Others are closed without loading the HTTP libraries."""
 SWEEP_S: Final = 5.0
 """The interval between two checks for stalled connections."""
-SILENT_SWEEPS_MAX: Final = 12
-"""After this many checks a connection that has not shown its protocol is closed."""
 
 
 class Http1Stack(ProtocolInspector, Protocol):
@@ -230,70 +221,6 @@ class ClientPort:
         for connection in list(self.connections):
             connection.sweep(now)
         self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
-
-
-class ProtocolDetector(asyncio.Protocol):
-    """A connection whose protocol is not known yet."""
-
-    has_sent_request = False
-
-    def __init__(self, client_port: ClientPort, common_name: str = "") -> None:
-        self._client_port = client_port
-        self._common_name = common_name
-        self._data = b""
-        self._sweeps = 0
-        self._transport: asyncio.Transport | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for the first bytes, or close the connection if there is no place for it."""
-        self._transport = socket_transport = cast("asyncio.Transport", transport)  # uvloop's has no common base
-        if not self._client_port.admit(self, transport):
-            socket_transport.abort()
-
-    def data_received(self, data: bytes) -> None:
-        """Choose the protocol when there are enough bytes."""
-        self._data = data = self._data + data
-        transport, client_port = self._transport, self._client_port
-        if transport is None or transport.is_closing():
-            return
-        if PREFACE.startswith(data[:DETECTION_BYTES]):
-            if len(data) >= DETECTION_BYTES:
-                client_port.remove(self)
-                client_port.serve_http2(transport, data, self._common_name)
-        elif data.startswith(HTTP1_METHODS):
-            client_port.remove(self)
-            client_port.serve_http1(transport, data, self._common_name)
-        elif not any(method.startswith(data) for method in HTTP1_METHODS):
-            transport.close()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Remove the connection from the count."""
-        self._client_port.remove(self)
-
-    def sweep(self, _now: int) -> None:
-        """Close the connection after `SILENT_SWEEPS_MAX` checks."""
-        self._sweeps += 1
-        if self._sweeps > SILENT_SWEEPS_MAX:
-            self.close()
-
-    def close(self) -> None:
-        """Close the socket."""
-        if self._transport is not None:
-            self._transport.close()
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The number of buffered bytes."""
-        return len(self._data)
-
-    def abort(self) -> None:
-        """Close the socket immediately."""
-        if self._transport is not None:
-            self._transport.abort()
-
-    def evict(self) -> None:
-        """Close the connection to make room for another."""
-        self.abort()
 
 
 Connection = ProtocolDetector | TlsConnection | Http2Protocol | Http1Connection
