@@ -150,3 +150,13 @@ class HealthChecks:
         for (page, name, passed), count in self._check_counts.items():
             status = "success" if passed else "error"
             yield "etcd_server_healthchecks_total", {"type": page, "name": name, "status": status}, count
+
+
+def probe_response(page: str, results: dict[str, str], *, verbose: bool) -> tuple[int, str]:
+    """Return status and text of `/livez` or `/readyz` for the results of `run_checks`, as Kubernetes formats them."""
+    lines = [f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok" for name, reason in results.items()]
+    if any(results.values()):
+        return 503, "\n".join([*lines, f"{page} check failed"]) + "\n"
+    if verbose:
+        return 200, "\n".join([*lines, "ok"]) + "\n"
+    return 200, "ok\n"

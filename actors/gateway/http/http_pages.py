@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from actors.gateway.http.health_checks import CheckFailed
+from actors.gateway.http.health_checks import CheckFailed, probe_response
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
@@ -127,7 +127,7 @@ def _not_found() -> Response:
 
 
 async def _run_checks(view: NodeView, request: Request, page: str) -> Response:
-    """Respond to a page of checks, or to one check, in the format of Kubernetes probes."""
+    """Respond to a page of checks, or to one check."""
     known = view.health_checks.checks[page]
     asked = request.path_params.get("check")
     if asked is not None and asked not in known:
@@ -135,9 +135,5 @@ async def _run_checks(view: NodeView, request: Request, page: str) -> Response:
     excluded = set(request.query_params.getlist("exclude"))
     names = [asked] if asked is not None else [name for name in known if name not in excluded]
     results = await view.health_checks.run_checks(page, names)
-    lines = [f"[-]{name} failed: {reason}" if reason else f"[+]{name} ok" for name, reason in results.items()]
-    if any(results.values()):
-        return PlainTextResponse("\n".join([*lines, f"{page} check failed"]) + "\n", 503, headers=_PLAIN)
-    if "verbose" in request.query_params:
-        return PlainTextResponse("\n".join([*lines, "ok"]) + "\n", headers=_PLAIN)
-    return PlainTextResponse("ok\n", headers=_PLAIN)
+    status, text = probe_response(page, results, verbose="verbose" in request.query_params)
+    return PlainTextResponse(text, status, headers=_PLAIN)
