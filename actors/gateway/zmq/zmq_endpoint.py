@@ -27,11 +27,12 @@ from actors.gateway.zmq.zmq_limits_and_timeouts import (
     HEARTBEAT_MS,
     HEARTBEAT_TIMEOUT_MS,
     IDLE_CHECK_S,
+    ITEMS_PER_STEP,
     LINGER_ON_STOP_MS,
     RECEIVE_QUEUE_MESSAGES_MAX,
     SEND_QUEUE_MESSAGES_MAX,
 )
-from actors.gateway.zmq.zmq_streams import ITEMS_PER_STEP, ended
+from actors.gateway.zmq.zmq_streams import ended
 from actors.runtime.actor_metrics import ActorMetrics
 from config.cluster_settings import ClusterConfig
 from protocol import codec

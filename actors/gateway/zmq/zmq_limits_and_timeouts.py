@@ -8,6 +8,10 @@ IDLE_CLIENT_S: Final = 600.0
 """A client without open calls is removed after this time without a message; it then needs a new ClientHello."""
 REPLY_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
 """Replies in one frame; a larger reply is sent in pieces before its frame."""
+STREAM_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Message bytes of a stream in one frame, unless a single message is larger."""
+ITEMS_PER_STEP: Final = 32
+"""Calls or messages of one frame that are processed before the next check of the time."""
 PIECE_BYTES_MAX: Final = 1024 * 1024
 """Larger copies would block the loop."""
 PIECES_IN_FLIGHT_BYTES: Final = 4 * 1024 * 1024

@@ -6,12 +6,12 @@ client has acknowledged enough.
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Final
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import STREAM_METHODS_BY_NUMBER
+from actors.gateway.zmq.zmq_limits_and_timeouts import ITEMS_PER_STEP, STREAM_FRAME_BYTES_MAX
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.zmq_client import (
@@ -23,11 +23,6 @@ from protocol.messages.zmq_client import (
     StreamMessages,
     StreamTaken,
 )
-
-FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Message bytes in one frame, unless a single message is larger."""
-ITEMS_PER_STEP: Final = 32
-"""Calls or messages of one frame that are processed before the next check of the time."""
 
 
 class _Stream:
@@ -112,7 +107,7 @@ class ClientStreams:
         size = 0
         for pieces in messages:
             body = pieces[0] if len(pieces) == 1 else b"".join(pieces)
-            if part and (size + len(body) > FRAME_BYTES_MAX or len(part) >= CALLS_PER_BATCH_MAX):
+            if part and (size + len(body) > STREAM_FRAME_BYTES_MAX or len(part) >= CALLS_PER_BATCH_MAX):
                 self._queue_messages(call_id, part)
                 part, size = [], 0
             part.append(body)
