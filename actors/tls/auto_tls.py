@@ -1,6 +1,6 @@
-"""The certificates of a node: the configured ones, or self-signed ones (`auto_tls`).
+"""The self-signed certificates of a node (`auto_tls`).
 
-Self-signed certificates are in `<data_dir>/fixtures/client` and `<data_dir>/fixtures/peer`, as in etcd.
+They are in `<data_dir>/fixtures/client` and `<data_dir>/fixtures/peer`, as in etcd.
 """
 
 from collections.abc import Sequence
@@ -10,31 +10,18 @@ from typing import Final
 
 import structlog
 
-from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls.contexts_and_revocation_lists import ServerTls, make_client_context, make_context
-from actors.tls.peer_tls import SELF_SIGNED_DIR as PEER_SELF_SIGNED_DIR
-from actors.tls.peer_tls import client_certificate_files
 from config.node_addresses_and_directories import NodeConfig
 from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError
 from protocol.urls import Address
 
-SELF_SIGNED_DIR: Final = Path("fixtures", "client")
+CLIENT_SELF_SIGNED_DIR: Final = Path("fixtures", "client")
+PEER_SELF_SIGNED_DIR: Final = Path("fixtures", "peer")
 
 
-def open_tls(node: NodeConfig, data_dir: Path, metrics: ActorMetrics) -> ServerTls | None:
-    """Return the TLS settings for the client port of `node`; None if it uses plain text.
-
-    Raises:
-        ConfigError: a file cannot be used; the text contains its name.
-    """
-    config = node.client_transport_security
-    if not config.enabled:
-        return None
-    if config.cert_file:
-        return ServerTls(config, Path(config.cert_file), Path(config.key_file), metrics)
-    cert_file, key_file = self_signed(data_dir / SELF_SIGNED_DIR, _hosts(node.client_listeners), config)
-    return ServerTls(config, cert_file, key_file, metrics)
+def client_port_certificate(node: NodeConfig, data_dir: Path) -> tuple[Path, Path]:
+    """Return the self-signed certificate and key file of the client port; see `self_signed`."""
+    return self_signed(data_dir / CLIENT_SELF_SIGNED_DIR, _hosts(node.client_listeners), node.client_transport_security)
 
 
 def make_client_certificate(node: NodeConfig, data_dir: Path) -> bytes:
@@ -43,7 +30,7 @@ def make_client_certificate(node: NodeConfig, data_dir: Path) -> bytes:
     Raises:
         ConfigError: the existing files cannot be used.
     """
-    self_signed(data_dir / SELF_SIGNED_DIR, _hosts(node.client_listeners), node.client_transport_security)
+    client_port_certificate(node, data_dir)
     return b""
 
 
@@ -64,24 +51,6 @@ def is_self_signed(config: TlsConfig) -> bool:
 
 def _hosts(listeners: Sequence[Address]) -> list[str]:
     return sorted({address.host for address in listeners if address.secure and not address.is_unix})
-
-
-def check_tls(node: NodeConfig) -> None:
-    """Check before the start of a node whether its configured certificate files can be used.
-
-    Raises:
-        ConfigError: they cannot be used; the text contains the names of node and file.
-    """
-    try:
-        section, tls = "client_transport_security", node.client_transport_security
-        if tls.cert_file:
-            make_context(tls, Path(tls.cert_file), Path(tls.key_file))
-        section, peer_tls = "peer_transport_security", node.peer_transport_security
-        if peer_tls.cert_file:
-            make_context(peer_tls, Path(peer_tls.cert_file), Path(peer_tls.key_file))
-            make_client_context(peer_tls, client_certificate_files(peer_tls, Path()))
-    except ConfigError as error:
-        raise ConfigError(f"{node.name}: {section}: {error}") from error
 
 
 def self_signed(directory: Path, hosts: Sequence[str], config: TlsConfig) -> tuple[Path, Path]:

@@ -1,24 +1,15 @@
-"""TLS contexts that are reloaded when a file changes: certificates, trusted CAs, revocation lists and cipher suites.
+"""TLS contexts: versions, certificates, trusted CAs, revocation lists and cipher suites.
 
 `ServerTls` is for the client port, `actors.tls.peer_tls` for connections between members.
-
-Invariants:
-* a connection uses the files as they were when its handshake began;
-* files that cannot be used never replace ones that can;
-* a context never changes after its first use, so that removed CAs and session tickets lose their effect.
 """
 
 import base64
 import ssl
 import tempfile
-import threading
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
-
-import structlog
 
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.certificate_names import (
@@ -26,6 +17,7 @@ from actors.tls.certificate_names import (
     check_names,
     common_name_of,
 )
+from actors.tls.certificate_reload import ReloadedContext
 from config.cipher_suites import OPENSSL_SUITES
 from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError
@@ -37,9 +29,6 @@ _VERSIONS: Final = {
     "TLS1.3": ssl.TLSVersion.TLSv1_3,
     "": ssl.TLSVersion.MAXIMUM_SUPPORTED,
 }
-
-FileVersions = tuple[tuple[int, int, int, int] | None, ...]
-"""Per file: the fields of `stat` that change when it is written or replaced; None if the file is missing."""
 
 
 def make_context(config: TlsConfig, cert_file: Path, key_file: Path) -> ssl.SSLContext:
@@ -163,61 +152,6 @@ def reason_of(error: ssl.SSLError, other: str = "client") -> tuple[str, str]:
     elif "ALERT" in reason:
         label = f"{other}_sent_alert"
     return label, reason.replace("_", " ").lower()
-
-
-class ReloadedContext:
-    """A TLS context that is replaced when one of its files changes. Threads can share it.
-
-    Args:
-        make: returns a new context.
-        files: the names of the files that `make` reads; empty names are ignored.
-        count: increases a counter by one.
-        listener: the name of the port or the links, for the log.
-
-    Raises:
-        ConfigError: see `make_context`.
-    """
-
-    def __init__(
-        self, make: Callable[[], ssl.SSLContext], files: Iterable[str], count: Callable[[str], None], listener: str
-    ) -> None:
-        self._make = make
-        self._count = count
-        self._log = structlog.get_logger().bind(listener=listener)
-        self._files = tuple(Path(name) for name in files if name)
-        self._lock = threading.Lock()
-        self._loaded_versions = self._file_versions()
-        self._context = make()
-
-    def _file_versions(self) -> FileVersions:
-        file_versions: list[tuple[int, int, int, int] | None] = []
-        for path in self._files:
-            entry = None
-            with suppress(OSError):
-                status = path.stat()
-                entry = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-            file_versions.append(entry)
-        return tuple(file_versions)
-
-    def current(self) -> ssl.SSLContext:
-        """Return the context for new connections; reload files that have changed."""
-        with self._lock:
-            file_versions = self._file_versions()
-            if file_versions != self._loaded_versions:
-                self._loaded_versions = file_versions
-                self._reload()
-            return self._context
-
-    def _reload(self) -> None:
-        try:
-            self._context = self._make()
-        except ConfigError as error:
-            # Usually only one file of a pair has been replaced; the next change triggers another reload.
-            self._count("actd_tls_reloads_failed_total")
-            self._log.warning("tls_reload_failed", reason=str(error))
-        else:
-            self._count("actd_tls_reloads_total")
-            self._log.info("tls_reloaded", files=[str(path) for path in self._files])
 
 
 class ServerTls:

@@ -22,16 +22,16 @@ import structlog
 from actors.links.connection_interface import Connection
 from actors.links.push_socket import connect
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.tls.certificate_files import certificate_files, client_certificate_files
 from actors.tls.certificate_names import Certificate, CertificateRefused, check_names
-from actors.tls.contexts_and_revocation_lists import ReloadedContext, make_client_context, make_context, reason_of
+from actors.tls.certificate_reload import ReloadedContext
+from actors.tls.contexts_and_revocation_lists import make_client_context, make_context, reason_of
 from actors.tls.peer_address_check import covers_address, names_host
 from actors.tls.peer_handshake_thread import HANDSHAKE_S_MAX, HandshakeThread
 from actors.tls.peer_tls_socket import TlsSocket
 from config.tls_and_curve_settings import PeerTlsConfig
 from protocol.errors import ConfigError
 
-SELF_SIGNED_DIR: Final = Path("fixtures", "peer")
-"""The directory of the certificate of `auto_tls`, in the data directory."""
 LOG_INTERVAL_S: Final = 5.0
 HOSTS_LOGGED_MAX: Final = 1000
 _NO_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST"})
@@ -170,22 +170,6 @@ class PeerTls:
             self._logged_at[direction + other] = now
         event = "peer_tls_refused" if direction == "in" else "peer_tls_failed"
         self._log.warning(event, peer=other, reason=reason, detail=detail)
-
-
-def certificate_files(config: PeerTlsConfig, data_dir: Path) -> tuple[Path, Path] | None:
-    """Return the files of this node's certificate and its key; None if it has none."""
-    if config.cert_file:
-        return Path(config.cert_file), Path(config.key_file)
-    if config.auto_tls:
-        return data_dir / SELF_SIGNED_DIR / "cert.pem", data_dir / SELF_SIGNED_DIR / "key.pem"
-    return None
-
-
-def client_certificate_files(config: PeerTlsConfig, data_dir: Path) -> tuple[Path, Path] | None:
-    """Return the files of the certificate and the key for connections that this node opens; None if it has none."""
-    if config.client_cert_file:
-        return Path(config.client_cert_file), Path(config.client_key_file)
-    return certificate_files(config, data_dir)
 
 
 def describe_failure(error: Exception) -> tuple[str, str]:
