@@ -11,17 +11,18 @@ from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credent
 from actors.gateway.auth.identity_from_credentials import Authorization
 from actors.gateway.auth.login_and_password_calls import Authentication, Authenticator
 from actors.gateway.auth.root_only_streams import root_only
-from actors.gateway.catch_up_after_start import CatchUp
 from actors.gateway.core_interface import PendingCall
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
+from actors.gateway.lazy_replication_opt_out import ServingClients
 from actors.gateway.maintenance.periodic_tasks import PeriodicTasks
 from actors.gateway.maintenance.snapshot_save_service import SnapshotService
 from actors.gateway.open_calls import Body, OpenCalls, ResponseStep, join_body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.proposed_batches import ProposedBatches
 from actors.gateway.read_answers_and_slow_reads import ReadBatches
+from actors.gateway.reads_after_restart import CatchUp
 from actors.gateway.request_batcher import (
     Batch,
     RequestBatcher,
@@ -51,7 +52,6 @@ from actors.gateway.services.raft_trace_service import RaftTraceService
 from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
-from actors.gateway.serving_clients import ServingClients
 from actors.gateway.siblings.read_order_barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns

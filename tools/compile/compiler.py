@@ -33,8 +33,8 @@ COMPILED_MODULES: Final = {
         "lease_expiry_and_checkpoints hash_check_steps read_queue"
     ),
     "actors/gateway": (
-        "catch_up_after_start early_replies gateway_core gateway_loop internal_requests open_calls open_streams "
-        "proposed_batches request_batcher read_answers_and_slow_reads serving_clients"
+        "early_replies gateway_core gateway_loop internal_requests lazy_replication_opt_out open_calls open_streams "
+        "proposed_batches request_batcher read_answers_and_slow_reads reads_after_restart"
     ),
     "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",

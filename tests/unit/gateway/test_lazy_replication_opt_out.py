@@ -1,6 +1,6 @@
 """The notices to raft that this node serves watchers or serializable reads."""
 
-from actors.gateway.serving_clients import ServingClients
+from actors.gateway.lazy_replication_opt_out import ServingClients
 from actors.runtime.effects import Send
 from protocol.messages.gateway_raft import ServingClientsChanged
 from protocol.types import Millis
