@@ -34,7 +34,7 @@ from actors.supervisor.child_process import die_with_parent
 from actors.supervisor.ports_in_use import check_ports
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
-from actors.tls.auto_tls import check_tls
+from actors.tls.certificate_files import check_tls
 from config.cluster_settings import ClusterConfig
 from config.dashboard_settings import DashboardConfig
 from config.node_addresses_and_directories import NodeConfig
@@ -58,7 +58,7 @@ HTTP_MODULES: Final = (
     "actors.gateway.http.json_gateway",
     "actors.gateway.http.process_metrics",
     "actors.gateway.http.v2.v2_routes",
-    "actors.gateway.http1.websocket_protocol",
+    "actors.gateway.http1.websockets",
     "prometheus_client.core",
     "uvicorn.lifespan.off",
     "uvicorn.protocols.http.auto",

@@ -11,19 +11,28 @@ from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credent
 from actors.gateway.auth.identity_from_credentials import Authorization
 from actors.gateway.auth.login_and_password_calls import Authentication, Authenticator
 from actors.gateway.auth.root_only_streams import root_only
-from actors.gateway.catch_up_after_start import CatchUp
 from actors.gateway.core_interface import PendingCall
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
+from actors.gateway.lazy_replication_opt_out import ServingClients
 from actors.gateway.maintenance.periodic_tasks import PeriodicTasks
 from actors.gateway.maintenance.snapshot_save_service import SnapshotService
 from actors.gateway.open_calls import Body, OpenCalls, ResponseStep, join_body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.proposed_batches import ProposedBatches
 from actors.gateway.read_answers_and_slow_reads import ReadBatches
-from actors.gateway.request_batcher import Batch, RequestBatcher, check_no_call_is_lost
-from actors.gateway.request_timeouts import LONG_TIMEOUTS_MS, REQUEST_TIMEOUT_BASE_MS
+from actors.gateway.reads_after_restart import CatchUp
+from actors.gateway.request_batcher import (
+    Batch,
+    RequestBatcher,
+    check_no_call_is_lost,
+    command_batcher,
+    lease_request_batcher,
+    linearizable_read_batcher,
+    serializable_read_batcher,
+)
+from actors.gateway.request_timeouts import LONG_TIMEOUTS_MS, request_timeout_ms
 from actors.gateway.rpc_table import (
     KEEP_ALIVE_STREAM,
     LIST_CLIENTS,
@@ -43,7 +52,6 @@ from actors.gateway.services.raft_trace_service import RaftTraceService
 from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
-from actors.gateway.serving_clients import ServingClients
 from actors.gateway.siblings.read_order_barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
@@ -94,15 +102,13 @@ class GatewayCore:
         self.leader_since = Millis(0)
         self.applied = Index(0)
         self.revision = Revision(0)
-        self._timeout_ms = REQUEST_TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
+        self._timeout_ms = request_timeout_ms(config.raft)
         self._request_bytes_max, self._txn_operations_max = config.limits.max_request_bytes, config.limits.max_txn_ops
         self._calls = OpenCalls(config.limits.max_pending_requests, config.limits.max_pending_bytes)
-        self._commands = RequestBatcher(
-            "commands", unanswered_max=8, inflight_max=8, delays_small_batches=True, as_user=CommandKind.AS_USER
-        )
-        self._reads = RequestBatcher("reads", unanswered_max=2, inflight_max=64)
-        self._local_reads = RequestBatcher("local_reads", unanswered_max=64, inflight_max=64)
-        self._lease_requests = RequestBatcher("lease_requests", unanswered_max=4, inflight_max=64)
+        self._commands = command_batcher()
+        self._reads = linearizable_read_batcher()
+        self._local_reads = serializable_read_batcher()
+        self._lease_requests = lease_request_batcher()
         self.members = MembershipCalls(self, self._calls.is_open)
         self._batchers = [self._commands, self._reads, self._local_reads, self._lease_requests, self.members.batcher]
         self._serving_clients = ServingClients(config.raft.election_timeout_ms)
@@ -511,7 +517,7 @@ class GatewayCore:
 
     def _on_leadership_changed(self, message: gateway_raft.LeadershipChanged, now: Millis) -> None:
         self.update_members(message.members)
-        self.streams.on_leader_changed(message.leader, now)
+        self.streams.require_leader.on_leader_changed(message.leader, now)
         if (message.term, message.leader) == (self.term, self.leader):
             return
         self.term = message.term
@@ -548,7 +554,7 @@ class GatewayCore:
         self._barriers.actor_started(message.actor)
         if message.actor == "raft":
             self.leader = NO_MEMBER
-            self.streams.on_leader_changed(NO_MEMBER, now)
+            self.streams.require_leader.on_leader_changed(NO_MEMBER, now)
             self._proposed.fail_all(ErrorCode.TIMEOUT_CONNECTION_LOST)
             for batcher in (self._reads, self._lease_requests):
                 batcher.requeue_all(self._calls.is_open)

@@ -33,21 +33,22 @@ COMPILED_MODULES: Final = {
         "lease_expiry_and_checkpoints hash_check_steps read_queue"
     ),
     "actors/gateway": (
-        "catch_up_after_start early_replies gateway_core gateway_loop internal_requests open_calls open_streams "
-        "proposed_batches request_batcher read_answers_and_slow_reads serving_clients"
+        "early_replies gateway_core gateway_loop internal_requests lazy_replication_opt_out open_calls open_streams "
+        "proposed_batches request_batcher read_answers_and_slow_reads reads_after_restart"
     ),
     "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",
     "actors/gateway/http/v2": "v2_get_cache v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
     "actors/gateway/http2": (
-        "request_frames control_frames size_and_flood_limits frames hpack responses_and_goaway send_flow_control"
+        "request_frames control_frames size_and_flood_limits frames header_validation hpack responses_and_goaway "
+        "send_flow_control"
     ),
     "actors/gateway/listener": "http2_buffers_and_stalls",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service lease_keep_alives",
     "actors/gateway/siblings": "read_order_barriers shared_tokens",
-    "actors/gateway/validation": "large_txns learner_restrictions request_validation",
+    "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
     "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
