@@ -1,12 +1,30 @@
-"""Texts for settings that pydantic refuses: what is wrong, and what the value must be.
+"""Texts for settings that pydantic refuses: what is wrong, what the value must be, and which key was meant.
 
 Invariant: each invalid setting has one text. Errors that only follow from another one are omitted.
 """
 
+import difflib
 from typing import Final
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
+
+from config.cluster_settings import (
+    AuthConfig,
+    ClusterConfig,
+    CompactionConfig,
+    HttpConfig,
+    LeasesConfig,
+    LimitsConfig,
+    LinksConfig,
+    RaftConfig,
+    StorageConfig,
+    SupervisionConfig,
+    WatchConfig,
+)
+from config.dashboard_settings import DashboardConfig
+from config.node_addresses_and_directories import NodeConfig
+from config.tls_and_curve_settings import CurveConfig, PeerTlsConfig, TlsConfig
 
 _LIMITS: Final = {
     "greater_than_equal": "must be at least {ge}",
@@ -18,6 +36,24 @@ _LIMITS: Final = {
 """Texts for error types with a limit, which pydantic puts into the context of the error."""
 _KINDS: Final = {"int": "a whole number", "bool": "true or false", "string": "text in quotes", "tuple": "a list"}
 """The required value for each kind at the beginning of an error type, such as `int_parsing`."""
+_SECTIONS: Final[dict[str, type[BaseModel]]] = {
+    "nodes": NodeConfig,
+    "raft": RaftConfig,
+    "limits": LimitsConfig,
+    "http": HttpConfig,
+    "watch": WatchConfig,
+    "storage": StorageConfig,
+    "leases": LeasesConfig,
+    "compaction": CompactionConfig,
+    "auth": AuthConfig,
+    "supervision": SupervisionConfig,
+    "links": LinksConfig,
+    "dashboard": DashboardConfig,
+    "client_transport_security": TlsConfig,
+    "peer_transport_security": PeerTlsConfig,
+    "curve": CurveConfig,
+}
+"""The model of each section, whose keys are suggested for an unknown key."""
 
 
 def errors_of(error: ValidationError) -> list[ErrorDetails]:
@@ -46,3 +82,17 @@ def describe(problem: ErrorDetails) -> str:
     else:
         text = f"must be {_KINDS.get(kind.partition('_')[0], 'a section with its own keys')}"
     return f"{text}, not {given!r}" if isinstance(given, str | int | float | bool) else text
+
+
+def describe_with_key(problem: ErrorDetails) -> str:
+    """Return a message with the key, the problem and the solution."""
+    place = problem["loc"]
+    where = ".".join(str(part) for part in place)
+    if problem["type"] == "extra_forbidden":
+        sections = [_SECTIONS[str(part)] for part in place[:-1] if str(part) in _SECTIONS]
+        section = sections[-1] if sections else ClusterConfig
+        known = sorted(section.model_fields)
+        close = difflib.get_close_matches(str(place[-1]), known, n=1)
+        hint = f"did you mean {close[0]}?" if close else f"known keys are {', '.join(known)}"
+        return f"{where}: unknown key; {hint}"
+    return f"{where}: {describe(problem)}" if where else describe(problem)
