@@ -3,10 +3,14 @@
 import os.path
 from typing import Any, Final
 
-from config.cipher_suites import BROKEN_SUITES
 from config.flags.given_values import Settings, data_dir_of
 from config.flags.translation.initial_cluster_flags import advertised_peer_urls
-from config.flags.translation.tls_and_auth_flags import COMMON_TLS_FLAGS, CURVE_FLAGS, client_tls_table, peer_tls_table
+from config.flags.translation.tls_and_auth_flags import (
+    CURVE_FLAGS,
+    client_tls_table,
+    peer_tls_table,
+    warn_about_unused_tls_flags,
+)
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ConfigError
 from protocol.urls import Address, parse_listen_url, parse_url
@@ -51,11 +55,7 @@ def node_table(settings: Settings) -> dict[str, Any]:
         if not settings.parts(name):
             raise ConfigError(f"{settings.source(name)}: no valid URLs given")
     serves_https = any(address.secure for address in client + metrics)
-    if not serves_https and not any(address.secure for address in peer):
-        for name in filter(settings.is_non_default, COMMON_TLS_FLAGS.values()):
-            settings.warn("flag has no effect", flag=settings.source(name), reason="no URL is https://")
-    if broken := sorted(BROKEN_SUITES.intersection(settings.parts("cipher-suites"))):
-        settings.warn("insecure cipher suites are not used", flag=settings.source("cipher-suites"), suites=broken)
+    warn_about_unused_tls_flags(settings, has_https=serves_https or any(address.secure for address in peer))
     return {
         "name": settings.text("name"),
         "client": "",

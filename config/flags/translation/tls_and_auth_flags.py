@@ -60,6 +60,15 @@ def auth_table(settings: Settings) -> dict[str, Any]:
     return table
 
 
+def warn_about_unused_tls_flags(settings: Settings, *, has_https: bool) -> None:
+    """Warn about `COMMON_TLS_FLAGS` if the node listens on no https URL, and about insecure cipher suites."""
+    if not has_https:
+        for name in filter(settings.is_non_default, COMMON_TLS_FLAGS.values()):
+            settings.warn("flag has no effect", flag=settings.source(name), reason="no URL is https://")
+    if broken := sorted(BROKEN_SUITES.intersection(settings.parts("cipher-suites"))):
+        settings.warn("insecure cipher suites are not used", flag=settings.source("cipher-suites"), suites=broken)
+
+
 def peer_tls_table(settings: Settings, listeners: list[Address]) -> dict[str, Any]:
     """Return the settings for TLS between members. As in etcd, a certificate is also for the https URLs of others."""
     table = _tls_table(settings, PEER_TLS_FLAGS)
