@@ -10,16 +10,17 @@ from typing import Any, NamedTuple
 from pydantic import ValidationError
 
 from config.cluster_settings import ClusterConfig
-from config.flags.given_values import Settings, adjusted, data_dir_of
+from config.flags.given_values import Settings, data_dir_of
 from config.flags.translation.auto_compaction_flags import compaction_table
 from config.flags.translation.feature_gate_flags import check_feature_gates
 from config.flags.translation.flag_names_in_errors import error_text
+from config.flags.translation.http_and_watch_flags import http_table, watch_table
 from config.flags.translation.ignored_and_refused_flags import check_support
 from config.flags.translation.initial_cluster_flags import Resolve, advertised_peer_urls, founding_of
 from config.flags.translation.limit_and_quota_flags import limits_table, storage_table
 from config.flags.translation.listen_url_flags import check_advertised_urls, node_table, warn_about_plain_text
 from config.flags.translation.log_flags import LogPlan, log_plan
-from config.flags.translation.raft_and_timing_flags import check_timing, raft_table
+from config.flags.translation.raft_and_timing_flags import check_timing, leases_table, raft_table
 from config.flags.translation.tls_and_auth_flags import auth_table
 from config.node_addresses_and_directories import NodeConfig
 from config.setting_errors import errors_of
@@ -67,23 +68,11 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
         "compaction": compaction_table(settings),
         "limits": limits_table(settings),
         "auth": auth_table(settings),
-        "http": {
-            "allowed_origins": _allowed(settings, "cors"),
-            "allowed_hosts": _allowed(settings, "host-whitelist"),
-            "json_gateway": settings.boolean("enable-grpc-gateway"),
-            "v2_api": settings.boolean("enable-v2"),
-            "v2_key_space": settings.text("experimental-enable-v2v3").strip("/"),
-        },
+        "http": http_table(settings),
+        "storage": storage_table(settings),
+        "watch": watch_table(settings),
+        "leases": leases_table(settings),
     }
-    table["storage"] = storage_table(settings)
-    if (interval_ms := settings.milliseconds("watch-progress-notify-interval")) > 0:  # else the default, as in etcd
-        table["watch"] = {
-            "progress_notify_interval_ms": adjusted(settings, "watch-progress-notify-interval", interval_ms, 100)
-        }
-    election = settings.number("election-timeout")
-    if 4 * election > 60_000:
-        # The configuration requires a checkpoint interval of at least 4 election timeouts; the default is 60 s.
-        table["leases"] = {"checkpoint_interval_ms": 4 * election}
     try:
         config = ClusterConfig.model_validate(table)
     except ValidationError as error:
@@ -97,8 +86,3 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
     warn_about_plain_text(settings, config.nodes[0])
     force_new_cluster = settings.boolean("force-new-cluster")
     return NodePlan(config, config.nodes[0], founding, data_dir_of(settings), log_plan(settings), force_new_cluster)
-
-
-def _allowed(settings: Settings, name: str) -> tuple[str, ...]:
-    parts = settings.parts(name)
-    return ("*",) if "*" in parts else parts or ("*",)

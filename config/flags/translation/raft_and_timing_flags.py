@@ -38,3 +38,10 @@ def raft_table(settings: Settings) -> dict[str, int | bool]:
     if "max_learners" in table:
         table["max_learners"] = adjusted(settings, "max-learners", table["max_learners"], 0)
     return {**table, "strict_reconfig_check": settings.boolean("strict-reconfig-check")}
+
+
+def leases_table(settings: Settings) -> dict[str, int]:
+    """Return the section `leases` of the configuration, which depends on the election timeout."""
+    election = settings.number("election-timeout")
+    # The configuration requires a checkpoint interval of at least 4 election timeouts; the default is 60 s.
+    return {"checkpoint_interval_ms": 4 * election} if 4 * election > 60_000 else {}
