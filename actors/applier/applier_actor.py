@@ -65,8 +65,8 @@ from protocol.types import Entry, Incarnation, Index, Millis, Revision
 from storage.engine.disk_interface import Disk
 from storage.engine.engine_interface import Engine
 from storage.engine.progress_reports import ProgressCallback, no_report
+from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import SLICE_ROWS
 from storage.mvcc.reads.status_response import StatusFields
 from storage.snapshots.snapshot_directories import (
     SNAPSHOT_DIR,

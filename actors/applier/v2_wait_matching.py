@@ -18,8 +18,8 @@ from protocol.log_entries.v2_command import V2_REMOVALS
 from protocol.message import Message
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.v2_errors import V2Error, V2ErrorCode
+from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import SLICE_ROWS
 from storage.mvcc.record_format import log_key
 from storage.v2.v2_dispatch import V2Response
 from storage.v2.v2_history import concerns, read_events

@@ -5,6 +5,8 @@ A limit of rows alone is not enough: 500 values of 10 kB took 40 ms, and a value
 
 from typing import Final
 
+SLICE_ROWS: Final = 500
+"""Small rows per slice of a long read or a compaction; about 0.5 ms."""
 ROW_BYTES: Final = 2048
 """A row counts as one more for each of this number of bytes."""
 

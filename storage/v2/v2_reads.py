@@ -14,8 +14,8 @@ from protocol.log_entries.v2_command import PATH_PARTS_MAX, V2Read, decode_v2_re
 from protocol.types import Index, Term
 from protocol.v2_errors import V2Error
 from storage.engine.engine_interface import Engine
-from storage.engine.slice_budget import SliceBudget, further_steps
-from storage.mvcc.reads.range_read import SLICE_ROWS, Slices
+from storage.engine.slice_budget import SLICE_ROWS, SliceBudget, further_steps
+from storage.mvcc.reads.range_read import Slices
 from storage.mvcc.record_format import KV
 from storage.v2.v2_dispatch import V2Commands, pack_v2_response
 from storage.v2.v2_json import error_json, file_json, read_pieces

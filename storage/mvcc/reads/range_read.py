@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import RangeRequest
-from storage.engine.slice_budget import SliceBudget, further_steps
+from storage.engine.slice_budget import SLICE_ROWS, SliceBudget, further_steps
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.record_format import (
     LOG_END,
@@ -40,8 +40,6 @@ from storage.mvcc.record_format import (
 from storage.mvcc.response_encoding import varint
 from storage.mvcc.unwritten_changes import Reader
 
-SLICE_ROWS: Final = 500
-"""Small rows per slice of a long read; about 0.5 ms."""
 PIECE_BYTES: Final = 1024 * 1024
 """Size of the pieces of large responses. To copy a whole response at once would delay other requests."""
 _LOG_COUNT_REVISIONS_MAX: Final = 2_000

@@ -10,9 +10,8 @@ from typing import Final
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import RangeRequest
-from storage.engine.slice_budget import SliceBudget
+from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
 from storage.mvcc.reads.range_read import (
-    SLICE_ROWS,
     Slices,
     View,
     check_revision,

@@ -31,10 +31,10 @@ from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
 from storage.cluster_state.hash_kv import compacted_changes, hash_before_compaction_slices, hash_slices
 from storage.cluster_state.lease_store import leases_from
 from storage.engine.duration_metrics import HASH, HASH_REVISION
-from storage.engine.slice_budget import SliceBudget
+from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import SLICE_ROWS, Slices, View, check_revision, range_slices, single_response
+from storage.mvcc.reads.range_read import Slices, View, check_revision, range_slices, single_response
 from storage.mvcc.reads.range_stream_page import page_slices
 from storage.mvcc.reads.status_response import StatusFields, status_body
 from storage.mvcc.record_format import ATTACHMENT, ATTACHMENT_END, KV, LEASE, LEASE_END, ROLE, ROLE_END, USER, USER_END

@@ -60,7 +60,7 @@ from protocol.types import ClusterId, Entry, EntryKind, Incarnation, Index, LogM
 from storage.engine.duration_metrics import APPLY, COMMIT, RANGE, RANGE_REFUSED
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.reads.range_read import SLICE_ROWS
+from storage.engine.slice_budget import SLICE_ROWS
 
 MEMBER = MemberId(0xA1)
 OTHER = MemberId(0xB2)

@@ -19,7 +19,8 @@ from protocol.message import Message
 from protocol.messages.applier_gateway import AnswerPiece, ReadsServed
 from protocol.protobuf.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
 from protocol.types import Incarnation
-from storage.mvcc.reads.range_read import PIECE_BYTES, SLICE_ROWS
+from storage.engine.slice_budget import SLICE_ROWS
+from storage.mvcc.reads.range_read import PIECE_BYTES
 from storage.mvcc.reads.status_response import StatusFields
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -14,7 +14,7 @@ from protocol.messages.v2_waits import BeginV2Wait
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, Millis
 from storage.cluster_state.history_hash import hash_check_slices, next_hash_check
-from storage.mvcc.reads.range_read import SLICE_ROWS
+from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, export_dir
