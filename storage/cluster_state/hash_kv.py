@@ -1,4 +1,4 @@
-"""HashKV: a hash of everything that a read at a revision can see, equal on all members.
+"""HashKV: a hash of everything that a read at a revision can see, equal on all members. Hash adds other tables.
 
 Implements docs/reference/etcd-semantics.md, rule 27: CRC-32C over the bucket's name, then each revision's key and
 KeyValue as etcd stores them.
@@ -18,11 +18,28 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
+from protocol.protobuf.rpc_pb2 import (
+    HashKVRequest,
+    HashRequest,
+    HashResponse,
+)
+from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
+from storage.engine.duration_metrics import HASH, HASH_REVISION
 from storage.engine.engine_interface import Engine
-from storage.engine.slice_budget import SliceBudget
+from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
+from storage.mvcc.reads.range_read import Slices, check_revision
 from storage.mvcc.record_format import (
+    ATTACHMENT,
+    ATTACHMENT_END,
+    LEASE,
+    LEASE_END,
     META,
+    ROLE,
+    ROLE_END,
     TOMBSTONE,
+    USER,
+    USER_END,
+    StoreState,
     key_value_bytes,
     log_key,
     old_key,
@@ -38,6 +55,14 @@ _BUCKET: Final = b"key"
 _REVISION_KEY: Final = Struct(">QcQ")
 _COMPACTED_CHANGES: Final = Struct(">qqIQ")
 _ZEROS_PER_SLICE: Final = 1 << 20
+_COMMON_TABLES: Final = (
+    (ATTACHMENT, ATTACHMENT_END),
+    (LEASE, LEASE_END),
+    (ROLE, ROLE_END),
+    (USER, USER_END),
+    (ALARM_PREFIX, ALARM_END),
+)
+"""What Hash covers besides the history."""
 
 
 class CompactedChanges(NamedTuple):
@@ -77,12 +102,50 @@ def hashed_bytes(record: bytes, main: int, sub: int, *, is_tombstone: bool) -> b
     return _REVISION_KEY.pack(main, b"_", sub) + key_value_bytes(record)
 
 
+def hash_kv_response_slices(engine: Engine, state: StoreState, request: HashKVRequest, header: bytes) -> Slices:
+    """Return the serialized HashKVResponse, in slices. No compaction can write while this runs."""
+    check_revision(request.revision, state.revision, state.compacted)
+    timings = engine.timings
+    began = timings.clock()
+    revision = request.revision if request.revision > 0 else state.revision
+    compacted = state.compacted
+    changes = compacted_changes(engine, compacted) if 0 < request.revision == compacted else None
+    if changes is None:
+        crc = yield from hash_slices(engine, revision, compacted, SLICE_ROWS)
+    else:
+        not_walked = state.cursor if state.finished < compacted else compacted + 1
+        crc = yield from _hash_before_compaction_slices(engine, changes, not_walked, SLICE_ROWS)
+        compacted = changes.previous
+    timings.note(HASH_REVISION, timings.clock() - began)
+    parts = [header]
+    for tag, value in ((b"\x10", crc), (b"\x18", compacted), (b"\x20", revision)):
+        if value:
+            parts.append(tag + varint(value))
+    return b"".join(parts)
+
+
+def hash_response_slices(engine: Engine, state: StoreState, _request: HashRequest, header: bytes) -> Slices:
+    """Hash all data that members have in common: history, pairs, leases, users, roles and alarms."""
+    timings = engine.timings
+    began = timings.clock()
+    crc = yield from hash_slices(engine, state.revision, state.compacted, SLICE_ROWS)
+    budget = SliceBudget(SLICE_ROWS)
+    for start, end in _COMMON_TABLES:
+        for key, value in engine.scan(start, end):
+            row = key + value
+            crc = int(google_crc32c.extend(crc, row))
+            if budget.is_spent_by(row):
+                yield None
+    timings.note(HASH, timings.clock() - began)
+    return header + HashResponse(hash=crc).SerializeToString()
+
+
 def hash_slices(engine: Engine, revision: int, compacted: int, rows: int) -> Generator[None, None, int]:
     """Return the hash at `revision`, in slices of `rows`. No compaction can write while this runs."""
     return _extend(engine, google_crc32c.value(_BUCKET), range(revision + 1), revision, compacted, rows)
 
 
-def hash_before_compaction_slices(
+def _hash_before_compaction_slices(
     engine: Engine, changes: CompactedChanges, not_walked: int, rows: int
 ) -> Generator[None, None, int]:
     """Return the hash that the compacted revision had before its compaction. No compaction can write while this runs.

@@ -7,7 +7,6 @@ Invariant: the first slice fixes the state that a job reads; `compaction_max` sa
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-import google_crc32c
 from google.protobuf.message import DecodeError
 
 from protocol.errors import ClientError, ErrorCode
@@ -19,7 +18,6 @@ from protocol.protobuf.rpc_pb2 import (
     DowngradeRequest,
     HashKVRequest,
     HashRequest,
-    HashResponse,
     LeaseLeasesResponse,
     LeaseStatus,
     RangeRequest,
@@ -27,30 +25,23 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import LeaseId
 from storage.auth.auth_dispatch import AUTH_READS, credentials, users_and_roles
-from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
-from storage.cluster_state.hash_kv import compacted_changes, hash_before_compaction_slices, hash_slices
+from storage.cluster_state.hash_kv import (
+    hash_kv_response_slices,
+    hash_response_slices,
+)
 from storage.cluster_state.lease_store import leases_from
-from storage.engine.duration_metrics import HASH, HASH_REVISION
-from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
+from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import Slices, View, check_revision, range_slices, single_response
+from storage.mvcc.reads.range_read import Slices, View, range_slices, single_response
 from storage.mvcc.reads.range_stream_page import page_slices
 from storage.mvcc.reads.status_response import StatusFields, status_body
-from storage.mvcc.record_format import ATTACHMENT, ATTACHMENT_END, KV, LEASE, LEASE_END, ROLE, ROLE_END, USER, USER_END
-from storage.mvcc.response_encoding import varint
+from storage.mvcc.record_format import KV
 from storage.mvcc.txns.txn_execution import read_only_slices
 from storage.v2.v2_reads import v2_response_slices
 
 _ANY_COMPACTION: Final = 1 << 62
 _NO_COMPACTION: Final = -1
-_COMMON_TABLES: Final = (
-    (ATTACHMENT, ATTACHMENT_END),
-    (LEASE, LEASE_END),
-    (ROLE, ROLE_END),
-    (USER, USER_END),
-    (ALARM_PREFIX, ALARM_END),
-)
 _SERIALIZABLE: Final = b"\x38\x01"
 _PERMISSIONS: Final = (
     ReadKind.PERMIT_ROOT,
@@ -191,9 +182,11 @@ def advance_read(job: ReadJob) -> Result | bytes | None:
 def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: Identity) -> tuple[Slices, int]:
     """Return the sliced form of a read and the highest revision to which the store can be compacted while it runs."""
     if kind == ReadKind.HASH:
-        return _hash(store, HashRequest.FromString(body), header), _NO_COMPACTION
+        return hash_response_slices(store.engine, store.state(), HashRequest.FromString(body), header), _NO_COMPACTION
     if kind == ReadKind.HASH_KV:
-        return _hash_kv(store, HashKVRequest.FromString(body), header), _NO_COMPACTION
+        return hash_kv_response_slices(
+            store.engine, store.state(), HashKVRequest.FromString(body), header
+        ), _NO_COMPACTION
     if kind == ReadKind.V2:
         return v2_response_slices(store, body), _NO_COMPACTION
     if kind == ReadKind.LEASES:
@@ -234,40 +227,3 @@ def _leases(store: MvccStore, header: bytes, identity: Identity) -> Slices:
     if len(body) > store.max_response_bytes:
         raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
     return header + body
-
-
-def _hash(store: MvccStore, _request: HashRequest, header: bytes) -> Slices:
-    """Hash all data that members have in common: history, pairs, leases, users, roles and alarms."""
-    timings = store.engine.timings
-    began = timings.clock()
-    crc = yield from hash_slices(store.engine, store.revision, store.compacted, SLICE_ROWS)
-    budget = SliceBudget(SLICE_ROWS)
-    for start, end in _COMMON_TABLES:
-        for key, value in store.engine.scan(start, end):
-            row = key + value
-            crc = int(google_crc32c.extend(crc, row))
-            if budget.is_spent_by(row):
-                yield None
-    timings.note(HASH, timings.clock() - began)
-    return header + HashResponse(hash=crc).SerializeToString()
-
-
-def _hash_kv(store: MvccStore, request: HashKVRequest, header: bytes) -> Slices:
-    check_revision(request.revision, store.revision, store.compacted)
-    timings = store.engine.timings
-    began = timings.clock()
-    revision = request.revision if request.revision > 0 else store.revision
-    compacted = store.compacted
-    changes = compacted_changes(store.engine, compacted) if 0 < request.revision == compacted else None
-    if changes is None:
-        crc = yield from hash_slices(store.engine, revision, compacted, SLICE_ROWS)
-    else:
-        not_walked = store.cursor if store.compacting else compacted + 1
-        crc = yield from hash_before_compaction_slices(store.engine, changes, not_walked, SLICE_ROWS)
-        compacted = changes.previous
-    timings.note(HASH_REVISION, timings.clock() - began)
-    parts = [header]
-    for tag, value in ((b"\x10", crc), (b"\x18", compacted), (b"\x20", revision)):
-        if value:
-            parts.append(tag + varint(value))
-    return b"".join(parts)
