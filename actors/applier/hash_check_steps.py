@@ -8,7 +8,7 @@ from collections.abc import Generator
 
 from actors.runtime.effects import Effect, Send
 from protocol.messages.maintenance import HashComputed, MemberHashLogged
-from storage.cluster_state.history_hash import HashCheck, hash_check_slices
+from storage.cluster_state.hash_check_crc import HashCheck, hash_check_slices
 from storage.mvcc.mvcc_store import MvccStore
 
 

@@ -36,8 +36,8 @@ from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks
 from storage.cluster_state.alarms_and_refusals import AlarmStore
 from storage.cluster_state.downgrade import DowngradeState
+from storage.cluster_state.hash_check_crc import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChanges
-from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine_interface import Engine
 from storage.mvcc.compaction import check_compaction

@@ -1,4 +1,4 @@
-"""Hashes a part of the store's history, so that members can compare their stores.
+"""The CRC of a periodic hash check: it covers a part of the history, so that members can compare their stores.
 
 A log entry names the part, with the revision and compacted revision at that entry. So all members hash the same,
 regardless of what they have applied or physically compacted since. As in HashKV, all versions above the compacted
