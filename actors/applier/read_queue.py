@@ -17,8 +17,8 @@ from protocol.types import Incarnation, Revision
 from storage.engine.duration_metrics import RANGE, RANGE_REFUSED
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import PIECE_BYTES
-from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, choose_begin_read, plain_key
+from storage.mvcc.reads.range_read import PIECE_BYTES, plain_key
+from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, choose_begin_read
 from storage.mvcc.reads.status_response import StatusFields
 
 JOBS_MAX: Final = 8

@@ -77,7 +77,7 @@ COMPILED_MODULES: Final = {
         "record_format response_encoding unwritten_changes"
     ),
     "storage/mvcc/txns": "compares_in_one_pass kubernetes_guarded_put txn_execution txn_compares",
-    "storage/mvcc/reads": "range_read range_stream_page read_dispatch",
+    "storage/mvcc/reads": "lease_list_response range_read range_stream_page read_dispatch",
     "storage/v2": "v2_dispatch v2_index v2_json v2_reads v2_node_lookup v2_record_format v2_writes",
     "storage/wal": "wal_format wal_writer_and_repair",
 }

@@ -44,6 +44,7 @@ PIECE_BYTES: Final = 1024 * 1024
 """Size of the pieces of large responses. To copy a whole response at once would delay other requests."""
 _LOG_COUNT_REVISIONS_MAX: Final = 2_000
 """Up to this many revisions back, a count scans the revisions since then; for older revisions it scans the range."""
+_SERIALIZABLE: Final = b"\x38\x01"
 _TOP_ROWS_SLACK: Final = 1_000
 
 Slices = Generator[bytes | None, None, bytes]
@@ -57,6 +58,14 @@ class View(NamedTuple):
     revision: int
     compacted: int
     max_response_bytes: int
+
+
+def check_range_shape(request: RangeRequest) -> None:
+    """Refuse a range without key or with an unknown order (etcd-semantics, rules 5 and 9)."""
+    if not request.key:
+        raise ClientError(ErrorCode.EMPTY_KEY)
+    if not (0 <= request.sort_order <= 2 and 0 <= request.sort_target <= 4):
+        raise ClientError(ErrorCode.INVALID_SORT_OPTION)
 
 
 def check_revision(wanted: int, current: int, compacted: int) -> None:
@@ -384,6 +393,23 @@ def _count_by_log(view: View, start: bytes, end: bytes | None, revision: int) ->
         if start <= key and (end is None or key < end):
             count += -1 if version.kind == PUT else 1
     return count
+
+
+def plain_key(body: bytes) -> bytes:
+    """Return the key of a RangeRequest for one key of at most 127 bytes without other options than `serializable`, else
+    b"".
+
+    This is the most frequent request. To parse it would cost as much as the read.
+    """
+    size = len(body)
+    if size < 3 or body[0] != 0x0A:
+        return b""
+    length = body[1]
+    if length > 127:
+        return b""
+    if size == length + 2:
+        return body[2:]
+    return body[2:-2] if size == length + 4 and body[-2:] == _SERIALIZABLE else b""
 
 
 def single_response(record: bytes | None, header: bytes) -> bytes:

@@ -18,22 +18,18 @@ from protocol.protobuf.rpc_pb2 import (
     DowngradeRequest,
     HashKVRequest,
     HashRequest,
-    LeaseLeasesResponse,
-    LeaseStatus,
     RangeRequest,
     TxnRequest,
 )
-from protocol.types import LeaseId
 from storage.auth.auth_dispatch import AUTH_READS, credentials, users_and_roles
 from storage.cluster_state.hash_kv import (
     hash_kv_response_slices,
     hash_response_slices,
 )
-from storage.cluster_state.lease_store import leases_from
-from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import Slices, View, range_slices, single_response
+from storage.mvcc.reads.lease_list_response import lease_list_slices
+from storage.mvcc.reads.range_read import Slices, View, plain_key, range_slices, single_response
 from storage.mvcc.reads.range_stream_page import page_slices
 from storage.mvcc.reads.status_response import StatusFields, status_body
 from storage.mvcc.record_format import KV
@@ -42,7 +38,6 @@ from storage.v2.v2_reads import v2_response_slices
 
 _ANY_COMPACTION: Final = 1 << 62
 _NO_COMPACTION: Final = -1
-_SERIALIZABLE: Final = b"\x38\x01"
 _PERMISSIONS: Final = (
     ReadKind.PERMIT_ROOT,
     ReadKind.PERMIT_RANGE,
@@ -149,23 +144,6 @@ def _no_slices() -> Slices:
     return b""
 
 
-def plain_key(body: bytes) -> bytes:
-    """Return the key of a RangeRequest for one key of at most 127 bytes without other options than `serializable`, else
-    b"".
-
-    This is the most frequent request. To parse it would cost as much as the read.
-    """
-    size = len(body)
-    if size < 3 or body[0] != 0x0A:
-        return b""
-    length = body[1]
-    if length > 127:
-        return b""
-    if size == length + 2:
-        return body[2:]
-    return body[2:-2] if size == length + 4 and body[-2:] == _SERIALIZABLE else b""
-
-
 def advance_read(job: ReadJob) -> Result | bytes | None:
     """Run one more slice; return the next piece of a large response, or the result after the last slice.
 
@@ -190,7 +168,7 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
     if kind == ReadKind.V2:
         return v2_response_slices(store, body), _NO_COMPACTION
     if kind == ReadKind.LEASES:
-        return _leases(store, header, identity), _ANY_COMPACTION
+        return lease_list_slices(store, header, identity), _ANY_COMPACTION
     view = View(store.engine, store.keys, store.revision, store.compacted, store.max_response_bytes)
     if kind == ReadKind.RANGE:
         request = RangeRequest.FromString(body)
@@ -204,26 +182,3 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
         txn = TxnRequest.FromString(body)
         return read_only_slices(txn, view, header), store.compacted
     raise ClientError(ErrorCode.UNIMPLEMENTED)
-
-
-def _leases(store: MvccStore, header: bytes, identity: Identity) -> Slices:
-    """List all leases, on the leader in the order of their expiry, elsewhere by id.
-
-    With authentication, the user must be able to read all keys attached to them.
-    """
-    found: list[LeaseId] = []
-    after = b""
-    while True:
-        slice_, after = leases_from(store.engine, after, SLICE_ROWS)
-        found += [lease for lease, _ in slice_]
-        if store.auth.enabled:
-            for lease, _ in slice_:
-                store.permissions.require_read_attached(identity, store.engine, lease)
-        if not after:
-            break
-        yield None
-    found.sort(key=store.leases.order)
-    body = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease) for lease in found]).SerializeToString()
-    if len(body) > store.max_response_bytes:
-        raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-    return header + body

@@ -13,7 +13,7 @@ from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeReque
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
-from storage.mvcc.reads.range_read import Slices, View, check_revision_in_txn, range_slices
+from storage.mvcc.reads.range_read import Slices, View, check_range_shape, check_revision_in_txn, range_slices
 from storage.mvcc.response_encoding import inner_header_bytes, varint
 from storage.mvcc.txns.txn_compares import SCANNED_PAIRS_MIN, Compares
 from storage.mvcc.unwritten_changes import Reader
@@ -110,14 +110,6 @@ def _check_ranges(path: TxnPath, store: StoreView) -> None:
             _check_ranges(nested, store)
         elif operation.WhichOneof("request") == "request_range":
             check_revision_in_txn(operation.request_range.revision, store.revision, store.compacted)
-
-
-def check_range_shape(request: RangeRequest) -> None:
-    """Refuse a range without key or with an unknown order (etcd-semantics, rules 5 and 9)."""
-    if not request.key:
-        raise ClientError(ErrorCode.EMPTY_KEY)
-    if not (0 <= request.sort_order <= 2 and 0 <= request.sort_target <= 4):
-        raise ClientError(ErrorCode.INVALID_SORT_OPTION)
 
 
 class TxnRun:
