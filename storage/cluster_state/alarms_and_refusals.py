@@ -1,4 +1,4 @@
-"""Alarms of members, and the commands that they refuse.
+"""Alarms of members, and the commands and reads that they refuse.
 
 Implements docs/reference/etcd-semantics.md, rules 52 to 55. Log entries raise and clear alarms, so all members refuse
 the same commands. The gateway decides when to raise one.
@@ -8,8 +8,8 @@ Invariant: the stored rows and `raised` are equal between entries.
 from typing import Final
 
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind
-from protocol.protobuf.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
+from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.protobuf.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType, TxnRequest
 from protocol.types import MemberId
 from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import META
@@ -31,6 +31,8 @@ _CORRUPT: Final = (
     CommandKind.LEASE_REVOKE,
     CommandKind.V2,
 )
+READS_REFUSED_IF_CORRUPT: Final = (ReadKind.RANGE, ReadKind.TXN, ReadKind.RANGE_PAGE, ReadKind.V2)
+"""The reads that return pairs. Only the member that has the alarm refuses them."""
 
 
 class AlarmStore:
@@ -92,6 +94,15 @@ class AlarmStore:
     def _sort(self) -> None:
         self.raised = dict.fromkeys(sorted(self.raised))
         self.change_count += 1
+
+
+def has_put(request: TxnRequest) -> bool:
+    """Return whether any branch of a txn contains a put, so that a NOSPACE alarm refuses the txn."""
+    for operation in (*request.success, *request.failure):
+        name = operation.WhichOneof("request")
+        if name == "request_put" or (name == "request_txn" and has_put(operation.request_txn)):
+            return True
+    return False
 
 
 def alarm_name(kind: int) -> str:

@@ -34,7 +34,7 @@ from protocol.types import ClusterId, Index, MemberId, Revision, Term
 from storage.auth.auth_dispatch import AUTH_COMMANDS
 from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks
-from storage.cluster_state.alarms_and_refusals import AlarmStore
+from storage.cluster_state.alarms_and_refusals import AlarmStore, has_put
 from storage.cluster_state.downgrade import DowngradeState
 from storage.cluster_state.hash_check_crc import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChanges
@@ -46,7 +46,7 @@ from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, chec
 from storage.mvcc.record_format import StoreState
 from storage.mvcc.response_encoding import header_frame, header_prefix, term_field, value_and_lease_fields, varint
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put, guarded_put_response
-from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose, has_put
+from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose
 from storage.v2.v2_dispatch import V2Commands
 
 Result = tuple[int, bytes]

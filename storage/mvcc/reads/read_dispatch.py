@@ -22,6 +22,7 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from storage.auth.auth_dispatch import AUTH_READS, credentials, users_and_roles
+from storage.cluster_state.alarms_and_refusals import READS_REFUSED_IF_CORRUPT
 from storage.cluster_state.hash_kv import (
     hash_kv_response_slices,
     hash_response_slices,
@@ -127,7 +128,7 @@ def begin_corrupt_store_read(
 ) -> Result | ReadJob:
     """Serve a read of a store with a CORRUPT alarm: refuse to return its pairs."""
     asked = decode_with_identity(body).kind if kind == ReadKind.AS_USER else kind
-    if asked in (ReadKind.RANGE, ReadKind.TXN, ReadKind.RANGE_PAGE, ReadKind.V2):
+    if asked in READS_REFUSED_IF_CORRUPT:
         return int(ErrorCode.CORRUPT), b""
     return choose_begin_read(store, is_corrupt=False)(store, kind, body, header, status)
 

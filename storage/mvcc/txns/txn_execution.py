@@ -60,15 +60,6 @@ def _choose(request: TxnRequest, compares: Compares) -> TxnPath:
     return TxnPath(succeeded, operations, nested)
 
 
-def has_put(request: TxnRequest) -> bool:
-    """Return whether any branch contains a put."""
-    for operation in (*request.success, *request.failure):
-        name = operation.WhichOneof("request")
-        if name == "request_put" or (name == "request_txn" and has_put(operation.request_txn)):
-            return True
-    return False
-
-
 def check_path(path: TxnPath, writer: KeyWriter, store: StoreView) -> None:
     """Refuse the txn unless all chosen operations can be done (etcd-semantics, rule 23).
 
