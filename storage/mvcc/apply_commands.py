@@ -6,7 +6,7 @@ responses (`encode`).
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -40,7 +40,7 @@ from storage.cluster_state.hash_check_crc import LAST_HASH_CHECK_KEY, HashCheck,
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChanges
 from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine_interface import Engine
-from storage.mvcc.compaction import check_compaction
+from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
@@ -65,15 +65,6 @@ _PENDING: Final = (int(ErrorCode.PENDING), _NO_BODY)
 
 def _refuse(code: ErrorCode, _body: bytes, _encode: bool) -> Result:
     raise ClientError(code)
-
-
-class PendingPhysicalCompaction(NamedTuple):
-    """A Compact with `physical` set, to be answered when all space up to `revision` is freed."""
-
-    revision: Revision
-    origin: Origin
-    position: int
-    body: bytes
 
 
 class CommandHandlers:

@@ -11,12 +11,23 @@ Results of reads and HashKV do not depend on the progress of the walk.
 from typing import NamedTuple
 
 from protocol.errors import ClientError, ErrorCode
+from protocol.log_entries.command_batch import Origin
+from protocol.types import Revision
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
 from storage.engine.engine_interface import Engine
 from storage.engine.slice_budget import row_cost
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.record_format import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.v2.v2_compaction import delete_events
+
+
+class PendingPhysicalCompaction(NamedTuple):
+    """A Compact with `physical` set, to be answered when all space up to `revision` is freed."""
+
+    revision: Revision
+    origin: Origin
+    position: int
+    body: bytes
 
 
 class CompactionSlice(NamedTuple):

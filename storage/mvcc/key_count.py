@@ -17,7 +17,18 @@ from typing import Final
 import msgpack
 
 from protocol.errors import Corruption
-from storage.mvcc.record_format import COUNTS_KEY, KV, KV_END, kv_bounds
+from storage.mvcc.record_format import (
+    COUNTS_END,
+    COUNTS_KEY,
+    KV,
+    KV_END,
+    LOG_END,
+    PUT,
+    kv_bounds,
+    log_key,
+    record_key,
+    trailer,
+)
 from storage.mvcc.unwritten_changes import Reader
 
 BLOCK_KEYS_MAX: Final = 1024
@@ -199,6 +210,21 @@ class KeyCount:
             sections.append(_Section(sum(part), is_saved=True))
         self._section_starts[index : index + 1] = boundaries[::size]
         self._sections[index : index + 1] = sections
+
+    def restore(self, reader: Reader) -> int:
+        """Read the saved key counts and update them from the log, or count all keys. Return the saved revision."""
+        if reader.get(COUNTS_KEY) is None:
+            self.rebuild(reader)
+            return 0
+        revision = self.load(reader.scan(COUNTS_KEY, COUNTS_END))
+        for _, record in reader.scan(log_key(revision + 1, 0), LOG_END):
+            version = trailer(record)
+            if version.kind != PUT:
+                self.discard(record_key(record))
+            elif not version.previous_main:
+                self.add(record_key(record))
+        self.split_large_blocks(reader)
+        return revision
 
     def load(self, rows: Iterable[tuple[bytes, bytes]]) -> int:
         """Load the saved rows, in the order of their keys. There must be some. Return their revision."""

@@ -17,23 +17,16 @@ from storage.cluster_state.batch_deduplication import AppliedBatches
 from storage.cluster_state.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
 from storage.engine.duration_metrics import COMPACTION_MS, COMPACTION_PAUSE_MS
 from storage.engine.engine_interface import Engine
-from storage.mvcc.apply_commands import CommandHandlers, PendingPhysicalCompaction, Result
-from storage.mvcc.compaction import compaction_slice
+from storage.mvcc.apply_commands import CommandHandlers, Result
+from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.key_writer import PENDING_BYTES_MAX, KeyWriter
 from storage.mvcc.record_format import (
-    COUNTS_END,
-    COUNTS_KEY,
-    LOG_END,
-    PUT,
     STATE_KEY,
     WINDOW_END,
     WINDOW_PREFIX,
     StoreState,
-    log_key,
     pack_state,
-    record_key,
-    trailer,
     unpack_state,
 )
 from storage.mvcc.undo_unfinished_entries import EarlyWrites, undo_unfinished_entry
@@ -73,7 +66,7 @@ class MvccStore(CommandHandlers):
         self._windows = AppliedBatches()
         for key, data in engine.scan(WINDOW_PREFIX, WINDOW_END):
             self._windows.load(key, data)
-        self._counts_revision = self._load_counts()
+        self._counts_revision = writer.keys.restore(engine)
         self._to_skip = rows_to_skip(engine)
 
     @property
@@ -249,22 +242,6 @@ class MvccStore(CommandHandlers):
     def _rows_of_counts(self) -> dict[bytes, bytes | None]:
         self._counts_revision = self.revision
         return self._writer.keys.rows_to_save(self.revision)
-
-    def _load_counts(self) -> int:
-        """Read the saved key counts and update them from the log, or count all keys."""
-        keys = self._writer.keys
-        if self.engine.get(COUNTS_KEY) is None:
-            keys.rebuild(self.engine)
-            return 0
-        revision = keys.load(self.engine.scan(COUNTS_KEY, COUNTS_END))
-        for _, record in self.engine.scan(log_key(revision + 1, 0), LOG_END):
-            version = trailer(record)
-            if version.kind != PUT:
-                keys.discard(record_key(record))
-            elif not version.previous_main:
-                keys.add(record_key(record))
-        keys.split_large_blocks(self.engine)
-        return revision
 
     def check_invariants(self) -> None:
         """Assert the invariants that hold between entries."""

@@ -18,7 +18,7 @@ from protocol.types import Index, Millis
 from storage.cluster_state import batch_deduplication
 from storage.cluster_state.batch_deduplication import AppliedBatches
 from storage.mvcc import mvcc_store
-from storage.mvcc.apply_commands import PendingPhysicalCompaction
+from storage.mvcc.compaction import PendingPhysicalCompaction
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads import range_read
 from storage.mvcc.record_format import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
