@@ -13,11 +13,6 @@ from protocol.errors import Corruption
 
 ROOT: Final = "root"
 """Name of the user that must exist, and of the role that has all permissions."""
-V2_GUEST: Final = "v2-guest"
-"""The role of requests to the v2 API without credentials, where it is called `guest`.
-
-Here it has another name: a role `guest` for users of v3 must not give its rights to everybody.
-"""
 FIRST_AUTH_REVISION: Final = 1
 
 

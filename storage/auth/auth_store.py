@@ -14,7 +14,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from protocol.errors import ClientError, Corruption, ErrorCode
-from protocol.log_entries.caller_identity import FIRST_AUTH_REVISION, ROOT, V2_GUEST, TokenAssignment
+from protocol.log_entries.caller_identity import FIRST_AUTH_REVISION, ROOT, TokenAssignment
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission, Role, User, UserAddOptions
 from protocol.types import Index
@@ -82,10 +82,9 @@ class AuthStore:
         """Return the ranges that a user can read and write. Roles that no longer exist grant nothing."""
         return self._grants.get(user) or self._find_grants(user, self.users[user].roles)
 
-    @property
-    def guest_grants(self) -> Grants:
-        """The ranges that requests of the v2 API can read and write without credentials."""
-        return self._grants.get("") or self._find_grants("", (V2_GUEST,))
+    def grants_without_user(self, role: str) -> Grants:
+        """Return the ranges that requests without credentials can read and write. `role` must always be the same."""
+        return self._grants.get("") or self._find_grants("", (role,))
 
     def _find_grants(self, user: str, roles: Iterable[str]) -> Grants:
         read: list[KeyRange] = []

@@ -4,6 +4,8 @@ A request needs the rights that etcd asks for: on its path, and with `recursive`
 belong to v3 as well, so it also needs v3's rights on every other key that it reads or changes.
 """
 
+from typing import Final
+
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import ROOT, Identity
 from protocol.log_entries.v2_command import V2Action, V2Command, V2Read
@@ -13,6 +15,12 @@ from storage.mvcc.record_format import request_bounds
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_node_lookup import find_node
 from storage.v2.v2_record_format import range_below
+
+V2_GUEST: Final = "v2-guest"
+"""The role of requests to the v2 API without credentials, where it is called `guest`.
+
+Here it has another name: a role `guest` for users of v3 must not give its rights to everybody.
+"""
 
 
 def check_v2_command(auth_store: AuthStore, identity: Identity, command: V2Command, reader: Reader) -> None:
@@ -56,7 +64,9 @@ def _limits(auth_store: AuthStore, identity: Identity) -> Grants | None:
     """
     if auth_store.has_role(identity.user, ROOT):
         return None
-    return auth_store.grants_of(identity.user) if identity.user in auth_store.users else auth_store.guest_grants
+    if identity.user in auth_store.users:
+        return auth_store.grants_of(identity.user)
+    return auth_store.grants_without_user(V2_GUEST)
 
 
 def _changes_nodes_below(command: V2Command, reader: Reader) -> bool:

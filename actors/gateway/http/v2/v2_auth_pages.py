@@ -13,9 +13,10 @@ from starlette.responses import Response
 from actors.gateway.http.v2.v2_page_helpers import Accounts, PageError, PageRequest, invalid_json, json_page, not_found
 from actors.gateway.http.v2.v2_role_patterns import Patterns, changes, patterns_of, show_role, translated
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import ROOT, V2_GUEST
+from protocol.log_entries.caller_identity import ROOT
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission
+from storage.auth.v2_permissions import V2_GUEST
 
 _AUTH = "/etcdserverpb.Auth/"
 

@@ -7,9 +7,10 @@ empty; patterns do not have it.
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from protocol.log_entries.caller_identity import ROOT, V2_GUEST
+from protocol.log_entries.caller_identity import ROOT
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission
+from storage.auth.v2_permissions import V2_GUEST
 from storage.key_range_index import prefix_end
 
 _GUEST: Final = "guest"
