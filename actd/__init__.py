@@ -31,9 +31,9 @@ from actd.results import (
     TxnResult,
     WatchEvent,
 )
+from actd.streams.prefix_cache import AsyncCache, Cache
 from actd.streams.range_stream_iterators import AsyncRangeStream, RangeStream
-from actd.streams.watch_asyncio_wrappers import AsyncCache, AsyncWatch
-from actd.streams.watch_blocking_wrappers import Cache, Watch
+from actd.streams.watch_iterators import AsyncWatch, Watch
 from actd.txn import Delete, Get, Nested, Put, create_revision, lease, mod_revision, value, version
 
 __all__ = [

@@ -37,11 +37,12 @@ from actd.results import (
     StatusResult,
     TxnResult,
 )
+from actd.streams.prefix_cache import AsyncCache
 from actd.streams.range_stream_iterators import AsyncRangeStream
 from actd.streams.range_stream_resume import RangeQueue
 from actd.streams.snapshot_download import SNAPSHOT_TIMEOUT_S, AsyncSnapshotReader, SnapshotFile, SnapshotQueue
-from actd.streams.watch_asyncio_wrappers import AsyncCache, AsyncWatch
 from actd.streams.watch_events_and_resume import Filter, WatchQueue, prefix_range
+from actd.streams.watch_iterators import AsyncWatch
 from actd.txn import Txn
 from actd.users_and_roles import AsyncAuth
 

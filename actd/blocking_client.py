@@ -40,11 +40,12 @@ from actd.results import (
     StatusResult,
     TxnResult,
 )
+from actd.streams.prefix_cache import Cache
 from actd.streams.range_stream_iterators import RangeStream
 from actd.streams.range_stream_resume import RangeQueue
 from actd.streams.snapshot_download import SNAPSHOT_TIMEOUT_S, SnapshotFile, SnapshotQueue, SnapshotReader
-from actd.streams.watch_blocking_wrappers import Cache, Watch
 from actd.streams.watch_events_and_resume import Filter, WatchQueue, prefix_range
+from actd.streams.watch_iterators import Watch
 from actd.txn import Txn
 from actd.users_and_roles import Auth
 

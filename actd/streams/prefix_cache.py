@@ -1,19 +1,24 @@
-"""A local copy of all keys with a prefix, kept up to date by a watch. No IO.
+"""A local copy of all keys with a prefix, kept up to date by a watch: `Cache` and `AsyncCache`.
 
 Lists the prefix at one revision and watches from the next one. Lists again if the watch falls behind a compaction.
 
 Invariants: `pairs` is the state of the prefix at `revision`. `revision` never decreases.
 """
 
-from collections.abc import Callable, Sequence
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
 
 from actd import calls
-from actd.calls import Key
+from actd.calls import Key, as_bytes
 from actd.connection.connection_state import Session
-from actd.errors import ActdError, WatchCompacted
+from actd.errors import ActdError, CallTimedOut, ClientClosed, WatchCompacted
 from actd.results import KeyValue, RangeResult
+from actd.streams.stream_readers import Runner
 from actd.streams.watch_events_and_resume import WATCH_METHOD, WatchQueue, prefix_range
 from protocol.errors import ErrorCode
 
@@ -136,3 +141,178 @@ class CacheState:
         if not again and error is not None:
             self._fail(error)
         return again
+
+
+class Cache:
+    """A local copy of the keys with a prefix, at `revision`. A watch keeps it up to date; reads never wait."""
+
+    def __init__(self, runner: Runner, prefix: Key, start_timeout_s: float) -> None:
+        """Return once the prefix is listed.
+
+        Raises:
+            CallTimedOut: the listing took longer than `start_timeout_s`.
+        """
+        self._runner = runner
+        self._changed = threading.Condition()
+        self._state = CacheState(prefix, time.monotonic, self._changed, self._changed.notify_all)
+        self._closed = False
+        runner.run_soon(self._state.start)
+        if not self._wait(lambda: self._state.revision > 0, start_timeout_s):
+            self.close()
+            raise CallTimedOut("the prefix was not listed in time", retryable=True)
+
+    def _wait(self, condition: Callable[[], bool], timeout_s: float | None) -> bool:
+        state = self._state
+        with self._changed:
+            self._changed.wait_for(lambda: condition() or state.error is not None or self._closed, timeout_s)
+            if condition():
+                return True
+            if state.error is not None:
+                raise state.error
+            if self._closed:
+                raise ClientClosed("the cache is closed")
+            return False
+
+    @property
+    def revision(self) -> int:
+        """The revision of the pairs."""
+        with self._changed:
+            return self._state.revision
+
+    def wait_for(self, revision: int, timeout_s: float | None = None) -> bool:
+        """Wait until the cache shows `revision` or a later one. Return False after `timeout_s`."""
+        return self._wait(lambda: self._state.revision >= revision, timeout_s)
+
+    def get(self, key: Key) -> KeyValue | None:
+        """Return the pair of `key`, or None."""
+        with self._changed:
+            return self._state.pairs.get(as_bytes(key))
+
+    def __getitem__(self, key: Key) -> KeyValue:
+        with self._changed:
+            return self._state.pairs[as_bytes(key)]
+
+    def __contains__(self, key: Key) -> bool:
+        return self.get(key) is not None
+
+    def __len__(self) -> int:
+        with self._changed:
+            return len(self._state.pairs)
+
+    def snapshot(self) -> dict[bytes, KeyValue]:
+        """Return all pairs, at one revision and in key order."""
+        with self._changed:
+            return dict(sorted(self._state.pairs.items()))
+
+    def snapshots(self) -> Iterator[dict[bytes, KeyValue]]:
+        """Yield `snapshot()` now and after each change, until `close`.
+
+        Changes that arrive while the caller processes a snapshot are all in the next one.
+        """
+        seen = 0
+        while self._wait_for_change(seen):
+            with self._changed:
+                seen, pairs = self._state.changes, self.snapshot()
+            yield pairs
+
+    def _wait_for_change(self, seen: int) -> bool:
+        """Wait until there were more than `seen` changes. Return False after `close`."""
+        try:
+            return self._wait(lambda: self._state.changes > seen, None)
+        except ClientClosed:
+            if self._closed:
+                return False
+            raise
+
+    def close(self) -> None:
+        """Stop the updates."""
+        with self._changed:
+            self._closed = True
+            self._changed.notify_all()
+        self._runner.run_soon(self._state.close)
+
+    def __enter__(self) -> "Cache":
+        return self
+
+    def __exit__(self, *_exc: object) -> None:
+        self.close()
+
+
+class AsyncCache:
+    """A local copy of the keys with a prefix; see `Cache`. `async with` waits until the prefix is listed."""
+
+    def __init__(self, runner: Runner, prefix: Key) -> None:
+        self._runner = runner
+        self._changed = asyncio.Event()
+        self._closed = False
+        self._state = CacheState(prefix, time.monotonic, contextlib.nullcontext(), self._changed.set)
+        runner.run_soon(self._state.start)
+
+    async def wait_for(self, revision: int = 1) -> None:
+        """Wait until the cache shows `revision` or a later one. By default, wait for the first listing.
+
+        Raises:
+            ActdError: the cache is no longer updated.
+        """
+        await self._wait(lambda: self._state.revision >= revision)
+
+    async def _wait(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            if self._state.error is not None:
+                raise self._state.error
+            if self._closed:
+                raise ClientClosed("the cache is closed")
+            self._changed.clear()
+            await self._changed.wait()
+
+    @property
+    def revision(self) -> int:
+        """The revision of the pairs."""
+        return self._state.revision
+
+    def get(self, key: Key) -> KeyValue | None:
+        """Return the pair of `key`, or None."""
+        return self._state.pairs.get(as_bytes(key))
+
+    def __getitem__(self, key: Key) -> KeyValue:
+        return self._state.pairs[as_bytes(key)]
+
+    def __contains__(self, key: Key) -> bool:
+        return as_bytes(key) in self._state.pairs
+
+    def __len__(self) -> int:
+        return len(self._state.pairs)
+
+    def snapshot(self) -> dict[bytes, KeyValue]:
+        """Return all pairs, at one revision and in key order."""
+        return dict(sorted(self._state.pairs.items()))
+
+    async def snapshots(self) -> AsyncIterator[dict[bytes, KeyValue]]:
+        """Yield `snapshot()` now and after each change; see `Cache.snapshots`."""
+        seen = 0
+        while await self._wait_for_change(seen):
+            seen = self._state.changes
+            yield self.snapshot()
+
+    async def _wait_for_change(self, seen: int) -> bool:
+        """Wait until there were more than `seen` changes. Return False after `aclose`."""
+        try:
+            await self._wait(lambda: self._state.changes > seen)
+        except ClientClosed:
+            if self._closed:
+                return False
+            raise
+        return True
+
+    async def aclose(self) -> None:
+        """Stop the updates."""
+        self._closed = True
+        self._changed.set()
+        self._runner.run_soon(self._state.close)
+
+    async def __aenter__(self) -> "AsyncCache":
+        await self.wait_for()
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        await self.aclose()
