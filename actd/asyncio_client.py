@@ -15,11 +15,13 @@ from typing import Any, TypeVar
 from actd import calls
 from actd.blocking_client import DEFAULT_TIMEOUT_S
 from actd.calls import Call, DowngradeAction, Key
+from actd.calls.call import prefix_range
 from actd.connection.connection_state import Session
 from actd.connection.dealer_socket import DealerSocket
+from actd.connection.endpoint_failover import endpoint_filter
 from actd.connection.initial_endpoints import initial_endpoints
 from actd.connection.login import Login
-from actd.curve_keys import CurveKeys, endpoint_filter
+from actd.curve_keys import CurveKeys
 from actd.errors import ActdError, ClientClosed
 from actd.leases import AsyncLease
 from actd.results import (
@@ -41,7 +43,7 @@ from actd.streams.prefix_cache import AsyncCache
 from actd.streams.range_stream_iterators import AsyncRangeStream
 from actd.streams.range_stream_resume import RangeQueue
 from actd.streams.snapshot_download import SNAPSHOT_TIMEOUT_S, AsyncSnapshotReader, SnapshotFile, SnapshotQueue
-from actd.streams.watch_events_and_resume import Filter, WatchQueue, prefix_range
+from actd.streams.watch_events_and_resume import Filter, WatchQueue
 from actd.streams.watch_iterators import AsyncWatch
 from actd.txn import Txn
 from actd.users_and_roles import AsyncAuth

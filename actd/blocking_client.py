@@ -18,11 +18,13 @@ from typing import Any, Final, TypeVar
 
 from actd import calls
 from actd.calls import Call, DowngradeAction, Key
+from actd.calls.call import prefix_range
 from actd.connection.connection_state import Session
 from actd.connection.dealer_socket import DealerSocket, SocketPoller
+from actd.connection.endpoint_failover import endpoint_filter
 from actd.connection.initial_endpoints import initial_endpoints
 from actd.connection.login import Login
-from actd.curve_keys import CurveKeys, endpoint_filter
+from actd.curve_keys import CurveKeys
 from actd.errors import ActdError, ClientClosed
 from actd.leases import Lease
 from actd.results import (
@@ -44,7 +46,7 @@ from actd.streams.prefix_cache import Cache
 from actd.streams.range_stream_iterators import RangeStream
 from actd.streams.range_stream_resume import RangeQueue
 from actd.streams.snapshot_download import SNAPSHOT_TIMEOUT_S, SnapshotFile, SnapshotQueue, SnapshotReader
-from actd.streams.watch_events_and_resume import Filter, WatchQueue, prefix_range
+from actd.streams.watch_events_and_resume import Filter, WatchQueue
 from actd.streams.watch_iterators import Watch
 from actd.txn import Txn
 from actd.users_and_roles import Auth

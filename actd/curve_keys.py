@@ -3,7 +3,7 @@
 `Client(endpoints, curve=CurveKeys.load("alice.key_secret", "n1.key"))`
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
@@ -66,22 +66,3 @@ class CurveKeys:
         if isinstance(self.servers, bytes):
             return self.servers
         return self.servers[endpoint]
-
-
-def endpoint_filter(
-    curve: CurveKeys | None, endpoints: Iterable[str], *, discover: bool = True
-) -> Callable[[str], bool]:
-    """Return a function that tells whether to use an endpoint that a server has named: there must be a key for it.
-
-    Without `discover` none is used.
-
-    Raises:
-        ValueError: there is no key for one of `endpoints`.
-    """
-    has_key: Callable[[str], bool] = bool
-    if curve is not None and not isinstance(curve.servers, bytes):
-        has_key = curve.servers.__contains__
-        missing = [endpoint for endpoint in endpoints if not has_key(endpoint)]
-        if missing:
-            raise ValueError(f"there is no CURVE key for {', '.join(missing)}")
-    return has_key if discover else lambda _endpoint: False

@@ -29,6 +29,12 @@ def prefix_end(prefix: bytes) -> bytes:
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else FROM_KEY
 
 
+def prefix_range(prefix: Key) -> tuple[bytes, bytes]:
+    """Return the key and the range end that select all keys with this prefix."""
+    first = as_bytes(prefix)
+    return first or FROM_KEY, prefix_end(first)
+
+
 def revision_of(fields: dict[str, Any]) -> int:
     """Return the revision in the header of a decoded response."""
     header: dict[str, int] = fields.get("header", {})

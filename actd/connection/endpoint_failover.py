@@ -6,6 +6,7 @@ The next one is the next in the list: first the endpoints that the user gave, th
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from actd.curve_keys import CurveKeys
 from actd.errors import ActdError
 from protocol.errors import ErrorCode
 
@@ -32,6 +33,25 @@ IDLE_SILENCE_S: Final = 60.0
 """Time without calls after which a hello precedes the next call: the server may have dropped the connection's state."""
 DRAIN_TIMEOUT_S: Final = 1.0
 """Time for answers to open calls from an endpoint that accepts no more calls."""
+
+
+def endpoint_filter(
+    curve: CurveKeys | None, endpoints: Iterable[str], *, discover: bool = True
+) -> Callable[[str], bool]:
+    """Return a function that tells whether to use an endpoint that a server has named: there must be a key for it.
+
+    Without `discover` none is used.
+
+    Raises:
+        ValueError: there is no key for one of `endpoints`.
+    """
+    has_key: Callable[[str], bool] = bool
+    if curve is not None and not isinstance(curve.servers, bytes):
+        has_key = curve.servers.__contains__
+        missing = [endpoint for endpoint in endpoints if not has_key(endpoint)]
+        if missing:
+            raise ValueError(f"there is no CURVE key for {', '.join(missing)}")
+    return has_key if discover else lambda _endpoint: False
 
 
 class Endpoints:

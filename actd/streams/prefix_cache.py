@@ -15,11 +15,12 @@ from typing import Final
 
 from actd import calls
 from actd.calls import Key, as_bytes
+from actd.calls.call import prefix_range
 from actd.connection.connection_state import Session
 from actd.errors import ActdError, CallTimedOut, ClientClosed, WatchCompacted
 from actd.results import KeyValue, RangeResult
 from actd.streams.stream_readers import Runner
-from actd.streams.watch_events_and_resume import WATCH_METHOD, WatchQueue, prefix_range
+from actd.streams.watch_events_and_resume import WATCH_METHOD, WatchQueue
 from protocol.errors import ErrorCode
 
 PAGE_KEYS: Final = 1000

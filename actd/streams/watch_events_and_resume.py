@@ -6,7 +6,7 @@ first revision that was not received completely. No event follows an error.
 
 from typing import Any, Final, Literal
 
-from actd.calls import FROM_KEY, Key, as_bytes, prefix_end, protobuf
+from actd.calls import Key, as_bytes, protobuf
 from actd.errors import RequestRefused, WatchCompacted
 from actd.results import KeyValue, WatchEvent
 from actd.streams.received_queue import ReceiveQueue
@@ -14,12 +14,6 @@ from actd.streams.received_queue import ReceiveQueue
 WATCH_METHOD: Final = 102
 FILTERS: Final = {"put": 0, "delete": 1}
 Filter = Literal["put", "delete"]
-
-
-def prefix_range(prefix: Key) -> tuple[bytes, bytes]:
-    """Return the key and the range end that select all keys with this prefix."""
-    first = as_bytes(prefix)
-    return first or FROM_KEY, prefix_end(first)
 
 
 class WatchQueue(ReceiveQueue[WatchEvent]):
