@@ -36,7 +36,7 @@ def build_app(settings: DashboardSettings, views: Sequence[View] = VIEWS) -> Sta
         app.state.settings = settings
         app.state.logins = Logins(settings.connect)
         app.state.health = HealthHistory(settings.ca_file)
-        collecting = asyncio.create_task(app.state.health.run(app.state.logins.find("").client))
+        collecting = asyncio.create_task(app.state.health.run(app.state.logins.find("").clients.current))
         app.state.demo_controls = DemoControls(settings.controls_fd)
         yield
         collecting.cancel()

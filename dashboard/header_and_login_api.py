@@ -7,13 +7,13 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from dashboard.health.health_history import HealthHistory
-from dashboard.logins import SESSION_HEADER, Logins, client_at_leader, user_of
+from dashboard.logins import SESSION_HEADER, Logins, clients_of, user_of
 from dashboard.responses import BadRequest, answer, json_body
 
 
 async def summary(request: Request) -> Response:
     """Return the members, the leader and the revision."""
-    client = await client_at_leader(request)
+    client = await clients_of(request).at_leader()
     members = await client.members(linearizable=False)
     status = await client.status()
     health: HealthHistory = request.app.state.health

@@ -10,7 +10,7 @@ from dashboard.clients import leases_and_locks as lease_lists
 from dashboard.clients import users_and_permissions as access_rules
 from dashboard.clients.connections import list_members
 from dashboard.keys.key_text import key_bytes
-from dashboard.logins import client_of, member_clients
+from dashboard.logins import client_of, clients_of
 from dashboard.responses import BadRequest, answer
 from dashboard.view_definition import View
 
@@ -19,7 +19,7 @@ async def connections(request: Request) -> Response:
     """Return the connections and watchers of each member."""
     client = client_of(request)
     names = {f"{member.id:x}": member.name for member in await client.members(linearizable=False)}
-    found = await list_members(member_clients(request))
+    found = await list_members(clients_of(request).by_member())
     return answer({"members": [member | {"name": names.get(member.get("member", ""), "")} for member in found]})
 
 

@@ -13,7 +13,7 @@ from dashboard.keys.key_text import key_bytes, key_text
 from dashboard.keys.key_tree import Entry, read_level
 from dashboard.keys.permitted_entries import permitted_entries
 from dashboard.keys.value_formats import formats_of
-from dashboard.logins import client_at_leader, client_of, user_of
+from dashboard.logins import client_of, clients_of, user_of
 from dashboard.responses import BadRequest, answer, json_body, live
 from dashboard.view_definition import View
 from protocol.errors import ErrorCode
@@ -123,7 +123,7 @@ async def search(request: Request) -> Response:
 
 async def changes(request: Request) -> Response:
     """Stream the changes of a key, or else below a prefix."""
-    client, key = await client_at_leader(request), _key(request)
+    client, key = await clients_of(request).at_leader(), _key(request)
     return live(key_search_and_live_changes.changes(client, key or _key(request, "prefix"), is_prefix=not key))
 
 

@@ -8,7 +8,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from actd import ActdError
-from dashboard.logins import client_of, leader_endpoint, member_clients
+from dashboard.logins import client_of, clients_of
 from dashboard.raft.demo_controls import DemoControls
 from dashboard.raft.member_reports import reports_of_members
 from dashboard.responses import BadRequest, answer, json_body, live
@@ -24,7 +24,7 @@ async def events(request: Request) -> Response:
     with contextlib.suppress(ActdError):
         # The first member that answers names the others.
         await client_of(request).members(linearizable=False, timeout_s=CONNECT_TIMEOUT_S)
-    return live(reports_of_members(member_clients(request).values()))
+    return live(reports_of_members(clients_of(request).by_member().values()))
 
 
 async def controls(request: Request) -> Response:
@@ -51,10 +51,10 @@ async def transfer_leadership(request: Request, name: str) -> None:
     target = next((member.id for member in members if member.name == name), None)
     if target is None:
         raise BadRequest(f"there is no member {name}")
-    leader = await leader_endpoint(request)
+    leader = await clients_of(request).leader_endpoint()
     if leader is None:
         raise BadRequest("no member leads now")
-    await member_clients(request)[leader].move_leader(target)
+    await clients_of(request).by_member()[leader].move_leader(target)
 
 
 VIEW: Final = View(
