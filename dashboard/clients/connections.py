@@ -6,8 +6,7 @@ from typing import Any, Final
 
 from actd import ActdError, AsyncClient, CallTimedOut
 from actd.streams.client_list import AsyncClientList
-from dashboard.keys.key_text import key_text
-from dashboard.keys.key_tree import FROM_KEY, after_prefix
+from dashboard.keys.key_text import range_text
 from dashboard.responses import describe
 
 TIMEOUT_S: Final = 5.0
@@ -36,12 +35,3 @@ async def _list_member(endpoint: str, client: AsyncClient) -> dict[str, Any]:
 def _with_range(watcher: dict[str, Any]) -> dict[str, Any]:
     key, end = bytes.fromhex(watcher.pop("key")), bytes.fromhex(watcher.pop("range_end"))
     return watcher | {"range": range_text(key, end)}
-
-
-def range_text(key: bytes, end: bytes) -> str:
-    """Return a range as people write it: a key, a prefix with `*`, or the first key and the end."""
-    if not end:
-        return key_text(key)
-    if end == FROM_KEY:
-        return "all keys" if key in (b"", FROM_KEY) else f"from {key_text(key)}"
-    return f"{key_text(key)}*" if end == after_prefix(key) else f"{key_text(key)} to {key_text(end)}"

@@ -4,8 +4,7 @@ import asyncio
 from typing import Any, Final
 
 from actd import AsyncClient, Permission
-from dashboard.clients.connections import range_text
-from dashboard.keys.key_text import key_text
+from dashboard.keys.key_text import key_text, range_text
 
 ROOT: Final = "root"
 """The role that is allowed to do everything."""

@@ -3,6 +3,7 @@
 import re
 from typing import Final
 
+from dashboard.keys.key_tree import FROM_KEY, after_prefix
 from dashboard.responses import BadRequest
 
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(\\))|\\")
@@ -38,3 +39,12 @@ def key_bytes(text: str) -> bytes:
         return _ESCAPE.sub(replaced, text.encode())
     except UnicodeEncodeError as error:
         raise BadRequest("the key is not valid text") from error
+
+
+def range_text(key: bytes, end: bytes) -> str:
+    """Return a range as people write it: a key, a prefix with `*`, or the first key and the end."""
+    if not end:
+        return key_text(key)
+    if end == FROM_KEY:
+        return "all keys" if key in (b"", FROM_KEY) else f"from {key_text(key)}"
+    return f"{key_text(key)}*" if end == after_prefix(key) else f"{key_text(key)} to {key_text(end)}"
