@@ -1,7 +1,7 @@
 /** The Raft view: what the members of a cluster do, live, or in a recorded run of the simulator. */
 
 import { element, replace } from "./parts/element.js";
-import { count, duration } from "./parts/format.js";
+import { duration } from "./parts/format.js";
 import { failure, reporting } from "./parts/notice.js";
 import { Cluster, statusOf } from "./raft/cluster_state.js";
 import { Director } from "./raft/animation_timing.js";
@@ -9,7 +9,7 @@ import { sentenceOf, showElections } from "./raft/elections.js";
 import { LiveSource } from "./raft/live.js";
 import { describeFault, lookOf } from "./raft/message_styles.js";
 import { Controls, MembersTable } from "./raft/member_table.js";
-import { parseRecording, Replay } from "./raft/replay.js";
+import { parseRecording, Replay, showPlayer, SLOW_SPEED } from "./raft/replay.js";
 import { Stage } from "./raft/member_ring.js";
 import { Timeline } from "./raft/timeline.js";
 
@@ -17,9 +17,6 @@ const TICK_MS = 60;
 const DRAW_MS = 120;
 /** Without a GPU, each frame takes CPU time from nodes on the same machine. So nothing moves while they are busy. */
 const BUSY_TICK_MS = 3000;
-const LIVE_WINDOW_MS = 60_000;
-const SLOW_SPEED = 0.05;
-const SPEEDS = [[1, "real time"], [0.25, "4 × slower"], [SLOW_SPEED, "20 × slower"], [0.01, "100 × slower"]];
 const LEGEND = [["leader", "leader"], ["follower", "follower, with its election timer"], ["candidate", "candidate, asks for votes"], ["committed", "committed entry"], ["durable", "on disk"], ["new", "in memory"]];
 
 let cluster = new Cluster();
@@ -106,9 +103,7 @@ function draw() {
   listed = key;
   const ago = (at) => (replay ? `at ${duration(at / 1000)}` : `${duration(Math.max(1, (performance.now() - at) / 1000))} ago`);
   showElections(elections, cluster, ago);
-  if (replay) return;
-  const at = performance.now();
-  timeline.draw(cluster, { from: at - LIVE_WINDOW_MS, to: at, labels: ["60 s ago", "40 s", "20 s", "now"] });
+  if (!replay) timeline.drawLive(cluster);
 }
 
 // --- live and recorded -----------------------------------------------------------------------------
@@ -163,38 +158,11 @@ function showRecording(text) {
   stage.showLinks([], false);
   const result = end.failure ? element("span", { class: "tag bad" }, "failed") : element("span", { class: "tag good" }, "passed");
   replace(source, element("b", `Seed ${run.seed}`), result, element("code", { title: run.command }, run.command));
-  showPlayer(end);
+  timeline.drawRecording(whole, end.at);
+  showPlayer(player, replay, { onEnd: () => end.failure && replace(sentence, end.failure), onBack: showLive });
   replay.seek(0);
   replay.playNextElection();
   tick();
-}
-
-function showPlayer({ at: endAt, failure: failureText }) {
-  const marks = [...whole.elections.values()].filter((one) => one.winner).map((one) => one.electedAt);
-  const labels = [0, 0.25, 0.5, 0.75, 1].map((part) => `${((endAt * part) / 1000).toFixed(1)} s`);
-  timeline.draw(whole, { from: 0, to: endAt, labels, marks });
-  const position = element("input", { type: "range", min: 0, max: Math.ceil(endAt), step: 1, "aria-label": "Time in the run, in milliseconds", oninput: () => { replay.pause(); replay.seek(Number(position.value)); } });
-  const play = element("button", { class: "primary", onclick: () => (replay.isPlaying ? replay.pause() : replay.play()) });
-  const speed = element("select", { "aria-label": "Speed", onchange: () => (replay.speed = Number(speed.value)) }, SPEEDS.map(([value, text]) => element("option", { value, selected: value === replay.speed }, text)));
-  const time = element("output", { class: "mono" });
-  replay.onChange = () => {
-    play.textContent = replay.isPlaying ? "Pause" : "Play";
-    if (document.activeElement !== position || replay.isPlaying) position.value = replay.at;
-    time.textContent = `${count(Math.round(replay.at))} ms`;
-    if (replay.at >= endAt && failureText) replace(sentence, failureText);
-  };
-  replace(
-    player,
-    position,
-    play,
-    element("button", { onclick: () => replay.step(), title: "Show the next message, change or fault" }, "Step"),
-    element("button", { onclick: () => replay.playNextElection() }, "Next election"),
-    speed,
-    time,
-    element("span", { class: "spacer" }),
-    element("button", { class: "quiet", onclick: showLive }, "Back to the cluster"),
-  );
-  player.hidden = false;
 }
 
 const file = element("input", { type: "file", hidden: true, onchange: reporting(async () => { if (file.files[0]) showRecording(await file.files[0].text()); file.value = ""; }) });

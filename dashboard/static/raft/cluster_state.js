@@ -1,6 +1,5 @@
 /** The state of a cluster, built from the records that `actors/raft/raft_trace.py` describes. */
 
-const REASON_MS = 20_000;
 const SPANS_MAX = 5000;
 
 /** Return what a member is now: leader, follower, candidate, stopped, paused or silent. */
@@ -85,18 +84,5 @@ export class Cluster {
   #election(term, at) {
     if (!this.elections.has(term)) this.elections.set(term, { term, at, candidates: new Set(), winner: null, votes: [] });
     return this.elections.get(term);
-  }
-
-  /** Return the elections, the newest first, each with `loss`: why there was no leader before, if that is known. */
-  get history() {
-    const found = [...this.elections.values()].sort((a, b) => b.term - a.term);
-    return found.map((election, index) => {
-      const until = election.electedAt ?? election.at;
-      const previous = found.slice(index + 1).find((one) => one.winner);
-      const from = Math.max(until - REASON_MS, previous?.electedAt ?? -Infinity);
-      const losses = this.losses.filter((loss) => loss.at <= until && loss.at > from);
-      const loss = losses.find((one) => one.kind !== "silent") ?? losses.find((one) => one.by === election.winner) ?? losses[0];
-      return { ...election, loss, gapMs: loss && election.winner ? until - loss.since : null };
-    });
   }
 }

@@ -3,6 +3,8 @@
 import { element, replace } from "../parts/element.js";
 
 const SHOWN_MAX = 12;
+/** A loss of the leader that is longer ago than this is not the reason of an election. */
+const REASON_MS = 20_000;
 const seconds = (ms) => `${(ms / 1000).toFixed(ms < 1000 ? 2 : 1)} s`;
 
 /** Return a sentence about a record that changes who leads, or "". */
@@ -25,9 +27,22 @@ export function sentenceOf(cluster, record) {
   }
 }
 
+/** Return the elections, the newest first, each with `loss`: why there was no leader before, if that is known. */
+export function historyOf(cluster) {
+  const found = [...cluster.elections.values()].sort((a, b) => b.term - a.term);
+  return found.map((election, index) => {
+    const until = election.electedAt ?? election.at;
+    const previous = found.slice(index + 1).find((one) => one.winner);
+    const from = Math.max(until - REASON_MS, previous?.electedAt ?? -Infinity);
+    const losses = cluster.losses.filter((loss) => loss.at <= until && loss.at > from);
+    const loss = losses.find((one) => one.kind !== "silent") ?? losses.find((one) => one.by === election.winner) ?? losses[0];
+    return { ...election, loss, gapMs: loss && election.winner ? until - loss.since : null };
+  });
+}
+
 /** Show the last elections in `place`. `ago` returns the text for a time. */
 export function showElections(place, cluster, ago) {
-  const elections = cluster.history.slice(0, SHOWN_MAX);
+  const elections = historyOf(cluster).slice(0, SHOWN_MAX);
   const items = elections.map((election, at) => electionItem(cluster, election, ago, at === 0));
   replace(place, items.length ? items : element("li", { class: "empty" }, "No election is known yet."));
 }

@@ -1,10 +1,14 @@
 /** Plays a recording of the simulator: `python -m tools.simulate --seed 7 --record run.trace`. */
 
+import { element, replace } from "../parts/element.js";
+import { count } from "../parts/format.js";
 import { isElectionMessage } from "./animation_timing.js";
 
 const TICK_MS = 40;
 const SAME_ELECTION_MS = 200;
 const FORMAT_VERSION = 1;
+export const SLOW_SPEED = 0.05;
+const SPEEDS = [[1, "real time"], [0.25, "4 × slower"], [SLOW_SPEED, "20 × slower"], [0.01, "100 × slower"]];
 
 /** Return the lines of a recording. */
 export function parseRecording(text) {
@@ -104,4 +108,34 @@ export class Replay {
     if (this.at >= this.endAt) this.pause();
     this.onChange();
   }
+}
+
+/**
+ * Show the controls of a replay in `player`.
+ * @param {{onEnd: () => void, onBack: () => void}} callbacks at the end of the recording, and to leave it
+ */
+export function showPlayer(player, replay, { onEnd, onBack }) {
+  const { endAt } = replay;
+  const position = element("input", { type: "range", min: 0, max: Math.ceil(endAt), step: 1, "aria-label": "Time in the run, in milliseconds", oninput: () => { replay.pause(); replay.seek(Number(position.value)); } });
+  const play = element("button", { class: "primary", onclick: () => (replay.isPlaying ? replay.pause() : replay.play()) });
+  const speed = element("select", { "aria-label": "Speed", onchange: () => (replay.speed = Number(speed.value)) }, SPEEDS.map(([value, text]) => element("option", { value, selected: value === replay.speed }, text)));
+  const time = element("output", { class: "mono" });
+  replay.onChange = () => {
+    play.textContent = replay.isPlaying ? "Pause" : "Play";
+    if (document.activeElement !== position || replay.isPlaying) position.value = replay.at;
+    time.textContent = `${count(Math.round(replay.at))} ms`;
+    if (replay.at >= endAt) onEnd();
+  };
+  replace(
+    player,
+    position,
+    play,
+    element("button", { onclick: () => replay.step(), title: "Show the next message, change or fault" }, "Step"),
+    element("button", { onclick: () => replay.playNextElection() }, "Next election"),
+    speed,
+    time,
+    element("span", { class: "spacer" }),
+    element("button", { class: "quiet", onclick: onBack }, "Back to the cluster"),
+  );
+  player.hidden = false;
 }

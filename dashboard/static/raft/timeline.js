@@ -3,11 +3,26 @@
 import { element, replace } from "../parts/element.js";
 import { statusOf } from "./cluster_state.js";
 
+const LIVE_WINDOW_MS = 60_000;
+
 export class Timeline {
   constructor() {
     this.rows = element("div", { class: "lanes", role: "img", "aria-label": "Roles of the members over time" });
     this.scale = element("div", { class: "scale faint" });
     this.node = element("div", { class: "timeline" }, this.rows, this.scale);
+  }
+
+  /** Draw the last `LIVE_WINDOW_MS`. */
+  drawLive(cluster) {
+    const at = performance.now();
+    this.draw(cluster, { from: at - LIVE_WINDOW_MS, to: at, labels: ["60 s ago", "40 s", "20 s", "now"] });
+  }
+
+  /** Draw a whole recording, with a mark for each new leader. */
+  drawRecording(whole, endAt) {
+    const marks = [...whole.elections.values()].filter((one) => one.winner).map((one) => one.electedAt);
+    const labels = [0, 0.25, 0.5, 0.75, 1].map((part) => `${((endAt * part) / 1000).toFixed(1)} s`);
+    this.draw(whole, { from: 0, to: endAt, labels, marks });
   }
 
   /**

@@ -77,9 +77,10 @@ def test_page_says_why_each_leader_was_lost() -> None:
     ]
     script = f"""
         import {{ Cluster }} from "{ROOT}/dashboard/static/raft/cluster_state.js";
+        import {{ historyOf }} from "{ROOT}/dashboard/static/raft/elections.js";
         const cluster = new Cluster();
         for (const record of {json.dumps(records)}) cluster.apply(record);
-        const history = cluster.history.map((one) => [one.winner, one.loss?.kind, one.loss?.by, one.gapMs]);
+        const history = historyOf(cluster).map((one) => [one.winner, one.loss?.kind, one.loss?.by, one.gapMs]);
         console.log(JSON.stringify(history));
     """
     command = [str(NODE), "--input-type=module", "--eval", script]
