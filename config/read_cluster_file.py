@@ -5,9 +5,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from config.cluster_settings import (
-    ClusterConfig,
-)
+from config.cluster_settings import ClusterConfig
 from config.setting_errors import describe_with_key, errors_of
 from protocol.errors import ConfigError
 

@@ -18,11 +18,7 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-from protocol.protobuf.rpc_pb2 import (
-    HashKVRequest,
-    HashRequest,
-    HashResponse,
-)
+from protocol.protobuf.rpc_pb2 import HashKVRequest, HashRequest, HashResponse
 from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
 from storage.engine.duration_metrics import HASH, HASH_REVISION
 from storage.engine.engine_interface import Engine
@@ -108,7 +104,7 @@ def hash_kv_response_slices(engine: Engine, state: StoreState, request: HashKVRe
     timings = engine.timings
     began = timings.clock()
     revision = request.revision if request.revision > 0 else state.revision
-    compacted = state.compacted
+    compacted: int = state.compacted
     changes = compacted_changes(engine, compacted) if 0 < request.revision == compacted else None
     if changes is None:
         crc = yield from hash_slices(engine, revision, compacted, SLICE_ROWS)

@@ -21,14 +21,7 @@ from storage.mvcc.apply_commands import CommandHandlers, Result
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.key_writer import PENDING_BYTES_MAX, KeyWriter
-from storage.mvcc.record_format import (
-    STATE_KEY,
-    WINDOW_END,
-    WINDOW_PREFIX,
-    StoreState,
-    pack_state,
-    unpack_state,
-)
+from storage.mvcc.record_format import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
 from storage.mvcc.undo_unfinished_entries import EarlyWrites, undo_unfinished_entry
 
 

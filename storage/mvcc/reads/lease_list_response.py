@@ -2,10 +2,7 @@
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import Identity
-from protocol.protobuf.rpc_pb2 import (
-    LeaseLeasesResponse,
-    LeaseStatus,
-)
+from protocol.protobuf.rpc_pb2 import LeaseLeasesResponse, LeaseStatus
 from protocol.types import LeaseId
 from storage.cluster_state.lease_store import leases_from
 from storage.engine.slice_budget import SLICE_ROWS

@@ -23,10 +23,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from storage.auth.auth_dispatch import AUTH_READS, credentials, users_and_roles
 from storage.cluster_state.alarms_and_refusals import READS_REFUSED_IF_CORRUPT
-from storage.cluster_state.hash_kv import (
-    hash_kv_response_slices,
-    hash_response_slices,
-)
+from storage.cluster_state.hash_kv import hash_kv_response_slices, hash_response_slices
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.lease_list_response import lease_list_slices
