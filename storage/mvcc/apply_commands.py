@@ -6,7 +6,7 @@ responses (`encode`).
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -34,19 +34,19 @@ from protocol.types import ClusterId, Index, MemberId, Revision, Term
 from storage.auth.auth_dispatch import AUTH_COMMANDS
 from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks
-from storage.cluster_state.alarms_and_refusals import AlarmStore
+from storage.cluster_state.alarms_and_refusals import AlarmStore, has_put
 from storage.cluster_state.downgrade import DowngradeState
+from storage.cluster_state.hash_check_crc import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, CompactedChanges
-from storage.cluster_state.history_hash import LAST_HASH_CHECK_KEY, HashCheck, next_hash_check
 from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine_interface import Engine
-from storage.mvcc.compaction import check_compaction
+from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
 from storage.mvcc.response_encoding import header_frame, header_prefix, term_field, value_and_lease_fields, varint
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put, guarded_put_response
-from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose, has_put
+from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose
 from storage.v2.v2_dispatch import V2Commands
 
 Result = tuple[int, bytes]
@@ -65,15 +65,6 @@ _PENDING: Final = (int(ErrorCode.PENDING), _NO_BODY)
 
 def _refuse(code: ErrorCode, _body: bytes, _encode: bool) -> Result:
     raise ClientError(code)
-
-
-class PendingPhysicalCompaction(NamedTuple):
-    """A Compact with `physical` set, to be answered when all space up to `revision` is freed."""
-
-    revision: Revision
-    origin: Origin
-    position: int
-    body: bytes
 
 
 class CommandHandlers:
