@@ -1,9 +1,8 @@
 """One Raft member: its topics, and the dispatch of events and peer messages to them.
 
-Each topic is a class in its own module, with its own fields: `election`, `leader`, `follower`,
-`proposals_and_forwarding`, `read_index`, `forwarded_lease_requests`, `leadership_transfer`, and
-`membership.membership_change_queue`. All topics read the `MemberState`, which `Raft` inherits. No topic knows `Raft`:
-each gets the topics that it calls.
+Each topic is a class in its own module, with its own fields: `election`, `leader`, `follower`, `leadership_transfer`,
+`membership.membership_change_queue`, and the modules of `client_requests`. All topics read the `MemberState`, which
+`Raft` inherits. No topic knows `Raft`: each gets the topics that it calls.
 
 The owner calls `step`, `submit`, `read`, `persisted`, `applied_to` and `tick` for each event. At the end of a turn it
 calls `end_turn`, which returns the writes and messages of the whole turn. Then it passes the results of
@@ -20,17 +19,17 @@ from protocol.errors import ErrorCode, InvariantViolation, PeerFault
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
 from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Millis, Term
+from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue, Results
+from raft.client_requests.proposals_and_forwarding import ProposalQueue
+from raft.client_requests.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
 from raft.election import Elections
 from raft.follower import Follower
-from raft.forwarded_lease_requests import LeaseRequestQueue, Results
 from raft.leader import Replication
 from raft.leadership_transfer import LeadershipTransfer
 from raft.log.pending_writes import NOTHING_READY, Ready
 from raft.member_state import MemberState, RecoveredState
 from raft.membership.configuration import Configuration
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.proposals_and_forwarding import ProposalQueue
-from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
 
 TERM_STEP_MAX: Final = 1 << 32
 """The most that the term of a message may be ahead of ours. One election a second takes 136 years to get there. Terms

@@ -9,14 +9,14 @@ import random
 
 from protocol.messages.peer import ConfirmMembership, PeerMessage, RequestVote, RequestVoteReply, TimeoutNow
 from protocol.types import NO_MEMBER, EntryKind, MemberId, Millis, Term
-from raft.forwarded_lease_requests import LeaseRequestQueue
+from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue
+from raft.client_requests.proposals_and_forwarding import ProposalQueue
+from raft.client_requests.read_index import ReadIndexQueue
 from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import FAR_FUTURE, MemberState
 from raft.membership.configuration_changes import sync_followers
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.proposals_and_forwarding import ProposalQueue
 from raft.quorum_arithmetic import VoteResult, vote_result
-from raft.read_index import ReadIndexQueue
 from raft.role_transition_table import Cause, Role
 
 EARLY_ELECTIONS_MAX = 6

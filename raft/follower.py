@@ -10,10 +10,10 @@ from typing import Final
 from protocol.errors import PeerFault
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
 from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, MemberId, Term
+from raft.client_requests.proposals_and_forwarding import ProposalQueue
 from raft.election import Elections
 from raft.member_state import MemberState
 from raft.membership.configuration import Configuration
-from raft.proposals_and_forwarding import ProposalQueue
 
 LAG_FACTOR: Final = 4
 """A follower accepts new entries until its unapplied ones take this many times `max_unapplied_bytes`."""

@@ -10,6 +10,7 @@ from protocol.errors import InvariantViolation, PeerFault
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
 from protocol.types import NO_MEMBER, Index, LogPosition, MemberId, Millis
 from raft import lazy_followers
+from raft.client_requests.read_index import ReadIndexQueue
 from raft.election import Elections
 from raft.follower_progress import Progress, ProgressState
 from raft.leader_state import LeaderState
@@ -17,7 +18,6 @@ from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import MemberState
 from raft.membership.membership_change_queue import MembershipChangeQueue
 from raft.quorum_arithmetic import VoteResult, committed_index, vote_result
-from raft.read_index import ReadIndexQueue
 from raft.role_transition_table import Cause
 
 

@@ -16,13 +16,13 @@ from protocol.messages.peer import AppendEntries, RequestVote
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, LogMark, LogPosition, Millis
 from raft import leader, quorum_arithmetic
+from raft.client_requests.read_index import ReadIndexQueue
 from raft.core import Raft
 from raft.election import Elections
 from raft.follower import Follower
 from raft.leader import Replication
 from raft.log import log_cuts
 from raft.membership import configuration_changes
-from raft.read_index import ReadIndexQueue
 from raft.role_transition_table import Role
 from testing.simulator.clients.calls_and_history import Call
 from testing.simulator.cluster.actor_factory import ProductionActorFactory

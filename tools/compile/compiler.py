@@ -60,10 +60,11 @@ COMPILED_MODULES: Final = {
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
     "protocol/log_entries": "command_batch plain_put_parser v2_command",
     "raft": (
-        "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "
-        "leadership_transfer member_state proposals_and_forwarding quorum_arithmetic read_index leader "
+        "core election follower follower_progress invariants lazy_followers leader_state "
+        "leadership_transfer member_state quorum_arithmetic leader "
         "role_transition_table"
     ),
+    "raft/client_requests": "forwarded_lease_requests proposals_and_forwarding read_index",
     "raft/log": "log_cuts raft_log pending_writes",
     "raft/membership": (
         "configuration configuration_changes learner_promotion logged_configurations membership_change_queue "

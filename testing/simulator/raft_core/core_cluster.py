@@ -14,12 +14,12 @@ from protocol.messages.peer import PeerMessage
 from protocol.node_identity import InitialMember
 from protocol.types import Entry, Index, LogMark, LogPosition, MemberId, Millis
 from raft import invariants
+from raft.client_requests.read_index import ReleasedRead
 from raft.core import Raft
 from raft.log import log_cuts
 from raft.log.pending_writes import PersistBatch
 from raft.member_state import RecoveredState
 from raft.membership.configuration import Configuration, founding_configuration
-from raft.read_index import ReleasedRead
 from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_disk import DiskImage
 from testing.simulator.raft_core.core_safety import CoreSafety

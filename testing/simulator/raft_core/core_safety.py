@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from protocol.types import Entry, Index, LogPosition, MemberId, Term
+from raft.client_requests.read_index import ReleasedRead
 from raft.core import Raft
 from raft.membership.configuration import Configuration
 from raft.quorum_arithmetic import VoteResult, vote_result
-from raft.read_index import ReleasedRead
 from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_disk import DiskImage
 

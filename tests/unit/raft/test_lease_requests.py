@@ -1,7 +1,7 @@
 """Lease requests on their way to the leader's lessor and back."""
 
 from protocol.types import MemberId
-from raft.forwarded_lease_requests import LEASE_REQUESTS_QUEUED_MAX
+from raft.client_requests.forwarded_lease_requests import LEASE_REQUESTS_QUEUED_MAX
 from testing.simulator.raft_core.core_cluster import CoreCluster
 
 N2 = MemberId(2)

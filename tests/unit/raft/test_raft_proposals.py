@@ -8,7 +8,12 @@ from protocol.gateway_numbers import number_base
 from protocol.log_entries.command_batch import Origin, encode_batch
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply
 from protocol.types import Incarnation, Index, MemberId, Term
-from raft.proposals_and_forwarding import FORWARDS_REMEMBERED_MAX, ORIGIN_BYTES, SEEN_CONTEXTS, SeenWindow
+from raft.client_requests.proposals_and_forwarding import (
+    FORWARDS_REMEMBERED_MAX,
+    ORIGIN_BYTES,
+    SEEN_CONTEXTS,
+    SeenWindow,
+)
 from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)

@@ -14,9 +14,9 @@ from protocol.errors import ErrorCode
 from protocol.gateway_numbers import gateway_of
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply, PeerMessage
 from protocol.types import NO_MEMBER, Entry, EntryKind, MemberId, Millis, Term
+from raft.client_requests.read_index import GIVE_UP_ELECTION_TIMEOUTS
 from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import FAR_FUTURE, MemberState
-from raft.read_index import GIVE_UP_ELECTION_TIMEOUTS
 
 SEEN_CONTEXTS: Final = 4096
 """A forwarded batch is recognised as new while fewer than this many later ones have overtaken it."""

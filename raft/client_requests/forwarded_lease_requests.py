@@ -15,8 +15,8 @@ from protocol.errors import ErrorCode
 from protocol.gateway_numbers import gateway_of
 from protocol.messages.peer import ForwardLeaseRequests, ForwardLeaseRequestsReply, PeerMessage
 from protocol.types import NO_MEMBER, MemberId, Millis
+from raft.client_requests.read_index import GIVE_UP_ELECTION_TIMEOUTS, ReadIndexQueue
 from raft.member_state import FAR_FUTURE, MemberState
-from raft.read_index import GIVE_UP_ELECTION_TIMEOUTS, ReadIndexQueue
 
 LEASE_REQUESTS_QUEUED_MAX = 10_000
 """Limit of batches queued here. The gateway limits its own requests, but forgets them when it restarts."""
