@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from config.cluster_settings import RaftConfig
-from protocol.errors import ErrorCode, InvariantViolation, PeerFault
+from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
 from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Millis, Term
@@ -30,10 +30,8 @@ from raft.log.pending_writes import NOTHING_READY, Ready
 from raft.member_state import MemberState, RecoveredState
 from raft.membership.configuration import Configuration
 from raft.membership.membership_change_queue import MembershipChangeQueue
+from raft.peer_message_checks import check_term_step
 
-TERM_STEP_MAX: Final = 1 << 32
-"""The most that the term of a message may be ahead of ours. One election a second takes 136 years to get there. Terms
-end at 2^63: a message with a term close to that would prevent all further elections."""
 APPLY_BYTES_MAX: Final = 8 << 20
 """Bytes of entries in one `take_committed`; the rest follows in the next turn."""
 
@@ -125,8 +123,8 @@ class Raft(MemberState):
         handler = self._handlers.get(message.kind)
         if handler is None:
             raise InvariantViolation(f"the core does not handle {message.kind}")
-        if message.term > self.term + TERM_STEP_MAX:
-            raise PeerFault(f"{sender:x} is in term {message.term}, this member in {self.term}")
+        if message.term > self.term:
+            check_term_step(self, sender, message)
         handler(sender, message)
 
     def submit(self, batch_number: int, data: bytes, now: Millis) -> None:

@@ -2,43 +2,23 @@
 
 Invariants: entries are appended only where the logs match; committed entries are never overwritten; an acknowledgement
 leaves only after the fsync of its entries. A message that contradicts these guarantees raises `PeerFault` and changes
-nothing.
+nothing (`peer_message_checks`).
 """
 
 from typing import Final
 
 from protocol.errors import PeerFault
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
-from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, MemberId, Term
+from protocol.types import LOG_START, Index, LogPosition, MemberId
 from raft.client_requests.proposals_and_forwarding import ProposalQueue
 from raft.election import Elections
 from raft.member_state import MemberState
-from raft.membership.configuration import Configuration
+from raft.peer_message_checks import check_against_committed, check_entries
 
 LAG_FACTOR: Final = 4
 """A follower accepts new entries until its unapplied ones take this many times `max_unapplied_bytes`."""
 ENTRY_OVERHEAD_BYTES: Final = 300
 """Memory of an entry besides its data."""
-_COMMANDS: Final = int(EntryKind.COMMANDS)
-_KINDS: Final = frozenset(int(kind) for kind in EntryKind)
-
-
-def _check_shape(message: AppendEntries) -> None:
-    term, index = message.previous
-    for entry in message.entries:
-        if entry.index != index + 1 or not term <= entry.term <= message.term:
-            raise PeerFault(f"entry {entry.index} of term {entry.term} follows {index} of term {term}")
-        if entry.kind != _COMMANDS:
-            _check_rare(entry)
-        term, index = entry.term, entry.index
-
-
-def _check_rare(entry: Entry) -> None:
-    """Refuse an entry that this build cannot follow or apply."""
-    if entry.kind not in _KINDS:
-        raise PeerFault(f"entry {entry.index} is of kind {entry.kind}, which this build does not know")
-    if entry.kind == EntryKind.CONFIGURATION:
-        Configuration.received(entry.data)
 
 
 def acknowledge(state: MemberState, matched: Index) -> None:
@@ -70,31 +50,11 @@ class Follower:
         self._elections.follow(sender, message.term)
         return True
 
-    def _check_committed(self, message: AppendEntries) -> None:
-        """Refuse a message that contradicts an entry committed here: no elected leader sends one.
-
-        Source: thesis, section 3.6.
-        """
-        term, index = message.previous
-        commit = self._state.commit
-        if index > commit or message.term < self._state.term:
-            return
-        self._check_same(index, term)
-        for entry in message.entries if index < commit else ():
-            if entry.index > commit:
-                return
-            self._check_same(entry.index, entry.term)
-
-    def _check_same(self, index: Index, term: Term) -> None:
-        existing_term = self._state.log.term_at(index)
-        if existing_term is not None and existing_term != term:
-            raise PeerFault(f"committed entry {index} of term {existing_term} would become one of term {term}")
-
     def on_append_entries(self, sender: MemberId, message: PeerMessage) -> None:
         """Append the leader's entries if the logs match; the acknowledgement leaves after the fsync."""
         assert isinstance(message, AppendEntries), f"{message.kind} reached on_append_entries"
-        _check_shape(message)
-        self._check_committed(message)
+        check_entries(message)
+        check_against_committed(self._state, message)
         if not self._accept_leader(sender, message):
             return
         state = self._state

@@ -61,7 +61,7 @@ COMPILED_MODULES: Final = {
     "protocol/log_entries": "command_batch plain_put_parser v2_command",
     "raft": (
         "core election follower follower_progress invariants lazy_followers leader_state "
-        "leadership_transfer member_state quorum_arithmetic leader "
+        "leadership_transfer member_state peer_message_checks quorum_arithmetic leader "
         "role_transition_table"
     ),
     "raft/client_requests": "forwarded_lease_requests proposals_and_forwarding read_index",

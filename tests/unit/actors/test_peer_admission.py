@@ -30,8 +30,9 @@ from protocol.types import (
     Term,
 )
 from raft import invariants
-from raft.core import TERM_STEP_MAX, Raft
+from raft.core import Raft
 from raft.membership.configuration import Configuration, MemberRecord
+from raft.peer_message_checks import TERM_STEP_MAX
 from raft.role_transition_table import Role
 
 
