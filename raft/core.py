@@ -19,6 +19,7 @@ from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
 from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Millis, Term
+from raft.check_quorum import restart_quorum_check
 from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue, Results
 from raft.client_requests.proposals_and_forwarding import ProposalQueue
 from raft.client_requests.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
@@ -175,7 +176,7 @@ class Raft(MemberState):
             return
         self.pending_writes.restart_wait_times(now)
         if leading is not None:
-            leading.restart_quorum_check(now)
+            restart_quorum_check(leading, now)
             self._pause_credited_at = now
         else:
             self._pause_credited_at = last_contact_at

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from protocol.errors import InvariantViolation, PeerFault
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
 from protocol.types import NO_MEMBER, Index, LogPosition, MemberId, Millis
-from raft import lazy_followers
+from raft import check_quorum, lazy_followers
 from raft.client_requests.read_index import ReadIndexQueue
 from raft.election import Elections
 from raft.follower_progress import Progress, ProgressState
@@ -17,7 +17,7 @@ from raft.leader_state import LeaderState
 from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import MemberState
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.quorum_arithmetic import VoteResult, committed_index, vote_result
+from raft.quorum_arithmetic import committed_index
 from raft.role_transition_table import Cause
 
 
@@ -40,7 +40,7 @@ class Replication:
         self.heartbeats_late = 0
         self.observe_round_trip: Callable[[MemberId, int], None] = lambda _member, _elapsed_ms: None
 
-    # --- heartbeats and quorum checks -------------------------------------------------------------
+    # --- heartbeats -------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Send heartbeats and retry lost appends; step down if the disk is stuck or no majority replies."""
@@ -57,29 +57,16 @@ class Replication:
         if state.now - leading.heartbeat_due > config.heartbeat_interval_ms:
             self.heartbeats_late += 1
         leading.heartbeat_due = Millis(state.now + config.heartbeat_interval_ms)
-        if state.now - leading.quorum_checked_at >= config.election_timeout_ms:
-            leading.quorum_checked_at = state.now
-            if not self.quorum_is_active():
-                state.log_event("quorum_inactive", {"term": state.term})
-                self._elections.become_follower(state.term, NO_MEMBER, Cause.STEPPED_DOWN)
-                return
+        if check_quorum.has_lost_quorum(state, leading):
+            state.log_event("quorum_inactive", {"term": state.term})
+            self._elections.become_follower(state.term, NO_MEMBER, Cause.STEPPED_DOWN)
+            return
         self._send_heartbeats(leading, to_lazy_followers=True)
         for progress in leading.progress.values():
             self._retry_lost_appends(progress)
         lazy_followers.replace_silent_quorum_followers(state)
         self._transfer.send_timeout_now_when_caught_up()
         self._changes.tick()
-
-    def quorum_is_active(self) -> bool:
-        """Whether a majority has replied within the last election timeout (check quorum; thesis, section 6.2)."""
-        state = self._state
-        leading = state.leading
-        assert leading is not None, "only a leader counts replies"
-        since = Millis(state.now - state.config.election_timeout_ms)
-        active = {member: True for member, progress in leading.progress.items() if progress.replied_since(since)}
-        active[state.member] = True
-        configuration = state.configuration
-        return vote_result(configuration.voters, configuration.outgoing, active) is VoteResult.WON
 
     def _send_heartbeats(self, leading: LeaderState, *, to_lazy_followers: bool) -> None:
         """Send followers a heartbeat with the latest read round."""

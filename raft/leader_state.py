@@ -45,10 +45,6 @@ class LeaderState:
         """Keep a `Progress` for exactly these members; new ones start at `next_index`."""
         self.progress = {member: self.progress.get(member) or Progress(member, next_index, now) for member in members}
 
-    def restart_quorum_check(self, now: Millis) -> None:
-        """Give the followers another election timeout to reply."""
-        self.quorum_checked_at = now
-
     def request_round(self) -> int:
         """Return the number of the heartbeat round that starts at the end of this turn; all its reads share it."""
         if not self.round_wanted:

@@ -15,7 +15,7 @@ from config.cluster_settings import RaftConfig
 from protocol.messages.peer import AppendEntries, RequestVote
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, LogMark, LogPosition, Millis
-from raft import leader, quorum_arithmetic
+from raft import check_quorum, leader, quorum_arithmetic
 from raft.client_requests.read_index import ReadIndexQueue
 from raft.core import Raft
 from raft.election import Elections
@@ -278,14 +278,14 @@ def reads_locally(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFacto
 def reads_by_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A former leader serves reads until it receives a message of the next one."""
     monkeypatch.setattr(ReadIndexQueue, "_is_confirmed", lambda _reads, _round: True)
-    monkeypatch.setattr(Replication, "quorum_is_active", lambda _replication: True)
+    monkeypatch.setattr(check_quorum, "quorum_is_active", lambda _state, _leading: True)
 
 
 @planted("answers to reads that do not wait for their confirmation", PAUSES, STALE, 100)
 def answers_unconfirmed_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """The gateway of a former leader passes on what its applier has served."""
     monkeypatch.setattr(ReadBatches, "on_unconfirmed", lambda _batches, _message, _now: None)
-    monkeypatch.setattr(Replication, "quorum_is_active", lambda _replication: True)
+    monkeypatch.setattr(check_quorum, "quorum_is_active", lambda _state, _leading: True)
 
 
 @planted("a stale response to a read index request accepted", LAGS, STALE, 80, first=9)

@@ -60,9 +60,8 @@ COMPILED_MODULES: Final = {
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
     "protocol/log_entries": "command_batch plain_put_parser v2_command",
     "raft": (
-        "core election follower follower_progress invariants lazy_followers leader_state "
-        "leadership_transfer member_state peer_message_checks quorum_arithmetic leader "
-        "role_transition_table"
+        "check_quorum core election follower follower_progress invariants lazy_followers leader leader_state "
+        "leadership_transfer member_state peer_message_checks quorum_arithmetic role_transition_table"
     ),
     "raft/client_requests": "forwarded_lease_requests proposals_and_forwarding read_index",
     "raft/log": "log_cuts raft_log pending_writes",
