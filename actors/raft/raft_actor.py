@@ -18,10 +18,10 @@ from actors.raft import raft_metrics
 from actors.raft.actor_effects import ActorEffects
 from actors.raft.fitness_to_lead import NodeHealth
 from actors.raft.forwarded_batch_checks import CHECKS
-from actors.raft.log_cuts_and_snapshot_transfers import LogCutsAndSnapshots
 from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.peer_admission import PeerAdmission
 from actors.raft.raft_trace import RaftTrace
+from actors.raft.snapshot_scheduling import SnapshotScheduler
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
@@ -70,7 +70,7 @@ class RaftActor(ActorEffects):
         self.phase = Phase.READING_LOG
         self.core: Raft | None = None
         self.members = MembershipRequests(self)
-        self.snapshots = LogCutsAndSnapshots(self, self.members)
+        self.snapshots = SnapshotScheduler(self, self.members)
         self.health = NodeHealth(self)
         self.admission = PeerAdmission(self, self.members)
         self._trace = RaftTrace(identity)

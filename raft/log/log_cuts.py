@@ -1,16 +1,11 @@
-"""When the log is cut, and how a snapshot replaces it.
+"""When the log is cut, and how many entries it keeps.
 
-Invariants: a cut never exceeds the durable index of the store; an installed snapshot only moves a member forward, and
-never removes acknowledged entries that it does not contain.
+Invariant: a cut never exceeds the durable index of the store.
 """
 
-from protocol.types import NO_MEMBER, Index, LogMark, LogPosition, MemberId, Millis, Term
-from raft.core import Raft
-from raft.follower import acknowledge
+from protocol.types import Index, LogMark, LogPosition, Millis
 from raft.follower_progress import ProgressState
 from raft.member_state import MemberState
-from raft.membership.configuration import Configuration
-from raft.role_transition_table import Cause
 
 SLOW_CUTS_MAX = 4
 """The number of cuts that an active follower can be behind before it needs a snapshot."""
@@ -64,55 +59,3 @@ def cut(state: MemberState, durable: Index) -> LogMark | None:
     state.configurations.cut(index)
     state.log.cut(LogPosition(term, index))
     return LogMark(index, term, configuration.encode(), "")
-
-
-def install(raft: Raft, stage: str, position: LogPosition, configuration: bytes) -> LogMark | None:
-    """Restart the log after a staged snapshot; return the new mark, or None if the log does not need the snapshot.
-
-    A log that contains the snapshot's last entry keeps its later entries, because this member may have acknowledged
-    them (thesis, section 5). Then only the commit index changes.
-    """
-    if position.index <= raft.commit:
-        return None
-    if raft.log.holds(position):
-        raft.commit_to(position.index)
-        return None
-    decoded = Configuration.decode(configuration)
-    if position.term > raft.term:
-        raft.elections.become_follower(position.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
-    raft.restart_log(position, decoded)
-    raft.log_event("log_restarted", {"index": position.index, "term": position.term})
-    return LogMark(position.index, position.term, configuration, stage)
-
-
-def mark_durable(state: MemberState) -> None:
-    """Note that the mark of the snapshot being installed is on disk, so that held messages can leave."""
-    state.pending_writes.mark_durable()
-
-
-def configuration_for(state: MemberState, index: Index, term: Term) -> bytes | None:
-    """Return the configuration for a snapshot at `index`; None if the log no longer contains that position."""
-    if not state.log.holds(LogPosition(term, index)):
-        return None
-    return state.configurations.at(index).encode()
-
-
-def followers_needing_snapshot(state: MemberState) -> list[MemberId]:
-    """Return the active followers that need a snapshot, sorted."""
-    if state.leading is None:
-        return []
-    waiting = [progress for progress in state.leading.progress.values() if progress.state is ProgressState.SNAPSHOT]
-    since = Millis(state.now - state.config.election_timeout_ms)
-    return sorted(progress.member for progress in waiting if progress.replied_since(since))
-
-
-def needs_snapshot(state: MemberState, member: MemberId) -> bool:
-    """Whether `member` needs entries that were cut."""
-    progress = state.leading.progress.get(member) if state.leading is not None else None
-    return progress is not None and progress.state is ProgressState.SNAPSHOT
-
-
-def report_position(state: MemberState) -> None:
-    """Tell the leader our commit index, so that it continues after the snapshot."""
-    if state.leading is None and state.leader:
-        acknowledge(state, state.commit)

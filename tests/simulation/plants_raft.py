@@ -21,7 +21,7 @@ from raft.core import Raft
 from raft.election import Elections
 from raft.follower import Follower
 from raft.leader import Replication
-from raft.log import log_cuts
+from raft.log import snapshot_install
 from raft.membership import configuration_changes
 from raft.role_transition_table import Role
 from testing.simulator.clients.calls_and_history import Call
@@ -238,12 +238,12 @@ def overlaps_changes(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("a snapshot installed without its configuration", CORES, CORE, 20, first=3)
 def installs_without_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Log and store are replaced, but the configuration stays."""
-    original = log_cuts.install
+    original = snapshot_install.install
 
     def install(raft: Raft, stage: str, position: LogPosition, _configuration: bytes) -> LogMark | None:
         return original(raft, stage, position, raft.configuration.encode())
 
-    monkeypatch.setattr(log_cuts, "install", install)
+    monkeypatch.setattr(snapshot_install, "install", install)
 
 
 # --- reads ------------------------------------------------------------------------------------------

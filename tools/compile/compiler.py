@@ -52,7 +52,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
     "actors/raft": (
-        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace log_cuts_and_snapshot_transfers"
+        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling"
     ),
     "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
     "actors/supervisor": "progress_counters",
@@ -64,7 +64,7 @@ COMPILED_MODULES: Final = {
         "leadership_transfer member_state peer_message_checks quorum_arithmetic role_transition_table"
     ),
     "raft/client_requests": "forwarded_lease_requests proposals_and_forwarding read_index",
-    "raft/log": "log_cuts raft_log pending_writes",
+    "raft/log": "log_cuts raft_log pending_writes snapshot_install",
     "raft/membership": (
         "configuration configuration_changes learner_promotion logged_configurations membership_change_queue "
         "membership_rules"

@@ -16,7 +16,7 @@ from protocol.types import Entry, Index, LogMark, LogPosition, MemberId, Millis
 from raft import invariants
 from raft.client_requests.read_index import ReleasedRead
 from raft.core import Raft
-from raft.log import log_cuts
+from raft.log import log_cuts, snapshot_install
 from raft.log.pending_writes import PersistBatch
 from raft.member_state import RecoveredState
 from raft.membership.configuration import Configuration, founding_configuration
@@ -101,7 +101,7 @@ class CoreMember:
         self.disk.write(item)
         if isinstance(item, LogMark):
             if item.stage:
-                log_cuts.mark_durable(self.core)
+                snapshot_install.mark_durable(self.core)
             return True
         for outbound in item.held:
             self.cluster.send(self.member, outbound.to, outbound.message)
@@ -128,12 +128,14 @@ class CoreMember:
         """Install the donor's store as a snapshot; return False if this member does not need it."""
         index = donor.applied_index
         entry_term = donor.core.log.term_at(index)
-        configuration = log_cuts.configuration_for(donor.core, index, entry_term) if entry_term is not None else None
+        configuration = (
+            snapshot_install.configuration_for(donor.core, index, entry_term) if entry_term is not None else None
+        )
         if entry_term is None or configuration is None:
             return False
-        mark = log_cuts.install(self.core, "stage", LogPosition(entry_term, index), configuration)
+        mark = snapshot_install.install(self.core, "stage", LogPosition(entry_term, index), configuration)
         if mark is None:
-            log_cuts.report_position(self.core)
+            snapshot_install.report_position(self.core)
             self.turn()
             return False
         self.writes.append(mark)
@@ -143,7 +145,7 @@ class CoreMember:
             self.persist()
         self.applied = list(donor.applied)
         self.snapshot_index = donor.snapshot_index
-        log_cuts.report_position(self.core)
+        snapshot_install.report_position(self.core)
         self.turn()
         return True
 

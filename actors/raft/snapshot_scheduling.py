@@ -1,7 +1,8 @@
-"""The steps of log cuts, snapshot transfers and snapshot installations in the raft actor.
+"""Which follower gets a snapshot and when, which offers are accepted, and the steps of an installation.
 
-Helper processes transfer the data; at most one sender and one receiver run at a time. Invariants: the WAL mark is
-durable before the store is replaced; while a snapshot is installed the applier gets no entries.
+Helper processes transfer the data; at most one sender and one receiver run at a time. The cuts that `raft.log.log_cuts`
+asks for also start here, because they wait for transfers. Invariants: the WAL mark is durable before the store is
+replaced; while a snapshot is installed the applier gets no entries.
 """
 
 from typing import Final, NamedTuple
@@ -16,7 +17,8 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, raft_applier, raft_wal, snapshot_transfer
 from protocol.types import LogMark, LogPosition, MemberId, Millis
 from raft.core import Raft
-from raft.log import log_cuts
+from raft.follower_progress import ProgressState
+from raft.log import log_cuts, snapshot_install
 from raft.membership.configuration import Configuration
 
 RETRY_ELECTION_TIMEOUTS: Final = 2
@@ -34,7 +36,7 @@ class OutgoingSnapshot(NamedTuple):
     spawned: bool
 
 
-class LogCutsAndSnapshots:
+class SnapshotScheduler:
     """The state of cuts, transfers and installations."""
 
     def __init__(self, actor: ActorEffects, members: MembershipRequests) -> None:
@@ -79,7 +81,7 @@ class LogCutsAndSnapshots:
         if self._delivered:
             self._forget_installed(core)
         if self._outgoing is None and not self._sender_runs and core.leading is not None:
-            for member in log_cuts.followers_needing_snapshot(core):
+            for member in _followers_needing_snapshot(core):
                 if member not in self._retry_at:
                     self._begin_sending(core, member)
                     break
@@ -91,7 +93,7 @@ class LogCutsAndSnapshots:
     def _forget_installed(self, core: Raft) -> None:
         """Drop the retry delay of followers that have installed their snapshot: they can get another one now."""
         for member in list(self._delivered):
-            if not log_cuts.needs_snapshot(core, member):
+            if not _needs_snapshot(core, member):
                 del self._delivered[member]
                 self._retry_at.pop(member, None)
 
@@ -101,7 +103,7 @@ class LogCutsAndSnapshots:
             return True
         if not self._delivered:
             return False
-        return any(log_cuts.needs_snapshot(core, member) for member in self._delivered if member in self._retry_at)
+        return any(_needs_snapshot(core, member) for member in self._delivered if member in self._retry_at)
 
     def check(self) -> None:
         """Assert the invariants."""
@@ -143,7 +145,7 @@ class LogCutsAndSnapshots:
     def _on_log_cut(self, core: Raft, message: raft_wal.LogCut) -> None:
         staged = self._staged
         if staged is not None and message.ticket == self._install_ticket:
-            log_cuts.mark_durable(core)
+            snapshot_install.mark_durable(core)
             install = snapshot_transfer.InstallSnapshot(stage=staged.stage, index=staged.index, term=staged.term)
             self._actor.emit(Send("applier", install))
 
@@ -162,7 +164,7 @@ class LogCutsAndSnapshots:
         if outgoing is None or outgoing.name != message.name:
             self._actor.emit(Send("applier", snapshot_transfer.DropSnapshot(name=message.name)))
             return
-        configuration = log_cuts.configuration_for(core, message.index, message.term) if message.index else None
+        configuration = snapshot_install.configuration_for(core, message.index, message.term) if message.index else None
         if configuration is None or core.leading is None:
             self._end_sending(core, now, delivered=False)
             return
@@ -219,7 +221,7 @@ class LogCutsAndSnapshots:
             raise PeerFault(f"snapshot {offer.name} is of term {offer.term}, this member is in {core.term}")
         if offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index)):
             # The log needs no snapshot: report our position to the leader and end the transfer.
-            log_cuts.report_position(core)
+            snapshot_install.report_position(core)
             refusal = peer.SnapshotProgress(transfer=offer.transfer, next_chunk=0, state="refused")
             self._actor.emit(SendPeer(sender, codec.encode(refusal), actor="snapshot_sender"))
             return
@@ -245,9 +247,9 @@ class LogCutsAndSnapshots:
         if self.installing:
             return
         position = LogPosition(message.term, message.index)
-        mark = log_cuts.install(core, message.stage, position, message.configuration)
+        mark = snapshot_install.install(core, message.stage, position, message.configuration)
         if mark is None:
-            log_cuts.report_position(core)
+            snapshot_install.report_position(core)
             return
         self.installing = True
         self._actor.metrics.gauge(INSTALLING_METRIC, 1)
@@ -263,4 +265,19 @@ class LogCutsAndSnapshots:
         self._actor.metrics.gauge(INSTALLING_METRIC, 0)
         self._staged = None
         self._actor.log("snapshot_installed", {"index": message.index})
-        log_cuts.report_position(core)
+        snapshot_install.report_position(core)
+
+
+def _followers_needing_snapshot(core: Raft) -> list[MemberId]:
+    """Return the active followers that need a snapshot, sorted."""
+    if core.leading is None:
+        return []
+    waiting = [progress for progress in core.leading.progress.values() if progress.state is ProgressState.SNAPSHOT]
+    since = Millis(core.now - core.config.election_timeout_ms)
+    return sorted(progress.member for progress in waiting if progress.replied_since(since))
+
+
+def _needs_snapshot(core: Raft, member: MemberId) -> bool:
+    """Whether `member` needs entries that were cut."""
+    progress = core.leading.progress.get(member) if core.leading is not None else None
+    return progress is not None and progress.state is ProgressState.SNAPSHOT
