@@ -6,7 +6,8 @@ because the applier cannot refuse them. A learner is promoted only when it has c
 """
 
 from protocol.errors import ErrorCode
-from protocol.types import EntryKind, Index, MemberId, StoreId
+from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.types import NO_STORE, EntryKind, Index, MemberId, StoreId
 from raft.lazy_followers import choose_lazy_followers
 from raft.member_state import MemberState
 from raft.membership import learner_promotion
@@ -44,6 +45,41 @@ def sync_followers(state: MemberState) -> None:
     others = [member for member in state.configuration.all_members() if member != state.member]
     state.leading.sync_followers(others, Index(state.log.last.index + 1), state.now)
     choose_lazy_followers(state)
+
+
+def propose_change(state: MemberState, change: MemberChange) -> ErrorCode:
+    """Propose the configuration for a change that the rules allow."""
+    configuration = state.configuration
+    table = dict(configuration.members)
+    voters, learners = configuration.voters, configuration.learners
+    member = change.member
+    if change.kind == ChangeKind.PROMOTE:
+        return promote(state, [member])
+    if change.kind == ChangeKind.ADD:
+        table[member] = MemberRecord("", change.peer_urls, (), NO_STORE, auto_promote=not change.is_learner)
+        learners = (*learners, member)
+    elif change.kind == ChangeKind.REMOVE:
+        del table[member]
+        voters = tuple(voter for voter in voters if voter != member)
+        learners = tuple(learner for learner in learners if learner != member)
+    elif change.kind == ChangeKind.UPDATE:
+        table[member] = table[member]._replace(peer_urls=change.peer_urls)
+    else:
+        table[member] = table[member]._replace(name=change.name, client_urls=change.client_urls)
+    if change.kind == ChangeKind.PUBLISH and table == configuration.members:
+        return ErrorCode.OK
+    # Also without a difference: the answer lists the members, and only a new commit proves that they are current.
+    return change_members(state, voters, learners, table)
+
+
+def promote(state: MemberState, members: list[MemberId]) -> ErrorCode:
+    """Propose the configuration in which these learners vote."""
+    configuration = state.configuration
+    table = dict(configuration.members)
+    for member in members:
+        table[member] = table[member]._replace(auto_promote=False)
+    learners = tuple(learner for learner in configuration.learners if learner not in members)
+    return change_members(state, (*configuration.voters, *members), learners, table)
 
 
 def change_members(

@@ -16,11 +16,10 @@ from protocol.errors import ErrorCode, PeerFault
 from protocol.gateway_numbers import gateway_of
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ForwardMemberChange, ForwardMemberChangeReply, PeerMessage
-from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import FAR_FUTURE, MemberState
 from raft.membership import configuration_changes, learner_promotion, membership_rules
-from raft.membership.configuration import MemberRecord
 
 CHANGES_WAITING_MAX: Final = 64
 """Limit of requests that wait at a leader, and of unanswered requests of one gateway."""
@@ -193,7 +192,7 @@ class MembershipChangeQueue:
             request = self.waiting.popleft()
             code = membership_rules.refusal(self._state, request.change)
             if code is ErrorCode.OK:
-                code = self._propose_change(request.change)
+                code = configuration_changes.propose_change(self._state, request.change)
             if code is not ErrorCode.OK or self._can_start_change():
                 # Refused, or a member published data that the table already has.
                 self._decide(request, code)
@@ -248,36 +247,4 @@ class MembershipChangeQueue:
         learners = learner_promotion.learners_to_promote(state)
         if learners and self.in_flight is None and self._can_start_change():
             state.log_event("members_promoted", {"members": [f"{member:x}" for member in learners]})
-            self._promote(learners)
-
-    def _promote(self, members: list[MemberId]) -> ErrorCode:
-        configuration = self._state.configuration
-        table = dict(configuration.members)
-        for member in members:
-            table[member] = table[member]._replace(auto_promote=False)
-        learners = tuple(learner for learner in configuration.learners if learner not in members)
-        return configuration_changes.change_members(self._state, (*configuration.voters, *members), learners, table)
-
-    def _propose_change(self, change: MemberChange) -> ErrorCode:
-        """Propose the configuration for a change that the rules allow."""
-        configuration = self._state.configuration
-        table = dict(configuration.members)
-        voters, learners = configuration.voters, configuration.learners
-        member = change.member
-        if change.kind == ChangeKind.PROMOTE:
-            return self._promote([member])
-        if change.kind == ChangeKind.ADD:
-            table[member] = MemberRecord("", change.peer_urls, (), NO_STORE, auto_promote=not change.is_learner)
-            learners = (*learners, member)
-        elif change.kind == ChangeKind.REMOVE:
-            del table[member]
-            voters = tuple(voter for voter in voters if voter != member)
-            learners = tuple(learner for learner in learners if learner != member)
-        elif change.kind == ChangeKind.UPDATE:
-            table[member] = table[member]._replace(peer_urls=change.peer_urls)
-        else:
-            table[member] = table[member]._replace(name=change.name, client_urls=change.client_urls)
-        if change.kind == ChangeKind.PUBLISH and table == configuration.members:
-            return ErrorCode.OK
-        # Also without a difference: the answer lists the members, and only a new commit proves that they are current.
-        return configuration_changes.change_members(self._state, voters, learners, table)
+            configuration_changes.promote(state, learners)

@@ -12,7 +12,7 @@ from actors.gateway.services.cluster_service import MembershipCalls
 from protocol.types import Index, MemberId
 from raft import leader, quorum_arithmetic
 from raft.core import Raft
-from raft.membership import learner_promotion, membership_rules
+from raft.membership import configuration_changes, learner_promotion, membership_rules
 from raft.membership.membership_change_queue import MembershipChangeQueue
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.runs.membership_run import run_member_seed
@@ -46,7 +46,8 @@ def answers_changes_early(monkeypatch: pytest.MonkeyPatch) -> None:
     def process_waiting_changes(changes: MembershipChangeQueue) -> None:
         while changes.waiting and changes._can_start_change():
             request = changes.waiting.popleft()
-            code = membership_rules.refusal(changes._state, request.change) or changes._propose_change(request.change)
+            code = membership_rules.refusal(changes._state, request.change)
+            code = code or configuration_changes.propose_change(changes._state, request.change)
             changes._decide(request, code)
 
     monkeypatch.setattr(MembershipChangeQueue, "process_waiting_changes", process_waiting_changes)
