@@ -8,8 +8,6 @@ directory: 62 random bits, which only the log and packets between members contai
   (thesis, section 4.1). It must first send a `ClusterDescription` with the id of *this* member's data directory: a
   leader or candidate has the log with that id. Other messages of unknown senders are dropped.
 * A removed member gets `PeerRefused`, and its messages are dropped.
-* This member stops because of its removal only if its own log has the removal, or if a majority of the other known
-  voters confirm it.
 
 Invariant: a refused message changes nothing except this object, whose size is bounded.
 """
@@ -18,7 +16,8 @@ from typing import Final
 
 from actors.links.peer_listener import PEER_WARNING_INTERVAL_MS
 from actors.raft.actor_effects import ActorEffects
-from actors.raft.member_requests_and_joins import MembershipRequests
+from actors.raft.peer_addresses import PeerAddresses
+from actors.raft.stop_after_removal import OwnRemoval
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Log, SendPeer, UpdatePeers
 from protocol import codec
@@ -30,7 +29,6 @@ from protocol.urls import connect_url
 from raft.core import Raft
 from raft.membership import configuration_changes
 from raft.membership.configuration import MemberRecord
-from raft.quorum_arithmetic import majority
 
 REMOVAL_INTERVAL_MS: Final = 1000
 """Minimum time between refusals to a removed member; shorter, because the member waits for them."""
@@ -41,13 +39,12 @@ REASON_CHARS_MAX: Final = 500
 class PeerAdmission:
     """The senders that this member accepts or has refused."""
 
-    def __init__(self, actor: ActorEffects, members: MembershipRequests) -> None:
+    def __init__(self, actor: ActorEffects, addresses: PeerAddresses, removal: OwnRemoval) -> None:
         self._actor = actor
-        self._members = members
+        self._addresses = addresses
+        self._removal = removal
         self._introduced: set[MemberId] = set()
         """Accepted members that are not in this log yet."""
-        self._removal_confirmed: set[MemberId] = set()
-        """Members that confirm the removal of this one."""
         self._reported_at: dict[tuple[str, MemberId], Millis] = {}
 
     # --- accepted senders ---------------------------------------------------------------------------
@@ -82,7 +79,7 @@ class PeerAdmission:
         if isinstance(message, peer.ClusterDescription) and self._is_own_store(core, message.store):
             known = core.configuration.members
             self._introduced = {view.member for view in message.members if view.member not in known}
-            self._members.on_introduced(core, message.members)
+            self._addresses.on_introduced(core, message.members)
             self._actor.log("peer_introduced", {"peer": f"{member:x}"})
             return member in self._introduced
         self._actor.metrics.count("actd_peer_refused_total")
@@ -115,7 +112,7 @@ class PeerAdmission:
             return
         if (url := connect_url(peer_urls)) is not None:
             # The member table has no address of a removed member any more.
-            self._actor.emit(UpdatePeers({**self._members.addresses(core), member: url}))
+            self._actor.emit(UpdatePeers({**self._addresses.addresses(core), member: url}))
         refused = peer.PeerRefused(reason=f"member {member:x} was removed from this cluster", removed=True)
         self._actor.emit(SendPeer(member, codec.encode(refused)))
 
@@ -126,16 +123,8 @@ class PeerAdmission:
         if self._may_report("refused", sender, now):
             fields: dict[str, object] = {"peer": f"{sender:x}", "reason": refused.reason[:REASON_CHARS_MAX]}
             self._actor.emit(Log("error", "refused_by_peer", fields))
-        if not refused.removed:
-            return
-        new = sender not in self._removal_confirmed
-        self._removal_confirmed.add(sender)
-        others = [voter for voter in core.configuration.all_voters() if voter != core.member]
-        confirmed = len(self._removal_confirmed.intersection(others))
-        if confirmed >= majority(len(others)):
-            self._members.stop_after_removal(core, now, f"{confirmed} of {len(others)} other voters confirm it")
-        elif new:
-            core.elections.ask_whether_removed()
+        if refused.removed:
+            self._removal.on_confirmed(core, sender, now)
 
     # --- invalid messages ---------------------------------------------------------------------------
 

@@ -19,9 +19,11 @@ from actors.raft.actor_effects import ActorEffects
 from actors.raft.fitness_to_lead import NodeHealth
 from actors.raft.forwarded_batch_checks import CHECKS
 from actors.raft.member_requests_and_joins import MembershipRequests
+from actors.raft.peer_addresses import PeerAddresses
 from actors.raft.peer_admission import PeerAdmission
 from actors.raft.raft_trace import RaftTrace
 from actors.raft.snapshot_scheduling import SnapshotScheduler
+from actors.raft.stop_after_removal import OwnRemoval
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
@@ -70,9 +72,11 @@ class RaftActor(ActorEffects):
         self.phase = Phase.READING_LOG
         self.core: Raft | None = None
         self.members = MembershipRequests(self)
-        self.snapshots = SnapshotScheduler(self, self.members)
+        self.addresses = PeerAddresses(self)
+        self.removal = OwnRemoval(self)
+        self.snapshots = SnapshotScheduler(self, self.addresses)
         self.health = NodeHealth(self)
-        self.admission = PeerAdmission(self, self.members)
+        self.admission = PeerAdmission(self, self.addresses, self.removal)
         self._trace = RaftTrace(identity)
         self._tracing_gateways: list[str] = []
         """The gateways at which a client watches Raft."""
@@ -105,8 +109,10 @@ class RaftActor(ActorEffects):
         due = core.now if core.can_apply_more() and not snapshots.installing else core.deadline
         if snapshots.waiting:
             due = min(due, snapshots.deadline)
-        if self.members.deadline is not None:
-            due = min(due, self.members.deadline)
+        if self.members.publish_at is not None:
+            due = min(due, self.members.publish_at)
+        if self.removal.stop_at is not None:
+            due = min(due, self.removal.stop_at)
         if self._stopping_until is not None:
             due = min(due, self._stopping_until)
         return due
@@ -140,6 +146,8 @@ class RaftActor(ActorEffects):
         core.tick(now)
         self.health.wake(core, now)
         self.members.wake(core, now)
+        self.removal.wake(core, now)
+        self.addresses.wake(core, now)
         self.snapshots.wake(now)
         if self._stopping_until is not None and now >= self._stopping_until:
             self.halt(Halt("stopped"))
@@ -157,7 +165,7 @@ class RaftActor(ActorEffects):
         if self._is_replaying:
             self._log_replay_progress(core, now)
         self._send_to_gateway(core)
-        self.members.end_turn(core)
+        self.addresses.end_turn(core)
         if ready is not NOTHING_READY:
             self._emit_ready(ready)
         if self._tracing_gateways:
@@ -301,7 +309,7 @@ class RaftActor(ActorEffects):
             elif isinstance(message, peer.OfferSnapshot):
                 self.snapshots.on_offer(core, source.member, message)
             elif isinstance(message, peer.ClusterDescription):
-                self.members.on_described(core, source.member, message)
+                self.addresses.on_described(core, source.member, message)
             elif isinstance(message, peer.PeerRefused):
                 self.admission.on_refused(core, source.member, message, now)
         except PeerFault as error:
@@ -525,7 +533,7 @@ class RaftActor(ActorEffects):
         self._effects += [Send(name, changed) for name in self.identity.gateways]
         self.members.publish(core, core.now)
         if core.member in configuration.removed:
-            self.members.stop_after_removal(core, core.now, "its own log has the removal")
+            self.removal.stop_after_removal(core, core.now, "its own log has the removal")
 
     def _end_transfer(self, code: ErrorCode) -> None:
         if self._transfer_batch_number is not None:

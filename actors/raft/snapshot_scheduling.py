@@ -8,7 +8,7 @@ replaced; while a snapshot is installed the applier gets no entries.
 from typing import Final, NamedTuple
 
 from actors.raft.actor_effects import ActorEffects
-from actors.raft.member_requests_and_joins import MembershipRequests
+from actors.raft.peer_addresses import PeerAddresses
 from actors.raft.raft_metrics import Direction, SnapshotTransferMetrics
 from actors.runtime.effects import Send, SendPeer, SpawnHelper
 from protocol import codec
@@ -39,9 +39,9 @@ class OutgoingSnapshot(NamedTuple):
 class SnapshotScheduler:
     """The state of cuts, transfers and installations."""
 
-    def __init__(self, actor: ActorEffects, members: MembershipRequests) -> None:
+    def __init__(self, actor: ActorEffects, addresses: PeerAddresses) -> None:
         self._actor = actor
-        self._members = members
+        self._addresses = addresses
         self.installing = False
         self._staged: snapshot_transfer.SnapshotStaged | None = None
         self._outgoing: OutgoingSnapshot | None = None
@@ -177,7 +177,7 @@ class SnapshotScheduler:
             "term": message.term,
             "configuration": configuration,
         }
-        self._actor.emit(SpawnHelper("snapshot_sender", arguments | self._members.address_of(core, outgoing.to)))
+        self._actor.emit(SpawnHelper("snapshot_sender", arguments | self._addresses.address_of(core, outgoing.to)))
 
     def _end_sending(self, core: Raft, now: Millis, *, delivered: bool) -> None:
         outgoing, self._outgoing = self._outgoing, None
@@ -239,7 +239,7 @@ class SnapshotScheduler:
             self._receiving = (sender, offer.transfer)
             self._receive_metrics = SnapshotTransferMetrics(Direction.RECEIVED, sender, core.now, self._actor.metrics)
             self._actor.log("snapshot_offered", {"peer": f"{sender:x}", "index": offer.index, "name": offer.name})
-            arguments = {**offer.__dict__, "sender": sender} | self._members.address_of(core, sender)
+            arguments = {**offer.__dict__, "sender": sender} | self._addresses.address_of(core, sender)
             self._actor.emit(SpawnHelper("snapshot_receiver", arguments))
 
     def _on_staged(self, core: Raft, message: snapshot_transfer.SnapshotStaged) -> None:

@@ -52,7 +52,8 @@ COMPILED_MODULES: Final = {
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
     "actors/raft": (
-        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling"
+        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling "
+        "peer_addresses stop_after_removal"
     ),
     "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
     "actors/supervisor": "progress_counters",

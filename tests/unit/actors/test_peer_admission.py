@@ -161,7 +161,7 @@ def test_unknown_leader_is_accepted_after_it_names_this_nodes_store_id() -> None
         driver.turn(described, heartbeat, sender=new, store=StoreId(108))
         assert (raft_of(driver).leader == new) == believed
         assert driver.actor.is_known_member(new, StoreId(108)) == believed
-    assert driver.actor.members.address_of(raft_of(driver), new) == {"peer_url": "http://n8:2380"}
+    assert driver.actor.addresses.address_of(raft_of(driver), new) == {"peer_url": "http://n8:2380"}
 
 
 def _views_of(member: MemberId) -> tuple[peer.MemberView, ...]:

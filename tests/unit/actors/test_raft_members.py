@@ -179,7 +179,7 @@ def test_member_uses_the_leaders_addresses_until_its_log_has_newer_ones() -> Non
     assert dict(driver.sent(raft_wal.PeersChanged, "wal")[0].peers) == known.peers
     core = driver.actor.core
     assert core is not None
-    assert driver.actor.members.address_of(core, seven) == {"peer_url": "http://m7:1"}, "helpers use the same address"
+    assert driver.actor.addresses.address_of(core, seven) == {"peer_url": "http://m7:1"}, "helpers use the same address"
     later = Configuration(configuration_of(1, 2).voters, members=configuration_of(1, 2).members)
     moved = later.with_member(N2, later.members[N2]._replace(peer_urls=("http://moved:1",)))
     entry = Entry(Term(2), Index(1), EntryKind.CONFIGURATION, moved.encode())
@@ -187,8 +187,8 @@ def test_member_uses_the_leaders_addresses_until_its_log_has_newer_ones() -> Non
         term=Term(2), previous=LogPosition(Term(0), Index(0)), entries=(entry,), commit=Index(0), commit_only=False
     )
     driver.turn(append, sender=seven, store=StoreId(0))
-    assert driver.actor.members.address_of(core, N2) == {"peer_url": "http://moved:1"}
-    assert driver.actor.members.address_of(core, seven) == {"peer_url": "http://m7:1"}
+    assert driver.actor.addresses.address_of(core, N2) == {"peer_url": "http://moved:1"}
+    assert driver.actor.addresses.address_of(core, seven) == {"peer_url": "http://m7:1"}
 
 
 def test_removed_member_is_refused_after_its_removal_is_committed() -> None:
