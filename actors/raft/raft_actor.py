@@ -12,12 +12,12 @@ gateway gets refusals before the `LeadershipChanged` that explains them.
 import random
 from collections.abc import Callable
 from enum import Enum
-from typing import Final
 
 from actors.raft import raft_metrics
 from actors.raft.actor_effects import ActorEffects
 from actors.raft.fitness_to_lead import NodeHealth
 from actors.raft.forwarded_batch_checks import CHECKS
+from actors.raft.log_replay import LogReplay
 from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.peer_addresses import PeerAddresses
 from actors.raft.peer_admission import PeerAdmission
@@ -28,7 +28,7 @@ from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
 from protocol import codec
-from protocol.errors import Corruption, ErrorCode, InvariantViolation, PeerFault
+from protocol.errors import Corruption, ErrorCode, PeerFault
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal
@@ -39,11 +39,8 @@ from protocol.types import NO_MEMBER, NO_STORE, Entry, Index, LogPosition, Membe
 from raft import invariants
 from raft.core import Raft
 from raft.log.pending_writes import NOTHING_READY, Ready
-from raft.member_state import RecoveredState
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, founding_configuration
-
-REPLAY_LOG_INTERVAL_MS: Final = 5000
 
 
 class Phase(Enum):
@@ -81,13 +78,7 @@ class RaftActor(ActorEffects):
         self._tracing_gateways: list[str] = []
         """The gateways at which a client watches Raft."""
         self._rng = rng
-        self._recovered: list[Entry] = []
-        self._recovered_end: raft_wal.LogRecovered | None = None
-        self._started = started
-        self._is_replaying = False
-        """Whether entries that the log had at the start are not applied yet."""
-        self._replay_end = Index(0)
-        self._replay_logged_at = Millis(0)
+        self._replay = LogReplay(self, started)
         self._leading_term: Term | None = None
         """The term that the applier knows as led by this member; None: it knows that this member does not lead."""
         self._last_leadership: tuple[int, MemberId, Configuration] | None = None
@@ -162,8 +153,8 @@ class RaftActor(ActorEffects):
         if bindable and configuration_changes.should_bind_store(core, core.member):
             configuration_changes.bind_store(core, core.member, self.identity.store)
         ready = core.end_turn(now)
-        if self._is_replaying:
-            self._log_replay_progress(core, now)
+        if self._replay.is_running:
+            self._replay.log_progress(core, now)
         self._send_to_gateway(core)
         self.addresses.end_turn(core)
         if ready is not NOTHING_READY:
@@ -200,9 +191,8 @@ class RaftActor(ActorEffects):
 
     def _on_local_while_starting(self, message: Message, now: Millis) -> None:
         if isinstance(message, raft_wal.LogRecovered):
-            self._recovered.extend(message.entries)
+            self._replay.on_recovered(message)
             if message.final:
-                self._recovered_end = message
                 self.phase = Phase.OPENING_STORE
                 self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark)))
             else:
@@ -249,19 +239,9 @@ class RaftActor(ActorEffects):
             self.members.refuse(message)
 
     def _open(self, opened: raft_applier.StoreOpened, now: Millis) -> None:
-        end = self._recovered_end
-        if end is None:
-            raise InvariantViolation("the store was opened before the log was complete")
-        entries, self._recovered = tuple(self._recovered), []
-        last = entries[-1].index if entries else end.mark.index
-        if not end.mark.index <= opened.applied <= last:
-            reason = (
-                f"store and log do not belong together: the log holds {end.mark.index + 1}..{last}, the store has "
-                f"applied {opened.applied}; restore the node's whole data directory, or remove it and re-join"
-            )
-            self.halt(Halt(reason, failed=True, fatal=True))
+        recovered = self._replay.begin(opened.applied, now)
+        if recovered is None:
             return
-        recovered = RecoveredState(end.mark, end.hard_state, entries, opened.applied)
         founding = founding_configuration(self.identity.initial_members)
         incarnation = self.identity.incarnation
         core = Raft(self.identity.member, self.config, founding, recovered, self._rng, now, incarnation)
@@ -271,20 +251,6 @@ class RaftActor(ActorEffects):
         self.core = core
         self.phase = Phase.RUNNING
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
-        self._replay_end = last
-        self._replay_logged_at = now
-        self._is_replaying = True
-
-    def _log_replay_progress(self, core: Raft, now: Millis) -> None:
-        """Log the progress of the replay every `REPLAY_LOG_INTERVAL_MS`; call `started` when it is complete."""
-        # A new leader may have truncated the log.
-        end = min(self._replay_end, core.log.last.index)
-        if core.applied >= end:
-            self._is_replaying = False
-            self._started()
-        elif now - self._replay_logged_at >= REPLAY_LOG_INTERVAL_MS:
-            self._replay_logged_at = now
-            self.log("log_being_applied", {"applied": core.applied, "last": end})
 
     def _observe_round_trip(self, member: MemberId, elapsed_ms: int) -> None:
         self.metrics.observe(f'etcd_network_peer_round_trip_time_seconds{{To="{member:x}"}}', elapsed_ms / 1000)

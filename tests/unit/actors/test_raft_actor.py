@@ -6,7 +6,8 @@ from typing import Any, TypeVar
 
 import pytest
 
-from actors.raft.raft_actor import REPLAY_LOG_INTERVAL_MS, Phase, RaftActor
+from actors.raft.log_replay import REPLAY_LOG_INTERVAL_MS
+from actors.raft.raft_actor import Phase, RaftActor
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from config.cluster_settings import RaftConfig
