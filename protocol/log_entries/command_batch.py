@@ -5,13 +5,13 @@ Example: msgpack of `[1, member, incarnation, batch number, [kind, body, kind, b
 A body is etcd's protobuf request as the client sent it.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from protocol.errors import Corruption, PeerFault
+from protocol.errors import Corruption
 from protocol.msgpack_packer import pack
 from protocol.types import Incarnation, MemberId
 
@@ -172,37 +172,3 @@ def decode_batch(data: bytes) -> CommandBatch:
     pairs = iter(kinds_and_bodies)
     commands = [Command(kind, body) for kind, body in zip(pairs, pairs, strict=True)]
     return CommandBatch(origin, commands)
-
-
-def check_forwarded_batch(data: bytes, sender: MemberId, kinds: Collection[int]) -> list[Any]:
-    """Return `[kind, body, kind, body, ...]` of a batch from another member, after validation.
-
-    Args:
-        data: the batch.
-        sender: the member that sent it. It must be the batch's origin, because duplicates are recognised by origin.
-        kinds: the accepted kinds of commands.
-
-    Raises:
-        PeerFault: the batch is invalid.
-    """
-    if len(data) > COMMAND_BYTES_MAX:
-        raise PeerFault(f"a batch of {len(data)} bytes is over {COMMAND_BYTES_MAX}")
-    try:
-        origin, kinds_and_bodies = decode_kinds_and_bodies(data)
-    except Corruption as error:
-        raise PeerFault(str(error)) from error
-    if type(kinds_and_bodies) is not list or len(kinds_and_bodies) > 2 * COMMANDS_PER_BATCH_MAX:
-        raise PeerFault("a batch without a list of commands, or with too many of them")
-    for number in origin:
-        if type(number) is not int or number < 0:
-            raise PeerFault("a batch whose origin is not three numbers")
-    if origin.member != sender:
-        raise PeerFault(f"a batch of {origin.member:x} came from {sender:x}")
-    for at in range(0, len(kinds_and_bodies), 2):
-        if (
-            type(kinds_and_bodies[at]) is not int
-            or kinds_and_bodies[at] not in kinds
-            or type(kinds_and_bodies[at + 1]) is not bytes
-        ):
-            raise PeerFault(f"a batch with a command of kind {kinds_and_bodies[at]!r:.20}")
-    return kinds_and_bodies

@@ -53,7 +53,7 @@ COMPILED_MODULES: Final = {
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
     "actors/raft": (
         "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling "
-        "log_replay peer_addresses stop_after_removal"
+        "forwarded_batch_checks log_replay peer_addresses stop_after_removal"
     ),
     "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
     "actors/supervisor": "progress_counters",
