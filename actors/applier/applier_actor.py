@@ -10,7 +10,6 @@ from collections.abc import Callable
 from traceback import format_exception
 from typing import Final
 
-from actors.applier.applied_reports import AppliedReports
 from actors.applier.defragmentation import Defragmentation
 from actors.applier.event_publisher import WATCH_KINDS
 from actors.applier.events_per_gateway import AllV2Waits, EventPublishers
@@ -18,8 +17,8 @@ from actors.applier.flushes_and_checkpoints import Checkpoints
 from actors.applier.hash_check_steps import HashChecks
 from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
 from actors.applier.read_queue import MESSAGE_ANSWERS_BYTES_MAX, ReadQueue
+from actors.applier.reports_to_raft_and_gateways import AppliedReports, auth_updates
 from actors.applier.snapshot_export_jobs import EXPORT_KINDS
-from actors.applier.state_for_gateways import auth_updates
 from actors.applier.store_metrics import measure_store
 from actors.applier.v2_wait_matching import V2_WAIT_KINDS
 from actors.runtime.actor_interface import Source

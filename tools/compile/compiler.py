@@ -29,8 +29,8 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors/applier": (
-        "applied_reports applier_actor event_publisher events_per_gateway keep_alive_and_ttl_requests "
-        "lease_expiry_and_checkpoints hash_check_steps read_queue"
+        "applier_actor event_publisher events_per_gateway keep_alive_and_ttl_requests "
+        "lease_expiry_and_checkpoints hash_check_steps read_queue reports_to_raft_and_gateways"
     ),
     "actors/gateway": (
         "catch_up_after_start early_replies gateway_core gateway_loop internal_requests open_calls open_streams "

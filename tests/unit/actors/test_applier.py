@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from actors.applier.applied_reports import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.applier.applier_actor import ApplierActor
+from actors.applier.reports_to_raft_and_gateways import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig

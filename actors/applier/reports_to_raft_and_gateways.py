@@ -1,13 +1,15 @@
-"""When raft and the gateway learn which entries are applied."""
+"""What the applier reports to raft and the gateways, and when: applied index, revisions, size, alarms and auth."""
 
 from typing import Final
 
-from actors.applier.state_for_gateways import progress_updates
 from actors.runtime.effects import Effect, Send
 from config.cluster_settings import RaftConfig
+from protocol.messages.applier_gateway import StoreProgressed
+from protocol.messages.authentication import AuthChanged
 from protocol.messages.raft_applier import EntriesApplied
-from protocol.types import Index, Millis
+from protocol.types import Index, Millis, Revision
 from storage.mvcc.mvcc_store import MvccStore
+from storage.v2.v2_record_format import next_expiry
 
 GATEWAY_INTERVAL_MS: Final = 1000
 """Time between progress updates to the gateway."""
@@ -63,8 +65,34 @@ class AppliedReports:
         self._gateway_knows = store.applied
         self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
         self._alarm_changes_reported = store.alarms.change_count
-        return progress_updates(store, self._gateways)
+        return _progress_updates(store, self._gateways)
 
     def has_new_alarms(self, store: MvccStore) -> bool:
         """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""
         return store.alarms.change_count != self._alarm_changes_reported
+
+
+def _progress_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
+    """Return the messages that give the gateways the store's revisions, size and alarms."""
+    progressed = StoreProgressed(
+        applied=store.applied,
+        revision=Revision(store.revision),
+        compacted=Revision(store.compacted),
+        logical_bytes=store.size,
+        alarms=tuple(store.alarms.raised),
+        v2_expiry_ns=next_expiry(store.engine),
+    )
+    return [Send(name, progressed) for name in gateways]
+
+
+def auth_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
+    """Return the messages that give the gateways the authentication state. They precede answers that depend on it."""
+    auth = store.auth
+    changed = AuthChanged(
+        applied=store.applied,
+        enabled=auth.enabled,
+        revision=auth.revision,
+        root_users=auth.root_users,
+        token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
+    )
+    return [Send(name, changed) for name in gateways]
