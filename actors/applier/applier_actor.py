@@ -16,6 +16,7 @@ from actors.applier.events_per_gateway import AllV2Waits, EventPublishers
 from actors.applier.flushes_and_checkpoints import Checkpoints
 from actors.applier.hash_check_steps import HashChecks
 from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
+from actors.applier.open_and_replace_store import StoreOpener
 from actors.applier.read_queue import MESSAGE_ANSWERS_BYTES_MAX, ReadQueue
 from actors.applier.reports_to_raft_and_gateways import AppliedReports, auth_updates
 from actors.applier.snapshot_export_jobs import EXPORT_KINDS
@@ -67,15 +68,6 @@ from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.range_read import SLICE_ROWS
 from storage.mvcc.reads.status_response import StatusFields
-from storage.snapshots.snapshot_directories import (
-    SNAPSHOT_DIR,
-    STAGE_DIR,
-    STORE_DIR,
-    finish_staged_install,
-    replace_store,
-    snapshot_path,
-    stage_path,
-)
 
 BACKGROUND_KINDS: Final = ("StoreFlushed", "TableDefragmented")
 """Results of background jobs; other messages may wait for them."""
@@ -100,10 +92,8 @@ class ApplierActor:
         self.name = "applier"
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
-        self._identity = identity
         self._gateways = identity.gateways
-        self._disk = disk
-        self._open_engine = open_engine
+        self._opener = StoreOpener(identity, disk, open_engine, config, on_progress)
         self._config = config
         self._on_progress = on_progress
         self._commit = Index(0)
@@ -240,16 +230,13 @@ class ApplierActor:
         if self._reports.raft_knows > self.store.applied:
             raise InvariantViolation(f"reported {self._reports.raft_knows}, applied {self.store.applied}")
 
-    # --- opening and replacing the store ---------------------------------------------------------
+    # --- a new store -----------------------------------------------------------------------------
 
     def _on_open_store(self, message: OpenStore) -> list[Effect]:
         if self.store is not None:
             raise InvariantViolation(f"OpenStore from {self._source!r} while the store is open")
-        disk = self._disk
-        finish_staged_install(disk, message.mark.stage)
-        for name in disk.list(SNAPSHOT_DIR):
-            disk.remove_tree(f"{SNAPSHOT_DIR}/{name}")
-        store = self._open()
+        store = self._opener.open_at_start(message.mark.stage)
+        self._use(store)
         return [
             Send("raft", StoreOpened(applied=store.applied, revision=Revision(store.revision))),
             *self._reports.update_gateways(store, self._now),
@@ -257,35 +244,23 @@ class ApplierActor:
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
         ]
 
-    def _open(self) -> MvccStore:
-        engine = self._open_engine(STORE_DIR)
-        engine.on_progress = self._on_progress
-        store = MvccStore(
-            engine,
-            self._identity.cluster,
-            self._identity.member,
-            max_response_bytes=self._config.limits.max_response_bytes,
-        )
+    def _use(self, store: MvccStore) -> None:
         self.store = store
         self._event_publishers.store_opened(store)
         self._hash_checks.store_opened()
         self._reports.raft_knows = store.applied
-        return store
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> list[Effect]:
         if self._has_job:
             self._held_for_job.append((message, self._source))
             return []
-        if not self._disk.exists(stage_path(message.stage)):
-            raise Corruption(f"{STAGE_DIR}/{message.stage}: the staged snapshot is missing")
+        self._opener.check_staged(message.stage)
         old = self._require_store()
         effects = self._before_change(old) + self._reads.end(ErrorCode.LEADER_CHANGED, old)
         old.engine.close()
         self.store = None
-        replace_store(self._disk, message.stage)
-        store = self._open()
-        if store.applied != message.index:
-            raise Corruption(f"snapshot {message.stage} holds index {store.applied}, its offer said {message.index}")
+        store = self._opener.replace(message.stage, message.index)
+        self._use(store)
         effects += [
             Send("raft", SnapshotInstalled(index=store.applied, revision=Revision(store.revision))),
             *self._reports.update_gateways(store, self._now),
@@ -484,7 +459,7 @@ class ApplierActor:
         return self._checkpoints.handle(message, self._require_store())
 
     def _on_drop_snapshot(self, message: DropSnapshot) -> list[Effect]:
-        self._disk.remove_tree(snapshot_path(message.name))
+        self._checkpoints.drop(message.name)
         return []
 
     # --- start, stop, metrics --------------------------------------------------------------------

@@ -56,6 +56,10 @@ class Checkpoints:
         self.flushing -= 1
         return [Send("raft", message)] if message.ticket >= 0 else self._make(self._names.pop(message.ticket), store)
 
+    def drop(self, name: str) -> None:
+        """Delete a checkpoint that no process reads any more."""
+        self._disk.remove_tree(snapshot_path(name))
+
     def _make(self, name: str, store: MvccStore) -> list[Effect]:
         """Make a checkpoint on this thread: after the flush little is left to write."""
         path = snapshot_path(name)
