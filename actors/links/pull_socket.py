@@ -17,16 +17,13 @@ from functools import partial
 from typing import Any, Final
 
 from actors.links.connection_interface import Connection
+from actors.links.socket_options import enable_keepalive
 from actors.links.socket_poller import RECEIVE_BYTES, SocketPoller
 from actors.links.zmtp import ZmtpParser, handshake
 from protocol.errors import PeerFault
 
 CONNECTIONS_MAX: Final = 1000
 """Limit of connections to one `PullSocket`. A new one then replaces the oldest connection of an unknown sender."""
-KEEPALIVE_IDLE_S: Final = 2
-"""Idle time before the kernel sends a TCP keepalive probe; further probes follow every second."""
-KEEPALIVE_PROBES_MAX: Final = 10
-"""Unanswered probes before a connection is lost. The sending side detects a loss earlier (`USER_TIMEOUT_MS`)."""
 ACCEPT_PAUSE_S: Final = 0.1
 """Pause after a connection could not be accepted, for example because the process has no free descriptor."""
 _IN: Final = int(select.EPOLLIN)
@@ -244,17 +241,6 @@ class PullSocket:
         self._close_tls_listeners = []
         for sender in list(self._senders.values()):
             self._disconnect(sender)
-
-
-def enable_keepalive(connection: socket.socket) -> None:
-    """Enable TCP keepalive, which detects that the other machine has failed.
-
-    A side that only receives needs it, because it sends nothing that could remain unacknowledged.
-    """
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES_MAX)
 
 
 def try_send(connection: Connection, data: bytes) -> bool:

@@ -13,30 +13,21 @@ import socket
 import threading
 import time
 from collections import deque
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from actors.links.connection_interface import Connect, Connection
 from actors.links.packets import total_bytes
-from actors.links.pull_socket import enable_keepalive, try_send
+from actors.links.pull_socket import try_send
+from actors.links.socket_options import connect
 from actors.links.socket_poller import SocketPoller
 from actors.links.zmtp import ZmtpParser, frame_head, handshake
 from protocol.errors import PeerFault
 
-BUFFER_BYTES: Final = 8 << 20
-"""Send buffer of a connection inside a node, if the kernel allows it."""
-DIAL_TIMEOUT_S: Final = 5.0
 ATTEMPT_MS_MIN: Final = 500
 ATTEMPT_MS_MAX: Final = 4000
 COMMAND_BYTES_MAX: Final = 4096
 """Limit of a command from the PULL socket, which sends nothing else."""
-USER_TIMEOUT_MS: Final = 5000
-"""A connection is lost when sent data is not acknowledged for this time. TCP's default is many minutes."""
-RETRANSMIT_INTERVAL_MS_MAX: Final = 1000
-"""Longest pause between two TCP retransmissions. By default the kernel doubles each pause, up to 2 minutes."""
-_SO_SNDBUFFORCE: Final = 32
-_TCP_RTO_MAX_MS: Final = 44
 _IN: Final = int(select.EPOLLIN)
 _OUT: Final = int(select.EPOLLOUT)
 
@@ -320,41 +311,6 @@ class _Dial:
         self._dialling.discard(self.cancelled)
 
 
-def connect(address: str) -> socket.socket:
-    """Return a new connection to `ipc://path` or `tcp://host:port`, or the one on which TLS begins for `tls://`.
-
-    With TCP this resolves the name at each attempt, and blocks up to `DIAL_TIMEOUT_S`.
-
-    Raises:
-        OSError: the connection fails.
-    """
-    scheme, _, rest = address.partition("://")
-    if scheme == "ipc":
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    else:
-        host, _, port = rest.rpartition(":")
-        connection = socket.create_connection((host.strip("[]"), int(port)), DIAL_TIMEOUT_S)
-    try:
-        if scheme == "ipc":
-            connection.setblocking(False)  # a blocking connect would wait while the listener's queue is full
-            connection.connect(rest)
-            enlarge_send_buffer(connection)
-        else:
-            if connection.getsockname() == connection.getpeername():
-                # TCP can connect a socket to itself on a free local port, and the listener then cannot bind it.
-                raise ConnectionRefusedError(f"{address}: connected to itself")
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
-            enable_keepalive(connection)
-            with suppress(OSError):
-                connection.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, RETRANSMIT_INTERVAL_MS_MAX)
-        connection.setblocking(False)
-    except OSError:
-        connection.close()
-        raise
-    return connection
-
-
 def has_listener(address: str) -> bool:
     """Whether a process listens on `address`, which is `ipc://path`. This makes no connection."""
     try:
@@ -364,11 +320,3 @@ def has_listener(address: str) -> bool:
         # A listener has another socket type, which the kernel refuses with another error.
         return error.errno not in (errno.ENOENT, errno.ECONNREFUSED)
     return True
-
-
-def enlarge_send_buffer(connection: socket.socket) -> None:
-    """Enlarge the send buffer, so that large packets are sent in one call."""
-    try:
-        connection.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, BUFFER_BYTES)
-    except PermissionError:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)

@@ -20,7 +20,7 @@ from typing import Final
 import structlog
 
 from actors.links.connection_interface import Connection
-from actors.links.push_socket import connect
+from actors.links.socket_options import connect
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.certificate_names import Certificate, CertificateRefused, check_names
 from actors.tls.contexts_and_revocation_lists import ReloadedContext, make_client_context, make_context, reason_of

@@ -17,7 +17,8 @@ from zmq_sockets import Context
 
 from actors.links import pull_socket as module
 from actors.links.pull_socket import PullSocket
-from actors.links.push_socket import PushSocket, connect
+from actors.links.push_socket import PushSocket
+from actors.links.socket_options import connect
 from actors.links.socket_poller import SocketPoller
 from actors.links.zmtp import frame_head, handshake
 

@@ -1,0 +1,73 @@
+"""Connects the sockets of links, and sets their options: timeouts, TCP keepalive and send buffers."""
+
+import socket
+from contextlib import suppress
+from typing import Final
+
+DIAL_TIMEOUT_S: Final = 5.0
+USER_TIMEOUT_MS: Final = 5000
+"""A connection is lost when sent data is not acknowledged for this time. TCP's default is many minutes."""
+RETRANSMIT_INTERVAL_MS_MAX: Final = 1000
+"""Longest pause between two TCP retransmissions. By default the kernel doubles each pause, up to 2 minutes."""
+KEEPALIVE_IDLE_S: Final = 2
+"""Idle time before the kernel sends a TCP keepalive probe; further probes follow every second."""
+KEEPALIVE_PROBES_MAX: Final = 10
+"""Unanswered probes before a connection is lost. The sending side detects a loss earlier (`USER_TIMEOUT_MS`)."""
+BUFFER_BYTES: Final = 8 << 20
+"""Send buffer of a connection inside a node, if the kernel allows it."""
+_SO_SNDBUFFORCE: Final = 32
+_TCP_RTO_MAX_MS: Final = 44
+
+
+def connect(address: str) -> socket.socket:
+    """Return a new connection to `ipc://path` or `tcp://host:port`, or the one on which TLS begins for `tls://`.
+
+    With TCP this resolves the name at each attempt, and blocks up to `DIAL_TIMEOUT_S`.
+
+    Raises:
+        OSError: the connection fails.
+    """
+    scheme, _, rest = address.partition("://")
+    if scheme == "ipc":
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    else:
+        host, _, port = rest.rpartition(":")
+        connection = socket.create_connection((host.strip("[]"), int(port)), DIAL_TIMEOUT_S)
+    try:
+        if scheme == "ipc":
+            connection.setblocking(False)  # a blocking connect would wait while the listener's queue is full
+            connection.connect(rest)
+            enlarge_send_buffer(connection)
+        else:
+            if connection.getsockname() == connection.getpeername():
+                # TCP can connect a socket to itself on a free local port, and the listener then cannot bind it.
+                raise ConnectionRefusedError(f"{address}: connected to itself")
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
+            enable_keepalive(connection)
+            with suppress(OSError):
+                connection.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, RETRANSMIT_INTERVAL_MS_MAX)
+        connection.setblocking(False)
+    except OSError:
+        connection.close()
+        raise
+    return connection
+
+
+def enable_keepalive(connection: socket.socket) -> None:
+    """Enable TCP keepalive, which detects that the other machine has failed.
+
+    A side that only receives needs it, because it sends nothing that could remain unacknowledged.
+    """
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES_MAX)
+
+
+def enlarge_send_buffer(connection: socket.socket) -> None:
+    """Enlarge the send buffer, so that large packets are sent in one call."""
+    try:
+        connection.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, BUFFER_BYTES)
+    except PermissionError:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
