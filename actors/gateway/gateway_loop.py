@@ -23,7 +23,8 @@ from actors.gateway.open_streams import StreamHead, StreamMethod
 from actors.gateway.rpc_table import Method
 from actors.links.local_links import LocalLinks
 from actors.runtime.actor_interface import Source
-from actors.runtime.base_actor_loop import METRICS_INTERVAL_MS, BaseActorLoop
+from actors.runtime.actor_metrics import METRICS_INTERVAL_MS
+from actors.runtime.base_actor_loop import BaseActorLoop
 from actors.runtime.effects import Effect, Halt, RunInBackground, Send
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from protocol import codec

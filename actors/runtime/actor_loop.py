@@ -16,7 +16,8 @@ from actors.links.local_links import LocalLinks
 from actors.links.peer_links import PeerLinks
 from actors.links.peer_listener import HEADERS_CACHED_MAX, PEER_WARNING_INTERVAL_MS, PeerListener
 from actors.runtime.actor_interface import Actor, Source
-from actors.runtime.base_actor_loop import METRICS_INTERVAL_MS, BaseActorLoop
+from actors.runtime.actor_metrics import METRICS_INTERVAL_MS
+from actors.runtime.base_actor_loop import BaseActorLoop
 from actors.runtime.effects import DialPeer, Effect, Halt, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
 from actors.runtime.process_tuning import tune_garbage_collection
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
@@ -29,10 +30,6 @@ from protocol.types import NO_MEMBER, MemberId, Millis
 
 PEER_HELPERS: Final = ("snapshot_sender", "snapshot_receiver")
 """Helpers that other members send messages to. The raft process receives and relays them."""
-HELPERS: Final = (*PEER_HELPERS, "snapshot_exporter")
-"""All helpers: actors that run for one task."""
-HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
-"""The actor that starts a helper and receives `HelperEnded`, if it is not raft."""
 
 
 def now_ms() -> Millis:

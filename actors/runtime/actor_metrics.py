@@ -1,8 +1,12 @@
 """The metrics of one actor. The actor loop sends them to the gateway, which serves them at `/metrics`."""
 
 from bisect import bisect_left
+from typing import Final
 
 from protocol.histogram_bounds import HISTOGRAM_BOUNDS
+
+METRICS_INTERVAL_MS: Final = 1000
+"""Time between two reports of progress and metrics."""
 
 
 class ActorMetrics:

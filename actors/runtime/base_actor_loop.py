@@ -21,8 +21,6 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle
 from protocol.types import Millis
 
-METRICS_INTERVAL_MS: Final = 1000
-"""Time between two reports of progress and metrics."""
 RECENT_EVENTS_MAX: Final = 50
 RECENT_EVENT_CHARS_MAX: Final = 300
 REASON_CHARS_MAX: Final = 4000

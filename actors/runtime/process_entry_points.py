@@ -31,9 +31,6 @@ from protocol.urls import connect_url, parse_url
 if TYPE_CHECKING:
     from storage.engine.posix_disk import PosixDisk
 
-RESTART_GROUP: tuple[str, ...] = ("wal", "applier", "raft")
-"""Actors that are restarted together."""
-
 
 @dataclass(frozen=True)
 class ProcessContext:

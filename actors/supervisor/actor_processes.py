@@ -7,10 +7,12 @@ import os
 import signal
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 import structlog
 from setproctitle import setproctitle
 
+from actors.runtime.actor_loop import PEER_HELPERS
 from actors.runtime.base_actor_loop import REASON_CHARS_MAX
 from actors.runtime.listening_sockets import SharedListeners
 from actors.runtime.process_entry_points import ProcessContext, Role
@@ -26,6 +28,11 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle
 from protocol.node_identity import NodeIdentity
 from protocol.types import Incarnation
+
+HELPERS: Final = (*PEER_HELPERS, "snapshot_exporter")
+"""All helpers: actors that run for one task."""
+HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
+"""The actor that starts a helper and receives `HelperEnded`, if it is not raft."""
 
 
 @dataclass(slots=True)

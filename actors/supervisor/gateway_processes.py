@@ -8,9 +8,9 @@ import os
 import time
 
 from actors.runtime.listening_sockets import remove_socket_file
-from actors.runtime.process_entry_points import RESTART_GROUP
 from actors.supervisor.actor_processes import ActorProcess, ActorProcesses
 from actors.supervisor.data_directory import DataDirectory
+from actors.supervisor.restart_policy import RESTART_GROUP
 from config.cluster_settings import ClusterConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.gateway_numbers import GATEWAY_NAMES

@@ -4,6 +4,9 @@ from collections import Counter
 
 from config.cluster_settings import SupervisionConfig
 
+RESTART_GROUP: tuple[str, ...] = ("wal", "applier", "raft")
+"""Actors that are restarted together."""
+
 
 class RestartPolicy:
     """The deaths of a node's actors. raft, wal and applier die and start together, and count as raft."""

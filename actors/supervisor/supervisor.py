@@ -18,17 +18,16 @@ from typing import Final
 import structlog
 from setproctitle import setproctitle
 
-from actors.runtime.actor_loop import HELPER_REQUESTERS, HELPERS
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.joining_node import JoinedCluster, ask_members
-from actors.runtime.process_entry_points import RESTART_GROUP, Role
+from actors.runtime.process_entry_points import Role
 from actors.runtime.process_tuning import raise_open_files_limit
-from actors.supervisor.actor_processes import ActorProcess, ActorProcesses
+from actors.supervisor.actor_processes import HELPER_REQUESTERS, HELPERS, ActorProcess, ActorProcesses
 from actors.supervisor.child_process import EXIT_FAILED, run_in_child_process
 from actors.supervisor.data_directory import DataDirectory
 from actors.supervisor.gateway_processes import GatewayProcesses
 from actors.supervisor.hang_detection import PAUSE_S_MIN, STALLED_S_MIN
-from actors.supervisor.restart_policy import RestartPolicy
+from actors.supervisor.restart_policy import RESTART_GROUP, RestartPolicy
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from actors.tls.auto_tls import is_self_signed, make_client_certificate, make_peer_certificate
 from actors.tls.peer_tls import PeerTls

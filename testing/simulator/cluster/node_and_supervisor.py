@@ -11,9 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from actors.runtime.actor_interface import Actor, Source
-from actors.runtime.actor_loop import HELPER_REQUESTERS
 from actors.runtime.effects import Halt, SpawnHelper
 from actors.runtime.joining_node import JoinedCluster
+from actors.supervisor.actor_processes import HELPER_REQUESTERS
 from protocol.codec import decode, encode
 from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.messages.actor_lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor

@@ -13,11 +13,12 @@ import time
 from pathlib import Path
 
 from actors.runtime.actor_interface import Source
-from actors.runtime.actor_loop import HELPERS
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Send, SpawnHelper
 from actors.runtime.log_format_and_output import configure_logs
-from actors.runtime.process_entry_points import RESTART_GROUP, ProcessContext, Role, run_actor_loop
+from actors.runtime.process_entry_points import ProcessContext, Role, run_actor_loop
+from actors.supervisor.actor_processes import HELPERS
+from actors.supervisor.restart_policy import RESTART_GROUP
 from actors.supervisor.supervisor import Supervisor
 from config.cluster_settings import ClusterConfig
 from protocol.message import Message
