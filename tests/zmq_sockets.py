@@ -8,7 +8,7 @@ import zmq
 from actors.links.local_links import LocalLinks
 from actors.links.peer_listener import PeerListener
 from actors.links.socket_poller import SocketPoller
-from protocol.messages.peer import PEER_HEADER_BYTES
+from protocol.peer_header import PEER_HEADER_BYTES
 
 WAIT_MS = 60_000
 

@@ -11,8 +11,8 @@ from actors.links.packets import packet_parts, total_bytes
 from actors.links.push_socket import PushSocket
 from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
-from protocol.messages.peer import PEER_WIRE_VERSION, PeerHeader
 from protocol.node_identity import NodeIdentity
+from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import MemberId
 
 PEER_QUEUE_MESSAGES_MAX: Final = 256

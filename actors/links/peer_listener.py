@@ -11,8 +11,8 @@ from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
 from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import PeerFault, StartRefused
-from protocol.messages.peer import PEER_HEADER_BYTES, PeerHeader, is_from_joining_node, refusal
 from protocol.node_identity import NodeIdentity
+from protocol.peer_header import PEER_HEADER_BYTES, PeerHeader, is_from_joining_node, refusal
 from protocol.types import MemberId, StoreId
 
 PEER_WARNING_INTERVAL_MS: Final = 5000

@@ -26,6 +26,7 @@ from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer
 from protocol.messages.raft_wal import PeerReached
+from protocol.peer_header import PeerHeader
 from protocol.types import NO_MEMBER, MemberId, Millis
 
 PEER_HELPERS: Final = ("snapshot_sender", "snapshot_receiver")
@@ -62,7 +63,7 @@ class ActorLoop(BaseActorLoop):
         self._reported: tuple[dict[str, float], dict[str, float]] = ({}, {})
         self._measuring_failed = False
         self._warned_at: dict[tuple[str, MemberId], Millis] = {}
-        self._peer_sources: dict[peer.PeerHeader, Source] = {}
+        self._peer_sources: dict[PeerHeader, Source] = {}
         self._sockets = links.sockets
         self._supervisor_link_fileno = supervisor_link.fileno()
         for descriptor in (self._supervisor_link_fileno, self._wake_read):
@@ -167,14 +168,14 @@ class ActorLoop(BaseActorLoop):
                     refusal = codec.encode(peer.PeerRefused(reason=reason))
                     self._peers.stage(member, refusal, bulk=False, actor="raft")
 
-    def _remember_source(self, header: peer.PeerHeader) -> Source:
+    def _remember_source(self, header: PeerHeader) -> Source:
         if len(self._peer_sources) >= HEADERS_CACHED_MAX:
             self._peer_sources.clear()
         source = self._peer_sources[header] = Source(header.actor, header.sender, header.store)
         return source
 
     def _dial_senders(
-        self, peers: PeerLinks, peer_listener: PeerListener, arrived: list[tuple[peer.PeerHeader, list[bytes]]]
+        self, peers: PeerLinks, peer_listener: PeerListener, arrived: list[tuple[PeerHeader, list[bytes]]]
     ) -> None:
         """Connect now to members that just connected or sent something, instead of after the retry pause."""
         senders, peer_listener.connected = peer_listener.connected, []
@@ -183,7 +184,7 @@ class ActorLoop(BaseActorLoop):
             peers.dial_now(member)
             self._perform([Send("wal", PeerReached(member=member))])
 
-    def _relay(self, peer_listener: PeerListener, header: peer.PeerHeader, bodies: list[bytes], now: Millis) -> None:
+    def _relay(self, peer_listener: PeerListener, header: PeerHeader, bodies: list[bytes], now: Millis) -> None:
         if header.actor in PEER_HELPERS:
             if peer_listener.is_known_member(header.sender, header.store) and self._links is not None:
                 self._links.relay(header.actor, bodies)

@@ -21,8 +21,8 @@ from protocol import codec
 from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
-from protocol.messages.peer import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.node_identity import InitialCluster, InitialMember
+from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, MemberId
 from protocol.urls import Address, parse_url
 

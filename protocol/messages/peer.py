@@ -1,37 +1,24 @@
-"""Messages between members, and the packet that carries them.
+"""Messages between members. `protocol.peer_header` has their version and describes the packet that carries them.
 
 The network can lose, duplicate, delay and reorder messages; every kind here tolerates all four.
-A packet is one ZeroMQ frame: a `PeerHeader` of fixed size, then encoded messages, each after its length.
-The first packet of a connection has no messages: its header identifies the sender.
 """
 
-import struct
-from typing import Annotated, ClassVar, Final, NamedTuple
+from typing import Annotated, ClassVar, Final
 
 from pydantic import AfterValidator
 
-from protocol.errors import ErrorCode, PeerFault
+from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
 from protocol.types import (
     NO_STORE,
-    ClusterId,
     Count,
     Entry,
-    Incarnation,
     Index,
     LogPosition,
-    MemberId,
     StoreId,
     Term,
 )
-
-PEER_WIRE_VERSION: Final = 4
-
-ACTOR_NAME_BYTES_MAX: Final = 24
-_HEADER: Final = struct.Struct(">4sHQQQQQ24s")
-_MAGIC: Final = b"actp"
-PEER_HEADER_BYTES: Final = _HEADER.size
 
 
 def _known_code(number: int) -> int:
@@ -40,70 +27,6 @@ def _known_code(number: int) -> int:
 
 Code = Annotated[int, AfterValidator(_known_code)]
 """An `ErrorCode` that this version knows, so that the gateway finds its text."""
-
-
-class PeerHeader(NamedTuple):
-    """Header of every peer packet: cluster, sender with its data directory, and receiver."""
-
-    version: int
-    cluster: ClusterId
-    sender: MemberId
-    receiver: MemberId
-    store: StoreId
-    incarnation: Incarnation
-    actor: str
-    """The receiving actor: "raft", "snapshot_sender" or "snapshot_receiver"."""
-
-    def pack(self) -> bytes:
-        """Return the header's bytes. `unpack` reverses this."""
-        assert len(self.actor) <= ACTOR_NAME_BYTES_MAX, f"the name {self.actor} is too long for a peer header"
-        return _HEADER.pack(
-            _MAGIC,
-            self.version,
-            self.cluster,
-            self.sender,
-            self.receiver,
-            self.store,
-            self.incarnation,
-            self.actor.encode(),
-        )
-
-    @classmethod
-    def unpack(cls, data: bytes) -> "PeerHeader":
-        """Return the header in `data`.
-
-        Raises:
-            PeerFault: `data` is not a peer header.
-        """
-        try:
-            magic, version, cluster, sender, receiver, store, incarnation, actor = _HEADER.unpack(data)
-            name = actor.rstrip(b"\0").decode("ascii")
-        except (struct.error, UnicodeDecodeError) as error:
-            raise PeerFault("not a peer header") from error
-        if magic != _MAGIC:
-            raise PeerFault("not a peer header")
-        return cls(version, cluster, sender, receiver, store, incarnation, name)
-
-
-def is_from_joining_node(header: PeerHeader) -> bool:
-    """Return whether the sender does not know its cluster and member id yet."""
-    return header.version == PEER_WIRE_VERSION and not (header.cluster or header.sender or header.receiver)
-
-
-def refusal(header: PeerHeader, cluster: ClusterId, member: MemberId) -> str:
-    """Return why a packet with this header is not for `member` of `cluster`, as a text for operators; "" if it is."""
-    if header.version != PEER_WIRE_VERSION:
-        return f"peer wire version {header.version}, this node speaks {PEER_WIRE_VERSION}"
-    if header.cluster != cluster:
-        return (
-            f"you belong to cluster {header.cluster:x}, this is {cluster:x}: compare the nodes and the token in both "
-            "cluster files"
-        )
-    if header.receiver != member:
-        return f"you look for member {header.receiver:x}, this is {member:x}: compare the peer addresses"
-    if header.sender == member:
-        return f"member {member:x} runs twice: two nodes have one id"
-    return ""
 
 
 class PeerMessage(Message):

@@ -17,7 +17,7 @@ from actd.errors import RequestRefused
 from actors.links.packets import pack_packet
 from config.read_cluster_file import load_config
 from protocol import codec
-from protocol.messages.peer import PEER_WIRE_VERSION, PeerHeader
+from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, LogPosition, MemberId, StoreId, Term
 

@@ -11,7 +11,8 @@ from actors.links.packets import pack_packet
 from actors.runtime.joining_node import JOIN_RETRY_INTERVAL_MS, JOIN_TIMEOUT_S, JOINER, JoinedCluster, parse_join_reply
 from protocol.codec import encode
 from protocol.errors import StartRefused
-from protocol.messages.peer import PEER_WIRE_VERSION, JoinRequest, PeerHeader
+from protocol.messages.peer import JoinRequest
+from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation
 
 if TYPE_CHECKING:

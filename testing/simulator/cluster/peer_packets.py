@@ -13,17 +13,9 @@ from actors.runtime.effects import SendPeer
 from protocol.codec import decode, encode
 from protocol.errors import PeerFault
 from protocol.messages.actor_lifecycle import StopActor
-from protocol.messages.peer import (
-    JOINING_NODE_KINDS,
-    PEER_WIRE_VERSION,
-    Heartbeat,
-    PeerHeader,
-    PeerRefused,
-    SnapshotChunk,
-    is_from_joining_node,
-    refusal,
-)
+from protocol.messages.peer import JOINING_NODE_KINDS, Heartbeat, PeerRefused, SnapshotChunk
 from protocol.messages.raft_wal import EntriesPersisted
+from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, LogPosition, MemberId, StoreId, Term
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 

@@ -31,6 +31,7 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, raft_applier, raft_wal
 from protocol.messages.raft_wal import PeerReached
 from protocol.node_identity import NodeIdentity
+from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 
 ONE = Incarnation(1)
@@ -548,7 +549,7 @@ def test_invalid_packets_with_100_member_ids_cause_one_log_line(context: Context
     harness = make_harness(ScriptedActor())
     unknown_sender = context.socket(zmq.PUSH)
     unknown_sender.connect(harness.address)
-    head = peer.PeerHeader(peer.PEER_WIRE_VERSION, ClusterId(5), PEER, ME, StoreId(0), Incarnation(0), "raft")
+    head = PeerHeader(PEER_WIRE_VERSION, ClusterId(5), PEER, ME, StoreId(0), Incarnation(0), "raft")
     for number in range(100):
         unknown_sender.send(pack_packet(head._replace(sender=MemberId(1000 + number)).pack(), [b"nonsense"]))
     faults = harness.actor.metrics.counters
@@ -561,8 +562,8 @@ def test_invalid_packets_with_100_member_ids_cause_one_log_line(context: Context
 def test_sender_without_identity_may_only_send_join_requests(context: Context, make_harness: MakeHarness) -> None:
     """Other messages in its packets are dropped and counted."""
     harness = make_harness(ScriptedActor())
-    no_identity = peer.PeerHeader(
-        peer.PEER_WIRE_VERSION, ClusterId(0), MemberId(0), MemberId(0), StoreId(0), Incarnation(0), "raft"
+    no_identity = PeerHeader(
+        PEER_WIRE_VERSION, ClusterId(0), MemberId(0), MemberId(0), StoreId(0), Incarnation(0), "raft"
     )
     joining_node = context.socket(zmq.PUSH)
     joining_node.connect(harness.address)

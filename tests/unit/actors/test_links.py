@@ -21,8 +21,8 @@ from actors.links.peer_listener import PeerListener
 from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
 from protocol.errors import StartRefused
-from protocol.messages.peer import PEER_WIRE_VERSION, PeerHeader
 from protocol.node_identity import NodeIdentity
+from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
 Sender = Callable[..., LocalLinks]

@@ -4,7 +4,7 @@ import pytest
 
 from actors.runtime.process_entry_points import ROLES
 from protocol.errors import PeerFault
-from protocol.messages.peer import PeerHeader
+from protocol.peer_header import PeerHeader
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
 
