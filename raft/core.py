@@ -16,9 +16,10 @@ from typing import Final
 
 from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode, InvariantViolation
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogPosition
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
-from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, Term
 from raft.check_quorum import restart_quorum_check
 from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue, Results
 from raft.client_requests.proposals_and_forwarding import ProposalQueue

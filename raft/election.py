@@ -7,8 +7,9 @@ its term for a candidate; when the leader changes, the requests that wait for th
 
 import random
 
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.messages.peer import ConfirmMembership, PeerMessage, RequestVote, RequestVoteReply, TimeoutNow
-from protocol.types import NO_MEMBER, EntryKind, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue
 from raft.client_requests.proposals_and_forwarding import ProposalQueue
 from raft.client_requests.read_index import ReadIndexQueue

@@ -8,8 +8,9 @@ nothing (`peer_message_checks`).
 from typing import Final
 
 from protocol.errors import PeerFault
+from protocol.log_entries.entry_and_hard_state import LOG_START, LogPosition
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
-from protocol.types import LOG_START, Index, LogPosition, MemberId
+from protocol.types import Index, MemberId
 from raft.client_requests.proposals_and_forwarding import ProposalQueue
 from raft.election import Elections
 from raft.member_state import MemberState

@@ -7,7 +7,8 @@ states none are.
 from collections import deque
 from enum import Enum
 
-from protocol.types import Index, LogPosition, MemberId, Millis
+from protocol.log_entries.entry_and_hard_state import LogPosition
+from protocol.types import Index, MemberId, Millis
 from raft.log.raft_log import Log
 
 

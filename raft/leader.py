@@ -7,8 +7,9 @@ counts after its own fsync; the appends in flight to a follower are limited in n
 from collections.abc import Callable
 
 from protocol.errors import InvariantViolation, PeerFault
+from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
-from protocol.types import NO_MEMBER, Index, LogPosition, MemberId, Millis
+from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from raft import check_quorum, lazy_followers
 from raft.client_requests.read_index import ReadIndexQueue
 from raft.election import Elections

@@ -8,19 +8,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from config.cluster_settings import RaftConfig
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.messages.peer import PeerMessage
-from protocol.types import (
-    NO_MEMBER,
-    Entry,
-    EntryKind,
-    HardState,
-    Index,
-    LogMark,
-    LogPosition,
-    MemberId,
-    Millis,
-    Term,
-)
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from raft.leader_state import LeaderState
 from raft.log.pending_writes import OutboundMessage, PendingWrites
 from raft.log.raft_log import Log

@@ -6,8 +6,9 @@ The checks change nothing. `actors.raft.peer_admission` has accepted the sender 
 from typing import Final
 
 from protocol.errors import PeerFault
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.messages.peer import AppendEntries, PeerMessage
-from protocol.types import Entry, EntryKind, Index, MemberId, Term
+from protocol.types import Index, MemberId, Term
 from raft.member_state import MemberState
 from raft.membership.configuration import Configuration
 

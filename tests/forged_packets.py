@@ -2,10 +2,11 @@
 
 from typing import Final
 
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.message import Message
 from protocol.messages import peer
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
-from protocol.types import Entry, EntryKind, Index, LogPosition, MemberId, StoreId, Term
+from protocol.types import Index, MemberId, StoreId, Term
 
 STRANGER: Final = MemberId(0x1234)
 FAR: Final = 2**62

@@ -20,7 +20,8 @@ from config.cluster_settings import ClusterConfig, StorageConfig
 from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
 from protocol.errors import ConfigError, Corruption, DiskFailed, StartRefused
-from protocol.types import NO_MEMBER, HardState, Index, LogMark, Term
+from protocol.log_entries.entry_and_hard_state import HardState, LogMark
+from protocol.types import NO_MEMBER, Index, Term
 from raft.membership.configuration import founding_configuration
 from storage.cluster_state.hash_kv import hash_slices
 from storage.engine.posix_disk import PosixDisk

@@ -19,7 +19,7 @@ from actors.supervisor.data_directory import IDENTITY_FILE, LOCK_FILE
 from config.cluster_settings import StorageConfig
 from protocol.errors import ActdError, Corruption, StartRefused
 from protocol.log_entries.command_batch import CommandKind, decode_batch
-from protocol.types import Entry, EntryKind, entry_kind_name
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, entry_kind_name
 from storage.cluster_state.skipped_entries import skip_row
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine

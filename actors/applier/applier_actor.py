@@ -29,6 +29,7 @@ from config.cluster_settings import ClusterConfig
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.log_entries.command_batch import decode_batch
+from protocol.log_entries.entry_and_hard_state import Entry
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
 from protocol.messages.applier_gateway import (
@@ -61,7 +62,7 @@ from protocol.messages.snapshot_transfer import (
     SnapshotInstalled,
 )
 from protocol.node_identity import NodeIdentity
-from protocol.types import Entry, Incarnation, Index, Millis, Revision
+from protocol.types import Incarnation, Index, Millis, Revision
 from storage.engine.disk_interface import Disk
 from storage.engine.engine_interface import Engine
 from storage.engine.progress_reports import ProgressCallback, no_report

@@ -12,6 +12,7 @@ from config.cluster_settings import ClusterConfig
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import NO_IDENTITY, decode_with_identity
 from protocol.log_entries.command_batch import ReadKind, decode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.log_entries.lease_upkeep import encode_upkeep
 from protocol.messages.raft_applier import (
     LeaseRequestsServed,
@@ -26,7 +27,7 @@ from protocol.protobuf.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from protocol.types import Entry, EntryKind, Millis
+from protocol.types import Millis
 from storage.cluster_state.lease_store import attached_keys
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore

@@ -18,8 +18,8 @@ from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import LEASE_TTL_S_MAX
 from protocol.urls import parse_peer_urls
+from storage.cluster_state.lease_store import LEASE_TTL_S_MAX
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
 
 

@@ -6,8 +6,9 @@ from typing import Final
 from actors.raft.actor_effects import ActorEffects
 from actors.runtime.effects import Halt
 from protocol.errors import InvariantViolation
+from protocol.log_entries.entry_and_hard_state import Entry
 from protocol.messages import raft_wal
-from protocol.types import Entry, Index, Millis
+from protocol.types import Index, Millis
 from raft.core import Raft
 from raft.member_state import RecoveredState
 

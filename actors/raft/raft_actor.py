@@ -30,12 +30,13 @@ from config.cluster_settings import RaftConfig
 from protocol import codec
 from protocol.errors import Corruption, ErrorCode, PeerFault
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
+from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal
 from protocol.messages.early_replies import BatchCommitted
 from protocol.messages.several_gateways import BarrierPassed, RequestBarrier
 from protocol.node_identity import NodeIdentity
-from protocol.types import NO_MEMBER, NO_STORE, Entry, Index, LogPosition, MemberId, Millis, StoreId, Term
+from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
 from raft.core import Raft
 from raft.log.pending_writes import NOTHING_READY, Ready

@@ -14,9 +14,10 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
+from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.messages.peer import PeerMessage
 from protocol.node_identity import NodeIdentity
-from protocol.types import NO_MEMBER, LogPosition, MemberId, Millis
+from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.core import Raft
 from raft.log.pending_writes import Ready
 

@@ -13,9 +13,10 @@ from actors.raft.raft_metrics import Direction, SnapshotTransferMetrics
 from actors.runtime.effects import Send, SendPeer, SpawnHelper
 from protocol import codec
 from protocol.errors import PeerFault
+from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, raft_applier, raft_wal, snapshot_transfer
-from protocol.types import LogMark, LogPosition, MemberId, Millis
+from protocol.types import MemberId, Millis
 from raft.core import Raft
 from raft.follower_progress import ProgressState
 from raft.log import log_cuts, snapshot_install

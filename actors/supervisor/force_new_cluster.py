@@ -5,8 +5,9 @@ from pathlib import Path
 
 from actors.supervisor.data_directory import DataDirectory
 from config.cluster_settings import ClusterConfig
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
 from protocol.node_identity import InitialCluster
-from protocol.types import Entry, EntryKind, HardState, Index, MemberId, Term
+from protocol.types import Index, MemberId, Term
 from raft.membership.configuration import Configuration, founding_configuration
 from raft.membership.logged_configurations import LoggedConfigurations
 from storage.engine.posix_disk import PosixDisk

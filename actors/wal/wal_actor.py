@@ -12,11 +12,12 @@ from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
 from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StartRefused
+from protocol.log_entries.entry_and_hard_state import Entry, HardState
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, raft_wal
 from protocol.messages.raft_wal import PeerReached
 from protocol.node_identity import NodeIdentity
-from protocol.types import Entry, HardState, Millis
+from protocol.types import Millis
 from storage.engine.disk_interface import Disk
 from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.wal.wal_writer_and_repair import Wal, WalOwner

@@ -8,17 +8,10 @@ from typing import Annotated, ClassVar, Final
 from pydantic import AfterValidator
 
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
-from protocol.types import (
-    NO_STORE,
-    Count,
-    Entry,
-    Index,
-    LogPosition,
-    StoreId,
-    Term,
-)
+from protocol.types import NO_STORE, Count, Index, StoreId, Term
 
 
 def _known_code(number: int) -> int:

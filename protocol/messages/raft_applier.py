@@ -1,7 +1,8 @@
 """Messages between raft and applier: committed entries, confirmed reads and what the applier proposes."""
 
+from protocol.log_entries.entry_and_hard_state import Entry, LogMark
 from protocol.message import LocalMessage
-from protocol.types import Entry, Index, LogMark, MemberId, Millis, Revision, Term
+from protocol.types import Index, MemberId, Millis, Revision, Term
 
 
 class OpenStore(LocalMessage):

@@ -12,8 +12,9 @@ from typing import Final
 
 from protocol.errors import ErrorCode
 from protocol.gateway_numbers import gateway_of
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply, PeerMessage
-from protocol.types import NO_MEMBER, Entry, EntryKind, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.client_requests.read_index import GIVE_UP_ELECTION_TIMEOUTS
 from raft.leadership_transfer import LeadershipTransfer
 from raft.member_state import FAR_FUTURE, MemberState

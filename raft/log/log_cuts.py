@@ -3,7 +3,8 @@
 Invariant: a cut never exceeds the durable index of the store.
 """
 
-from protocol.types import Index, LogMark, LogPosition, Millis
+from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
+from protocol.types import Index, Millis
 from raft.follower_progress import ProgressState
 from raft.member_state import MemberState
 

@@ -8,8 +8,9 @@ compares index and term.
 from collections import deque
 from typing import Final
 
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogPosition
 from protocol.messages.peer import AppendEntriesReply, PeerMessage
-from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, Term
 from raft.log.raft_log import Log
 
 WRITE_BYTES_MAX: Final = 16 << 20

@@ -6,7 +6,8 @@ Invariants: the entries are contiguous after `mark.index`; terms never decrease;
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from protocol.types import LOG_START, Entry, Index, LogPosition, Term
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, LogPosition
+from protocol.types import Index, Term
 
 
 class Log:

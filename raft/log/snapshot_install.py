@@ -4,7 +4,8 @@ Invariant: an installed snapshot only moves a member forward, and never removes 
 contain.
 """
 
-from protocol.types import NO_MEMBER, Index, LogMark, LogPosition, Term
+from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
+from protocol.types import NO_MEMBER, Index, Term
 from raft.core import Raft
 from raft.follower import acknowledge
 from raft.member_state import MemberState

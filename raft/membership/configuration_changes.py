@@ -6,8 +6,9 @@ because the applier cannot refuse them. A learner is promoted only when it has c
 """
 
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.types import NO_STORE, EntryKind, Index, MemberId, StoreId
+from protocol.types import NO_STORE, Index, MemberId, StoreId
 from raft.lazy_followers import choose_lazy_followers
 from raft.member_state import MemberState
 from raft.membership import learner_promotion

@@ -5,7 +5,8 @@ Invariant: `entries` has the configuration at the mark and one for each later co
 
 from collections.abc import Sequence
 
-from protocol.types import Entry, EntryKind, Index, LogMark
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
+from protocol.types import Index
 from raft.membership.configuration import Configuration
 
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.lease_upkeep import GrantedLease
-from protocol.types import LEASE_TTL_S_MAX, Index, LeaseId
+from protocol.types import Index, LeaseId
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.record_format import (
     LEASE,
@@ -28,6 +28,8 @@ from storage.mvcc.record_format import (
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_record_format import lease_expiry_key
 
+LEASE_TTL_S_MAX: Final = 9_000_000_000
+"""etcd's limit for the time to live of a lease."""
 LEASE_COST_BYTES: Final = 64
 """Size of a lease in etcd's quota (etcd-semantics, rule 52)."""
 

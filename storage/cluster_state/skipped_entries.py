@@ -10,7 +10,7 @@ from typing import Final
 
 from protocol.errors import Corruption, DiskFailed, InvariantViolation
 from protocol.log_entries.command_batch import Origin, decode_kinds_and_bodies
-from protocol.types import Entry, EntryKind, entry_kind_name
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, entry_kind_name
 from storage.engine.engine_interface import Engine
 from storage.mvcc.record_format import META
 

@@ -15,10 +15,11 @@ from google.protobuf.message import DecodeError
 from protocol.errors import Corruption
 from protocol.log_entries.caller_identity import Identity, encode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.log_entries.lease_upkeep import UPKEEP_ITEMS_MAX, LeaseUpkeep, RemainingTtl, encode_upkeep
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, V2Request
-from protocol.types import Entry, EntryKind, Incarnation, Index, LeaseId, MemberId, Term
+from protocol.types import Incarnation, Index, LeaseId, MemberId, Term
 from storage.cluster_state.lease_store import lease_record
 from storage.mvcc.unwritten_changes import Reader
 

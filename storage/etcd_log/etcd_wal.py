@@ -15,8 +15,9 @@ import google_crc32c
 from google.protobuf.message import DecodeError
 
 from protocol.errors import Corruption
+from protocol.log_entries.entry_and_hard_state import LOG_START, LogPosition
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LogState, SnapshotPosition, WalMetadata, WalRecord
-from protocol.types import LOG_START, ClusterId, Index, LogPosition, MemberId, Term
+from protocol.types import ClusterId, Index, MemberId, Term
 
 SECTOR_BYTES: Final = 512
 

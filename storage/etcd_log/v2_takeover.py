@@ -9,6 +9,7 @@ from typing import Final
 
 from protocol.errors import StartRefused
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.log_entries.v2_command import (
     PATH_PARTS_MAX,
     RAISED_INDEX_MAX,
@@ -17,7 +18,7 @@ from protocol.log_entries.v2_command import (
     encode_v2_command,
 )
 from protocol.protobuf.rpc_pb2 import AlarmRequest, AlarmType
-from protocol.types import Entry, EntryKind, Incarnation, Index, LogPosition, MemberId
+from protocol.types import Incarnation, Index, MemberId
 from protocol.v2_errors import V2Error, V2ErrorCode
 from storage.etcd_log.etcd_v2_store import EtcdV2Store
 from storage.mvcc.mvcc_store import MvccStore

@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 from protocol.errors import Corruption
 from protocol.log_entries.command_batch import Origin, decode_kinds_and_bodies
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.log_entries.lease_upkeep import decode_upkeep
-from protocol.types import ClusterId, Entry, EntryKind, MemberId, Revision
+from protocol.types import ClusterId, MemberId, Revision
 from storage.cluster_state.batch_deduplication import AppliedBatches
 from storage.cluster_state.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
 from storage.engine.duration_metrics import COMPACTION_MS, COMPACTION_PAUSE_MS

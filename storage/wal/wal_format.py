@@ -26,8 +26,9 @@ import google_crc32c
 import msgpack
 
 from protocol.errors import Corruption
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
 from protocol.msgpack_packer import pack
-from protocol.types import Entry, HardState, Index, LogMark
+from protocol.types import Index
 
 WAL_FORMAT_VERSION: Final = 2
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024

@@ -12,7 +12,8 @@ cover all entries before the oldest segment; otherwise, a segment is missing.
 from typing import Final, NamedTuple
 
 from protocol.errors import Corruption
-from protocol.types import LOG_START, NO_MEMBER, Entry, HardState, Index, LogMark, Term
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, HardState, LogMark
+from protocol.types import NO_MEMBER, Index, Term
 from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.wal.wal_format import (
     HEAD_BYTES,

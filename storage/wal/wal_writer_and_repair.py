@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from protocol.errors import Corruption, StartRefused
-from protocol.types import Entry, HardState, Index, LogMark
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
+from protocol.types import Index
 from storage.engine.disk_interface import Disk, DiskFile
 from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.snapshots.snapshot_directories import STORE_DIR

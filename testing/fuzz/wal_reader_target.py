@@ -9,7 +9,8 @@ from random import Random
 from typing import Final
 
 from protocol.errors import Corruption, StartRefused
-from protocol.types import Entry, HardState, Index, MemberId, Term
+from protocol.log_entries.entry_and_hard_state import Entry, HardState
+from protocol.types import Index, MemberId, Term
 from storage.wal.wal_format import Frame as WalFrame
 from storage.wal.wal_format import pack_frame, pack_head, unpack_frame, unpack_head
 from storage.wal.wal_reader_and_checks import WAL_DIR, LogReader

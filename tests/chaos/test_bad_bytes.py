@@ -17,9 +17,10 @@ from actd.errors import RequestRefused
 from actors.links.packets import pack_packet
 from config.read_cluster_file import load_config
 from protocol import codec
+from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Incarnation, Index, LogPosition, MemberId, StoreId, Term
+from protocol.types import Incarnation, Index, MemberId, StoreId, Term
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -5,8 +5,9 @@ import random
 import pytest
 
 from config.cluster_settings import RaftConfig
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, LogPosition
 from protocol.messages.peer import AppendEntries, Heartbeat, HeartbeatReply, RequestVote, RequestVoteReply, TimeoutNow
-from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, Term
 from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
 

@@ -4,8 +4,9 @@ import pytest
 
 from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.messages.peer import AppendEntries, TimeoutNow
-from protocol.types import Entry, EntryKind, Index, LogPosition, MemberId, Millis, StoreId, Term
+from protocol.types import Index, MemberId, Millis, StoreId, Term
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, MemberRecord
 from raft.role_transition_table import Role

@@ -4,7 +4,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from protocol.types import LOG_START, Entry, EntryKind, Index, LogPosition, Term
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, LogPosition
+from protocol.types import Index, Term
 from raft.log.raft_log import Log
 
 

@@ -8,7 +8,8 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from protocol.errors import Corruption
-from protocol.types import Entry, HardState, Index, MemberId, Term
+from protocol.log_entries.entry_and_hard_state import Entry, HardState
+from protocol.types import Index, MemberId, Term
 from storage.wal.wal_reader_and_checks import scan_segment
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -13,21 +13,11 @@ from actors.raft.raft_actor import RaftActor
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from protocol import codec
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, raft_applier, raft_wal, snapshot_transfer
 from protocol.node_identity import NodeIdentity
-from protocol.types import (
-    NO_MEMBER,
-    ClusterId,
-    Entry,
-    HardState,
-    Incarnation,
-    Index,
-    LogMark,
-    MemberId,
-    Revision,
-    Term,
-)
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
 from raft.core import Raft
 
 if TYPE_CHECKING:

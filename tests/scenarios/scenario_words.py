@@ -4,9 +4,10 @@ from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelpe
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Origin, decode_batch, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.message import Message
 from protocol.messages import gateway_raft, peer, raft_applier, raft_wal, snapshot_transfer
-from protocol.types import NO_MEMBER, Entry, EntryKind, Incarnation, LogPosition, MemberId
+from protocol.types import NO_MEMBER, Incarnation, MemberId
 from raft.membership.configuration import Configuration
 
 OMITTED = {"RecoverLog", "OpenStore", "DropSnapshot", "FlushStore", "ClusterDescription"}

@@ -11,8 +11,9 @@ from lease_world import LeaseWorld
 from plants import planted, with_one_gateway
 
 from actors.applier.lease_expiry_and_checkpoints import Lessor
+from protocol.log_entries.entry_and_hard_state import Entry
 from protocol.log_entries.lease_upkeep import decode_upkeep
-from protocol.types import Entry, Millis
+from protocol.types import Millis
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import LeaseRecord
 from testing.simulator.cluster.actor_factory import ProductionActorFactory

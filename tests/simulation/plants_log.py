@@ -10,11 +10,12 @@ from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
 from actors.snapshots.snapshot_receiver import SnapshotReceiver
 from actors.wal.wal_actor import WalActor
+from protocol.log_entries.entry_and_hard_state import HardState
 from protocol.messages import raft_wal
 from protocol.messages.actor_lifecycle import SpawnRequested
 from protocol.messages.raft_wal import LogRecovered
 from protocol.node_identity import NodeIdentity
-from protocol.types import NO_MEMBER, HardState, MemberId, Millis
+from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.core import Raft
 from raft.log.pending_writes import PendingWrites
 from raft.log.raft_log import Log

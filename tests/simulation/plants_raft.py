@@ -12,9 +12,10 @@ from actors.gateway.read_answers_and_slow_reads import ReadBatches
 from actors.raft.peer_admission import PeerAdmission
 from actors.runtime.actor_interface import Actor
 from config.cluster_settings import RaftConfig
+from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
 from protocol.messages.peer import AppendEntries, RequestVote
 from protocol.node_identity import NodeIdentity
-from protocol.types import Index, LogMark, LogPosition, Millis
+from protocol.types import Index, Millis
 from raft import check_quorum, leader, quorum_arithmetic
 from raft.client_requests.read_index import ReadIndexQueue
 from raft.core import Raft

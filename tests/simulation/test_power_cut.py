@@ -19,27 +19,14 @@ from config.cluster_settings import ClusterConfig, StorageConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol import codec
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, encode_upkeep
 from protocol.message import Message
 from protocol.messages import applier_gateway, raft_applier, raft_wal, snapshot_transfer
 from protocol.messages.peer import OfferSnapshot
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import (
-    ClusterId,
-    Entry,
-    EntryKind,
-    HardState,
-    Incarnation,
-    Index,
-    LeaseId,
-    LogMark,
-    LogPosition,
-    MemberId,
-    Millis,
-    StoreId,
-    Term,
-)
+from protocol.types import ClusterId, Incarnation, Index, LeaseId, MemberId, Millis, StoreId, Term
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import COUNTS_KEY
 from testing.simulator.runs.run_failures import PowerCut

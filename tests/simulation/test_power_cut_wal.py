@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 import pytest
 
-from protocol.types import Entry, HardState, Index, LogMark, MemberId, Term
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
+from protocol.types import Index, MemberId, Term
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.runs.run_failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk

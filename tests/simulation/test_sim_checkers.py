@@ -5,22 +5,13 @@ from typing import TYPE_CHECKING, cast
 
 import pytest
 
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
 from protocol.messages.raft_applier import ApplyEntries, StoreOpened
 from protocol.messages.raft_wal import CutLog, EntriesPersisted, LogRecovered, PersistEntries
-from protocol.types import (
-    NO_MEMBER,
-    Entry,
-    EntryKind,
-    HardState,
-    Index,
-    LogMark,
-    MemberId,
-    Revision,
-    Term,
-)
+from protocol.types import NO_MEMBER, Index, MemberId, Revision, Term
 from testing.simulator.checks.safety_rules import Checkers, SameState, ShownRevisions
 from testing.simulator.runs.run_failures import SimulationFailed
 

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from protocol.errors import Corruption
-from protocol.types import Entry, EntryKind, HardState, Index, MemberId, Millis, Term
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
+from protocol.types import Index, MemberId, Millis, Term
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import (

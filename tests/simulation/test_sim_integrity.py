@@ -7,10 +7,11 @@ from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.messages.applier_gateway import ReadsServed
 from protocol.messages.raft_applier import ServeReads
 from protocol.protobuf.rpc_pb2 import CORRUPT, RangeRequest
-from protocol.types import EntryKind, Incarnation
+from protocol.types import Incarnation
 from storage.mvcc.record_format import KV, KV_END, LOG, LOG_END
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS

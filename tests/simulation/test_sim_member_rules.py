@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
 from protocol.messages.raft_applier import ApplyEntries, StoreOpened
 from protocol.messages.raft_wal import EntriesPersisted, PersistEntries
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, MemberId, Revision, StoreId, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Revision, StoreId, Term
 from raft.membership.configuration import Configuration, MemberRecord
 from testing.simulator.checks.member_lists import check_members
 from testing.simulator.checks.safety_rules import Checkers

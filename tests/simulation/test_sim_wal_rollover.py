@@ -2,7 +2,8 @@
 
 import random
 
-from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, LogMark, MemberId, Term
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark
+from protocol.types import NO_MEMBER, Index, MemberId, Term
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.runs.run_failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk

@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from protocol.errors import Corruption, StartRefused
+from protocol.log_entries.entry_and_hard_state import LOG_START, LogPosition
 from protocol.protobuf.etcd_log_pb2 import MemberSnapshot
-from protocol.types import LOG_START, Index, LogPosition, MemberId, Term
+from protocol.types import Index, MemberId, Term
 from storage.etcd_log.etcd_members import EtcdMembers, read_snapshot
 from storage.etcd_log.etcd_wal import EtcdLog, LogFile
 from storage.etcd_log.store_from_etcd import consistent_index

@@ -23,8 +23,9 @@ from actors.runtime.joining_node import JoinedCluster
 from actors.supervisor.data_directory import IDENTITY_FILE, DataDirectory
 from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused
+from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
 from protocol.node_identity import InitialCluster
-from protocol.types import LogMark, LogPosition, MemberId, Term
+from protocol.types import MemberId, Term
 from raft.membership.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine

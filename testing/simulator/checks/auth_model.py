@@ -8,8 +8,8 @@ from typing import Final
 from protocol.errors import ErrorCode
 from protocol.log_entries.caller_identity import decode_token_assignment, decode_with_identity
 from protocol.log_entries.command_batch import CommandKind, decode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Entry, EntryKind
 
 _E: Final = ErrorCode
 _K: Final = CommandKind

@@ -9,10 +9,10 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.message import Message
 from protocol.messages.raft_applier import ApplyEntries
 from protocol.messages.raft_wal import PersistEntries
-from protocol.types import EntryKind
 from testing.simulator.checks.log_replay import Replay
 from testing.simulator.clients.calls_and_history import Call, History
 from testing.simulator.clients.kv_workload import RESPONSES

@@ -12,6 +12,7 @@ from google.protobuf.message import Message as ProtoMessage
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
 from protocol.gateway_numbers import gateway_of
 from protocol.log_entries.command_batch import Command, CommandKind, decode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.log_entries.lease_upkeep import decode_upkeep
 from protocol.protobuf.rpc_pb2 import (
     AlarmMember,
@@ -24,7 +25,6 @@ from protocol.protobuf.rpc_pb2 import (
     PutRequest,
     TxnRequest,
 )
-from protocol.types import Entry, EntryKind
 from testing.simulator.checks.store_model import KvModel
 from testing.simulator.clients.calls_and_history import Call, History
 from testing.simulator.clients.kv_workload import RESPONSES, UNLOGGED_METHODS

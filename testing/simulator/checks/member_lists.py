@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.message import Message
 from protocol.messages.membership import MemberView
 from protocol.messages.raft_wal import PersistEntries
-from protocol.types import EntryKind
 from testing.simulator.checks.tracked_configurations import PlacedConfiguration
 from testing.simulator.clients.calls_and_history import Call, History
 from testing.simulator.clients.kv_workload import RESPONSES

@@ -6,11 +6,12 @@ a joint one. The rules do the same.
 
 from typing import Final
 
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
 from protocol.messages.raft_applier import ApplyEntries
 from protocol.messages.raft_wal import PersistEntries
-from protocol.types import Entry, EntryKind, MemberId
+from protocol.types import MemberId
 from raft.membership.configuration import Configuration
 from raft.membership.learner_promotion import PROMOTION_LAG_ENTRIES_MAX
 from raft.quorum_arithmetic import VoteResult, vote_result

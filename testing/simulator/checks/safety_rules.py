@@ -9,13 +9,14 @@ from typing import Any
 
 from actors.runtime.actor_interface import Actor
 from actors.wal.wal_actor import WalActor
+from protocol.log_entries.entry_and_hard_state import Entry
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
 from protocol.messages.raft_applier import ApplyEntries, StoreOpened
 from protocol.messages.raft_wal import CutLog, EntriesPersisted, LogCut, LogRecovered, PersistEntries
 from protocol.messages.snapshot_transfer import SnapshotInstalled
-from protocol.types import NO_MEMBER, NO_STORE, Entry, MemberId
+from protocol.types import NO_MEMBER, NO_STORE, MemberId
 from raft.membership.configuration import Configuration
 from testing.simulator.checks.checked_process import CheckedProcess
 from testing.simulator.checks.membership_safety_rules import (

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from protocol.log_entries.entry_and_hard_state import Entry, HardState
 from protocol.messages.raft_wal import CutLog, LogRecovered, PersistEntries
-from protocol.types import NO_MEMBER, Entry, HardState
+from protocol.types import NO_MEMBER
 
 NO_HARD_STATE: Final = HardState(0, NO_MEMBER, 0)  # type: ignore[arg-type]
 

@@ -6,10 +6,11 @@ Used by tests and fuzzers that run a gateway without a cluster. The store belong
 from actors.gateway.gateway_core import GatewayCore
 from actors.runtime.actor_interface import Source
 from protocol.log_entries.command_batch import decode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.messages import applier_gateway, gateway_raft, membership, raft_applier
 from protocol.messages.authentication import AuthChanged
 from protocol.node_identity import NodeIdentity
-from protocol.types import Entry, EntryKind, Index, Millis, Revision, Term
+from protocol.types import Index, Millis, Revision, Term
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields

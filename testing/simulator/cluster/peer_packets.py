@@ -12,11 +12,12 @@ from actors.runtime.actor_interface import Source
 from actors.runtime.effects import SendPeer
 from protocol.codec import decode, encode
 from protocol.errors import PeerFault
+from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.messages.actor_lifecycle import StopActor
 from protocol.messages.peer import JOINING_NODE_KINDS, Heartbeat, PeerRefused, SnapshotChunk
 from protocol.messages.raft_wal import EntriesPersisted
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, LogPosition, MemberId, StoreId, Term
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 
 if TYPE_CHECKING:

@@ -14,12 +14,13 @@ from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Log
 from config.cluster_settings import ClusterConfig
 from protocol.gateway_numbers import GATEWAY_NAMES
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.raft_applier import ApplyEntries, StoreOpened
 from protocol.messages.raft_wal import LogRecovered
 from protocol.node_identity import InitialMember
-from protocol.types import NO_MEMBER, EntryKind, MemberId
+from protocol.types import NO_MEMBER, MemberId
 from raft.membership.configuration import Configuration, founding_configuration
 from testing.simulator.checks.safety_rules import Checkers, SameState, ShownRevisions
 from testing.simulator.clients.calls_and_history import History, SimClient

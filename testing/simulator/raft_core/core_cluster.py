@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from config.cluster_settings import RaftConfig
+from protocol.log_entries.entry_and_hard_state import Entry, LogMark, LogPosition
 from protocol.messages.peer import PeerMessage
 from protocol.node_identity import InitialMember
-from protocol.types import Entry, Index, LogMark, LogPosition, MemberId, Millis
+from protocol.types import Index, MemberId, Millis
 from raft import invariants
 from raft.client_requests.read_index import ReleasedRead
 from raft.core import Raft

@@ -2,7 +2,8 @@
 
 from typing import Final
 
-from protocol.types import NO_MEMBER, Entry, HardState, Index, LogMark, LogPosition, Term
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark, LogPosition
+from protocol.types import NO_MEMBER, Index, Term
 from raft.log.pending_writes import PersistBatch
 
 NO_MARK: Final = LogMark(Index(0), Term(0), b"", "")

@@ -6,7 +6,8 @@ Invariant: a broken rule raises `AssertionError` at the end of the same turn.
 from collections.abc import Mapping
 from typing import Protocol
 
-from protocol.types import Entry, Index, LogPosition, MemberId, Term
+from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
+from protocol.types import Index, MemberId, Term
 from raft.client_requests.read_index import ReleasedRead
 from raft.core import Raft
 from raft.membership.configuration import Configuration

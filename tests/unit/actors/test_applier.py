@@ -15,6 +15,7 @@ from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
 from protocol.log_entries.v2_command import V2Read, encode_v2_read
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
@@ -56,7 +57,7 @@ from protocol.protobuf.rpc_pb2 import (
     RangeResponse,
     StatusResponse,
 )
-from protocol.types import ClusterId, Entry, EntryKind, Incarnation, Index, LogMark, MemberId, Millis, StoreId, Term
+from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from storage.engine.duration_metrics import APPLY, COMMIT, RANGE, RANGE_REFUSED
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine

@@ -5,7 +5,8 @@ from pathlib import Path
 from actors.supervisor.data_directory import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
 from config.cluster_settings import ClusterConfig
-from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, Term
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
+from protocol.types import NO_MEMBER, Index, Term
 from raft.membership.configuration import Configuration
 from storage.engine.posix_disk import PosixDisk
 from storage.wal.wal_writer_and_repair import Wal, WalOwner

@@ -14,21 +14,11 @@ from actors.runtime.effects import SpawnHelper, UpdatePeers
 from protocol import codec
 from protocol.errors import PeerFault
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.message import REGISTRY, Message
 from protocol.messages import peer
 from protocol.msgpack_packer import pack
-from protocol.types import (
-    NO_STORE,
-    Entry,
-    EntryKind,
-    Incarnation,
-    Index,
-    LogPosition,
-    MemberId,
-    Millis,
-    StoreId,
-    Term,
-)
+from protocol.types import NO_STORE, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
 from raft.core import Raft
 from raft.membership.configuration import Configuration, MemberRecord

@@ -13,26 +13,11 @@ from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelpe
 from config.cluster_settings import RaftConfig
 from protocol import codec
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal, snapshot_transfer
 from protocol.node_identity import InitialMember, NodeIdentity
-from protocol.types import (
-    LOG_START,
-    NO_MEMBER,
-    ClusterId,
-    Entry,
-    EntryKind,
-    HardState,
-    Incarnation,
-    Index,
-    LogMark,
-    LogPosition,
-    MemberId,
-    Millis,
-    Revision,
-    StoreId,
-    Term,
-)
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.membership.configuration import founding_configuration
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)

@@ -7,10 +7,11 @@ from test_raft_actor import N2, N3, STORES, RaftDriver
 from actors.raft.raft_actor import RaftActor
 from actors.runtime.effects import UpdatePeers
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.messages import gateway_raft, peer, raft_wal
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.node_identity import NodeIdentity
-from protocol.types import ClusterId, Entry, EntryKind, Incarnation, Index, LogPosition, MemberId, StoreId, Term
+from protocol.types import ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from raft.membership.configuration import Configuration, MemberRecord
 
 ADD = MemberChange(ChangeKind.ADD, MemberId(9), ("http://n9:2380",))

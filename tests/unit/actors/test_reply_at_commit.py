@@ -10,6 +10,7 @@ from test_raft_actor import N2, N3, RaftDriver
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import LocalMessage
 from protocol.messages import (
     actor_lifecycle,
@@ -24,7 +25,7 @@ from protocol.messages.early_replies import AwaitEntry, BatchCommitted
 from protocol.messages.event_subscription import SubscribeEvents
 from protocol.messages.maintenance import ExportSnapshot
 from protocol.protobuf.rpc_pb2 import RangeResponse
-from protocol.types import Entry, Incarnation, Index, LogPosition, Millis, Term
+from protocol.types import Incarnation, Index, Millis, Term
 
 GATEWAY_SOURCE = Source("gateway")
 

@@ -15,22 +15,12 @@ from actors.runtime.effects import Halt, RunInBackground, Send
 from config.cluster_settings import ClusterConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
 from protocol.messages.applier_gateway import CommandsApplied, ReadsServed
 from protocol.messages.raft_applier import ApplyEntries, OpenStore, OwnLeadershipChanged, ServeReads
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import (
-    ClusterId,
-    Entry,
-    EntryKind,
-    Incarnation,
-    Index,
-    LogMark,
-    MemberId,
-    Millis,
-    StoreId,
-    Term,
-)
+from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from storage.snapshots.snapshot_file_contents import etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -8,24 +8,12 @@ from actors.runtime.actor_interface import Source
 from actors.runtime.effects import DialPeer, Effect, Halt, Send, SendPeer, UpdatePeers
 from actors.wal.wal_actor import RECOVERED_BYTES_MAX, WalActor
 from config.cluster_settings import StorageConfig
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.message import LocalMessage
 from protocol.messages import actor_lifecycle, raft_wal
 from protocol.messages.raft_wal import PeerReached
 from protocol.node_identity import NodeIdentity
-from protocol.types import (
-    ClusterId,
-    Entry,
-    EntryKind,
-    HardState,
-    Incarnation,
-    Index,
-    LogMark,
-    LogPosition,
-    MemberId,
-    Millis,
-    StoreId,
-    Term,
-)
+from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk
 

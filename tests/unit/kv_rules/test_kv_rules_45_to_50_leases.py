@@ -23,8 +23,8 @@ from protocol.protobuf.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from protocol.types import LEASE_TTL_S_MAX, Index, LeaseId, Term
-from storage.cluster_state.lease_store import attached_count, attached_keys, lease_record, leases_from
+from protocol.types import Index, LeaseId, Term
+from storage.cluster_state.lease_store import LEASE_TTL_S_MAX, attached_count, attached_keys, lease_record, leases_from
 from testing.simulator.storage.store_driver import StoreDriver
 
 WHOLE = (b"\x00", b"\x00")

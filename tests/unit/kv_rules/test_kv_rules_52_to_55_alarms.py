@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.rpc_pb2 import (
     CORRUPT,
@@ -21,7 +22,7 @@ from protocol.protobuf.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from protocol.types import EntryKind, Incarnation
+from protocol.types import Incarnation
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import MEMBER, StoreDriver

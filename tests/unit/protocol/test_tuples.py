@@ -6,9 +6,10 @@ import pytest
 
 from protocol import codec
 from protocol.errors import PeerFault
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.messages import peer
 from protocol.msgpack_packer import pack
-from protocol.types import Entry, EntryKind, Index, LogPosition, Term
+from protocol.types import Index, Term
 
 ENTRY = (3, 8, int(EntryKind.COMMANDS), b"data")
 

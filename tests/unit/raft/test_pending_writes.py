@@ -1,7 +1,8 @@
 """`PendingWrites`: the order of messages and writes."""
 
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, HardState, LogPosition
 from protocol.messages.peer import AppendEntriesReply, HeartbeatReply
-from protocol.types import LOG_START, NO_MEMBER, Entry, EntryKind, HardState, Index, LogPosition, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from raft.log.pending_writes import WRITE_BYTES_MAX, OutboundMessage, PendingWrites
 from raft.log.raft_log import Log
 

@@ -2,8 +2,9 @@
 
 from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.messages.peer import AppendEntries, Heartbeat, HeartbeatReply
-from protocol.types import Index, LogPosition, MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, Term
 from raft.follower_progress import Progress, ProgressState
 from raft.log import log_cuts
 from raft.role_transition_table import Role

@@ -6,8 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.protobuf.rpc_pb2 import PutRequest
-from protocol.types import EntryKind, Incarnation, MemberId
+from protocol.types import Incarnation, MemberId
 from storage.cluster_state.batch_deduplication import WINDOW_BITS, AppliedBatches, BatchWindow, window_key
 from storage.engine.posix_disk import PosixDisk
 from testing.simulator.storage.memory_engine import SimEngine

@@ -10,10 +10,11 @@ from hypothesis import strategies as st
 
 from protocol.errors import Corruption
 from protocol.log_entries.command_batch import CommandKind, decode_batch
+from protocol.log_entries.entry_and_hard_state import EntryKind, LogPosition
 from protocol.log_entries.lease_upkeep import RemainingTtl, decode_upkeep
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, MemberSnapshot, SnapshotFile, V2Request
-from protocol.types import EntryKind, Index, LeaseId, LogPosition, MemberId, Term
+from protocol.types import Index, LeaseId, MemberId, Term
 from storage.etcd_log.etcd_members import EtcdMembers, read_snapshot
 from storage.etcd_log.etcd_request_translation import LogTranslation
 from storage.etcd_log.etcd_wal import EtcdLog, LogFile

@@ -12,6 +12,7 @@ from test_etcd_file import restored, saved
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.log_entries.lease_upkeep import GrantedLease
 from protocol.log_entries.v2_command import (
     PATH_PARTS_MAX,
@@ -31,7 +32,7 @@ from protocol.protobuf.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from protocol.types import EntryKind, Incarnation, Index, LeaseId
+from protocol.types import Incarnation, Index, LeaseId
 from storage.engine.engine_interface import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, begin_read

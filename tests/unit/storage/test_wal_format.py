@@ -5,7 +5,8 @@ import struct
 import pytest
 
 from protocol.errors import Corruption
-from protocol.types import Entry, HardState, Index, LogMark, MemberId, Term
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
+from protocol.types import Index, MemberId, Term
 from storage.wal.wal_format import (
     FRAME_HEAD_BYTES,
     HEAD_BYTES,

@@ -5,7 +5,8 @@ import random
 import pytest
 
 from protocol.errors import Corruption, StartRefused
-from protocol.types import Entry, HardState, Index, LogMark, MemberId, Term
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
+from protocol.types import Index, MemberId, Term
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 
