@@ -1,9 +1,8 @@
 """One Raft member: its topics, and the dispatch of events and peer messages to them.
 
-Each topic is a class in its own module, with its own fields: `election`, `leader`, `follower`,
-`proposals_and_forwarding`, `read_index`, `forwarded_lease_requests`, `leadership_transfer`, and
-`membership.membership_change_queue`. All topics read the `MemberState`, which `Raft` inherits. No topic knows `Raft`:
-each gets the topics that it calls.
+Each topic is a class in its own module, with its own fields: `election`, `leader`, `follower`, `leadership_transfer`,
+`membership.membership_change_queue`, and the modules of `client_requests`. All topics read the `MemberState`, which
+`Raft` inherits. No topic knows `Raft`: each gets the topics that it calls.
 
 The owner calls `step`, `submit`, `read`, `persisted`, `applied_to` and `tick` for each event. At the end of a turn it
 calls `end_turn`, which returns the writes and messages of the whole turn. Then it passes the results of
@@ -16,25 +15,25 @@ from collections.abc import Callable
 from typing import Final
 
 from config.cluster_settings import RaftConfig
-from protocol.errors import ErrorCode, InvariantViolation, PeerFault
+from protocol.errors import ErrorCode, InvariantViolation
+from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogPosition
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
-from protocol.types import Entry, HardState, Index, LogPosition, MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, Term
+from raft.check_quorum import restart_quorum_check
+from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue, Results
+from raft.client_requests.proposals_and_forwarding import ProposalQueue
+from raft.client_requests.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
 from raft.election import Elections
 from raft.follower import Follower
-from raft.forwarded_lease_requests import LeaseRequestQueue, Results
 from raft.leader import Replication
 from raft.leadership_transfer import LeadershipTransfer
 from raft.log.pending_writes import NOTHING_READY, Ready
 from raft.member_state import MemberState, RecoveredState
 from raft.membership.configuration import Configuration
 from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.proposals_and_forwarding import ProposalQueue
-from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
+from raft.peer_message_checks import check_term_step
 
-TERM_STEP_MAX: Final = 1 << 32
-"""The most that the term of a message may be ahead of ours. One election a second takes 136 years to get there. Terms
-end at 2^63: a message with a term close to that would prevent all further elections."""
 APPLY_BYTES_MAX: Final = 8 << 20
 """Bytes of entries in one `take_committed`; the rest follows in the next turn."""
 
@@ -126,8 +125,8 @@ class Raft(MemberState):
         handler = self._handlers.get(message.kind)
         if handler is None:
             raise InvariantViolation(f"the core does not handle {message.kind}")
-        if message.term > self.term + TERM_STEP_MAX:
-            raise PeerFault(f"{sender:x} is in term {message.term}, this member in {self.term}")
+        if message.term > self.term:
+            check_term_step(self, sender, message)
         handler(sender, message)
 
     def submit(self, batch_number: int, data: bytes, now: Millis) -> None:
@@ -178,7 +177,7 @@ class Raft(MemberState):
             return
         self.pending_writes.restart_wait_times(now)
         if leading is not None:
-            leading.restart_quorum_check(now)
+            restart_quorum_check(leading, now)
             self._pause_credited_at = now
         else:
             self._pause_credited_at = last_contact_at

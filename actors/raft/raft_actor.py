@@ -12,36 +12,36 @@ gateway gets refusals before the `LeadershipChanged` that explains them.
 import random
 from collections.abc import Callable
 from enum import Enum
-from typing import Final
 
 from actors.raft import raft_metrics
 from actors.raft.actor_effects import ActorEffects
 from actors.raft.fitness_to_lead import NodeHealth
 from actors.raft.forwarded_batch_checks import CHECKS
-from actors.raft.log_cuts_and_snapshot_transfers import LogCutsAndSnapshots
+from actors.raft.log_replay import LogReplay
 from actors.raft.member_requests_and_joins import MembershipRequests
+from actors.raft.peer_addresses import PeerAddresses
 from actors.raft.peer_admission import PeerAdmission
 from actors.raft.raft_trace import RaftTrace
+from actors.raft.snapshot_scheduling import SnapshotScheduler
+from actors.raft.stop_after_removal import OwnRemoval
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
 from protocol import codec
-from protocol.errors import Corruption, ErrorCode, InvariantViolation, PeerFault
+from protocol.errors import Corruption, ErrorCode, PeerFault
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
+from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal
 from protocol.messages.early_replies import BatchCommitted
 from protocol.messages.several_gateways import BarrierPassed, RequestBarrier
 from protocol.node_identity import NodeIdentity
-from protocol.types import NO_MEMBER, NO_STORE, Entry, Index, LogPosition, MemberId, Millis, StoreId, Term
+from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
 from raft.core import Raft
 from raft.log.pending_writes import NOTHING_READY, Ready
-from raft.member_state import RecoveredState
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, founding_configuration
-
-REPLAY_LOG_INTERVAL_MS: Final = 5000
 
 
 class Phase(Enum):
@@ -70,20 +70,16 @@ class RaftActor(ActorEffects):
         self.phase = Phase.READING_LOG
         self.core: Raft | None = None
         self.members = MembershipRequests(self)
-        self.snapshots = LogCutsAndSnapshots(self, self.members)
+        self.addresses = PeerAddresses(self)
+        self.removal = OwnRemoval(self)
+        self.snapshots = SnapshotScheduler(self, self.addresses)
         self.health = NodeHealth(self)
-        self.admission = PeerAdmission(self, self.members)
+        self.admission = PeerAdmission(self, self.addresses, self.removal)
         self._trace = RaftTrace(identity)
         self._tracing_gateways: list[str] = []
         """The gateways at which a client watches Raft."""
         self._rng = rng
-        self._recovered: list[Entry] = []
-        self._recovered_end: raft_wal.LogRecovered | None = None
-        self._started = started
-        self._is_replaying = False
-        """Whether entries that the log had at the start are not applied yet."""
-        self._replay_end = Index(0)
-        self._replay_logged_at = Millis(0)
+        self._replay = LogReplay(self, started)
         self._leading_term: Term | None = None
         """The term that the applier knows as led by this member; None: it knows that this member does not lead."""
         self._last_leadership: tuple[int, MemberId, Configuration] | None = None
@@ -105,8 +101,10 @@ class RaftActor(ActorEffects):
         due = core.now if core.can_apply_more() and not snapshots.installing else core.deadline
         if snapshots.waiting:
             due = min(due, snapshots.deadline)
-        if self.members.deadline is not None:
-            due = min(due, self.members.deadline)
+        if self.members.publish_at is not None:
+            due = min(due, self.members.publish_at)
+        if self.removal.stop_at is not None:
+            due = min(due, self.removal.stop_at)
         if self._stopping_until is not None:
             due = min(due, self._stopping_until)
         return due
@@ -140,6 +138,8 @@ class RaftActor(ActorEffects):
         core.tick(now)
         self.health.wake(core, now)
         self.members.wake(core, now)
+        self.removal.wake(core, now)
+        self.addresses.wake(core, now)
         self.snapshots.wake(now)
         if self._stopping_until is not None and now >= self._stopping_until:
             self.halt(Halt("stopped"))
@@ -154,10 +154,10 @@ class RaftActor(ActorEffects):
         if bindable and configuration_changes.should_bind_store(core, core.member):
             configuration_changes.bind_store(core, core.member, self.identity.store)
         ready = core.end_turn(now)
-        if self._is_replaying:
-            self._log_replay_progress(core, now)
+        if self._replay.is_running:
+            self._replay.log_progress(core, now)
         self._send_to_gateway(core)
-        self.members.end_turn(core)
+        self.addresses.end_turn(core)
         if ready is not NOTHING_READY:
             self._emit_ready(ready)
         if self._tracing_gateways:
@@ -192,9 +192,8 @@ class RaftActor(ActorEffects):
 
     def _on_local_while_starting(self, message: Message, now: Millis) -> None:
         if isinstance(message, raft_wal.LogRecovered):
-            self._recovered.extend(message.entries)
+            self._replay.on_recovered(message)
             if message.final:
-                self._recovered_end = message
                 self.phase = Phase.OPENING_STORE
                 self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark)))
             else:
@@ -241,19 +240,9 @@ class RaftActor(ActorEffects):
             self.members.refuse(message)
 
     def _open(self, opened: raft_applier.StoreOpened, now: Millis) -> None:
-        end = self._recovered_end
-        if end is None:
-            raise InvariantViolation("the store was opened before the log was complete")
-        entries, self._recovered = tuple(self._recovered), []
-        last = entries[-1].index if entries else end.mark.index
-        if not end.mark.index <= opened.applied <= last:
-            reason = (
-                f"store and log do not belong together: the log holds {end.mark.index + 1}..{last}, the store has "
-                f"applied {opened.applied}; restore the node's whole data directory, or remove it and re-join"
-            )
-            self.halt(Halt(reason, failed=True, fatal=True))
+        recovered = self._replay.begin(opened.applied, now)
+        if recovered is None:
             return
-        recovered = RecoveredState(end.mark, end.hard_state, entries, opened.applied)
         founding = founding_configuration(self.identity.initial_members)
         incarnation = self.identity.incarnation
         core = Raft(self.identity.member, self.config, founding, recovered, self._rng, now, incarnation)
@@ -263,20 +252,6 @@ class RaftActor(ActorEffects):
         self.core = core
         self.phase = Phase.RUNNING
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
-        self._replay_end = last
-        self._replay_logged_at = now
-        self._is_replaying = True
-
-    def _log_replay_progress(self, core: Raft, now: Millis) -> None:
-        """Log the progress of the replay every `REPLAY_LOG_INTERVAL_MS`; call `started` when it is complete."""
-        # A new leader may have truncated the log.
-        end = min(self._replay_end, core.log.last.index)
-        if core.applied >= end:
-            self._is_replaying = False
-            self._started()
-        elif now - self._replay_logged_at >= REPLAY_LOG_INTERVAL_MS:
-            self._replay_logged_at = now
-            self.log("log_being_applied", {"applied": core.applied, "last": end})
 
     def _observe_round_trip(self, member: MemberId, elapsed_ms: int) -> None:
         self.metrics.observe(f'etcd_network_peer_round_trip_time_seconds{{To="{member:x}"}}', elapsed_ms / 1000)
@@ -301,7 +276,7 @@ class RaftActor(ActorEffects):
             elif isinstance(message, peer.OfferSnapshot):
                 self.snapshots.on_offer(core, source.member, message)
             elif isinstance(message, peer.ClusterDescription):
-                self.members.on_described(core, source.member, message)
+                self.addresses.on_described(core, source.member, message)
             elif isinstance(message, peer.PeerRefused):
                 self.admission.on_refused(core, source.member, message, now)
         except PeerFault as error:
@@ -525,7 +500,7 @@ class RaftActor(ActorEffects):
         self._effects += [Send(name, changed) for name in self.identity.gateways]
         self.members.publish(core, core.now)
         if core.member in configuration.removed:
-            self.members.stop_after_removal(core, core.now, "its own log has the removal")
+            self.removal.stop_after_removal(core, core.now, "its own log has the removal")
 
     def _end_transfer(self, code: ErrorCode) -> None:
         if self._transfer_batch_number is not None:

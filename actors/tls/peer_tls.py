@@ -20,7 +20,7 @@ from typing import Final
 import structlog
 
 from actors.links.connection_interface import Connection
-from actors.links.push_socket import connect
+from actors.links.socket_options import connect
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.certificate_files import certificate_files, client_certificate_files
 from actors.tls.certificate_names import Certificate, CertificateRefused, check_names

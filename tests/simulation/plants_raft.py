@@ -12,17 +12,18 @@ from actors.gateway.read_answers_and_slow_reads import ReadBatches
 from actors.raft.peer_admission import PeerAdmission
 from actors.runtime.actor_interface import Actor
 from config.cluster_settings import RaftConfig
+from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
 from protocol.messages.peer import AppendEntries, RequestVote
 from protocol.node_identity import NodeIdentity
-from protocol.types import Index, LogMark, LogPosition, Millis
-from raft import leader, quorum_arithmetic
+from protocol.types import Index, Millis
+from raft import check_quorum, leader, quorum_arithmetic
+from raft.client_requests.read_index import ReadIndexQueue
 from raft.core import Raft
 from raft.election import Elections
 from raft.follower import Follower
 from raft.leader import Replication
-from raft.log import log_cuts
+from raft.log import snapshot_install
 from raft.membership import configuration_changes
-from raft.read_index import ReadIndexQueue
 from raft.role_transition_table import Role
 from testing.simulator.clients.calls_and_history import Call
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
@@ -238,12 +239,12 @@ def overlaps_changes(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("a snapshot installed without its configuration", CORES, CORE, 20, first=3)
 def installs_without_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Log and store are replaced, but the configuration stays."""
-    original = log_cuts.install
+    original = snapshot_install.install
 
     def install(raft: Raft, stage: str, position: LogPosition, _configuration: bytes) -> LogMark | None:
         return original(raft, stage, position, raft.configuration.encode())
 
-    monkeypatch.setattr(log_cuts, "install", install)
+    monkeypatch.setattr(snapshot_install, "install", install)
 
 
 # --- reads ------------------------------------------------------------------------------------------
@@ -278,14 +279,14 @@ def reads_locally(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFacto
 def reads_by_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A former leader serves reads until it receives a message of the next one."""
     monkeypatch.setattr(ReadIndexQueue, "_is_confirmed", lambda _reads, _round: True)
-    monkeypatch.setattr(Replication, "quorum_is_active", lambda _replication: True)
+    monkeypatch.setattr(check_quorum, "quorum_is_active", lambda _state, _leading: True)
 
 
 @planted("answers to reads that do not wait for their confirmation", PAUSES, STALE, 100)
 def answers_unconfirmed_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """The gateway of a former leader passes on what its applier has served."""
     monkeypatch.setattr(ReadBatches, "on_unconfirmed", lambda _batches, _message, _now: None)
-    monkeypatch.setattr(Replication, "quorum_is_active", lambda _replication: True)
+    monkeypatch.setattr(check_quorum, "quorum_is_active", lambda _state, _leading: True)
 
 
 @planted("a stale response to a read index request accepted", LAGS, STALE, 80, first=9)

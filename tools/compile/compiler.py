@@ -29,8 +29,8 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors/applier": (
-        "applied_reports applier_actor event_publisher events_per_gateway keep_alive_and_ttl_requests "
-        "lease_expiry_and_checkpoints hash_check_steps read_queue"
+        "applier_actor event_publisher events_per_gateway keep_alive_and_ttl_requests "
+        "lease_expiry_and_checkpoints hash_check_steps read_queue reports_to_raft_and_gateways"
     ),
     "actors/gateway": (
         "early_replies gateway_core gateway_loop internal_requests lazy_replication_opt_out open_calls open_streams "
@@ -53,7 +53,8 @@ COMPILED_MODULES: Final = {
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
     "actors/raft": (
-        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace log_cuts_and_snapshot_transfers"
+        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling "
+        "forwarded_batch_checks log_replay peer_addresses stop_after_removal"
     ),
     "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
     "actors/supervisor": "progress_counters",
@@ -61,11 +62,11 @@ COMPILED_MODULES: Final = {
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
     "protocol/log_entries": "command_batch plain_put_parser v2_command",
     "raft": (
-        "core election follower follower_progress forwarded_lease_requests invariants lazy_followers leader_state "
-        "leadership_transfer member_state proposals_and_forwarding quorum_arithmetic read_index leader "
-        "role_transition_table"
+        "check_quorum core election follower follower_progress invariants lazy_followers leader leader_state "
+        "leadership_transfer member_state peer_message_checks quorum_arithmetic role_transition_table"
     ),
-    "raft/log": "log_cuts raft_log pending_writes",
+    "raft/client_requests": "forwarded_lease_requests proposals_and_forwarding read_index",
+    "raft/log": "log_cuts raft_log pending_writes snapshot_install",
     "raft/membership": (
         "configuration configuration_changes learner_promotion logged_configurations membership_change_queue "
         "membership_rules"

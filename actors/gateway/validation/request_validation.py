@@ -9,8 +9,8 @@ from typing import Final, NamedTuple, TypeVar
 from actors.gateway.validation.written_key_sets import NO_WRITES, KeyRange, Writes
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import LEASE_TTL_S_MAX
 from protocol.urls import parse_peer_urls
+from storage.cluster_state.lease_store import LEASE_TTL_S_MAX
 
 OPERATIONS_PER_STEP: Final = 1000
 """Operations of a txn that are checked in one step, which takes one or two milliseconds."""

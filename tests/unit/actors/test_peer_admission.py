@@ -14,24 +14,15 @@ from actors.runtime.effects import SpawnHelper, UpdatePeers
 from protocol import codec
 from protocol.errors import PeerFault
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.message import REGISTRY, Message
 from protocol.messages import peer
 from protocol.msgpack_packer import pack
-from protocol.types import (
-    NO_STORE,
-    Entry,
-    EntryKind,
-    Incarnation,
-    Index,
-    LogPosition,
-    MemberId,
-    Millis,
-    StoreId,
-    Term,
-)
+from protocol.types import NO_STORE, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
-from raft.core import TERM_STEP_MAX, Raft
+from raft.core import Raft
 from raft.membership.configuration import Configuration, MemberRecord
+from raft.peer_message_checks import TERM_STEP_MAX
 from raft.role_transition_table import Role
 
 
@@ -160,7 +151,7 @@ def test_unknown_leader_is_accepted_after_it_names_this_nodes_store_id() -> None
         driver.turn(described, heartbeat, sender=new, store=StoreId(108))
         assert (raft_of(driver).leader == new) == believed
         assert driver.actor.is_known_member(new, StoreId(108)) == believed
-    assert driver.actor.members.address_of(raft_of(driver), new) == {"peer_url": "http://n8:2380"}
+    assert driver.actor.addresses.address_of(raft_of(driver), new) == {"peer_url": "http://n8:2380"}
 
 
 def _views_of(member: MemberId) -> tuple[peer.MemberView, ...]:

@@ -6,32 +6,18 @@ from typing import Any, TypeVar
 
 import pytest
 
-from actors.raft.raft_actor import REPLAY_LOG_INTERVAL_MS, Phase, RaftActor
+from actors.raft.log_replay import REPLAY_LOG_INTERVAL_MS
+from actors.raft.raft_actor import Phase, RaftActor
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from config.cluster_settings import RaftConfig
 from protocol import codec
 from protocol.errors import ErrorCode
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal, snapshot_transfer
 from protocol.node_identity import InitialMember, NodeIdentity
-from protocol.types import (
-    LOG_START,
-    NO_MEMBER,
-    ClusterId,
-    Entry,
-    EntryKind,
-    HardState,
-    Incarnation,
-    Index,
-    LogMark,
-    LogPosition,
-    MemberId,
-    Millis,
-    Revision,
-    StoreId,
-    Term,
-)
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.membership.configuration import founding_configuration
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
