@@ -19,6 +19,8 @@ LOCK: Final = b"lock"
 FENCED_KEY: Final = b"guarded"
 """Only the owner of the lock writes this key. The value begins with its token."""
 HELD_MAX: Final = 3
+TTL_FACTORS: Final = (1, 1, 2, 4)
+"""The TTL of a lease is one of these multiples of the shortest TTL."""
 
 
 def ttl_s_min(election_timeout_ms: int) -> int:
@@ -43,7 +45,7 @@ class LeaseWorkload(Workload):
         self._request_count += 1
         rng = self._rng
         if not self._held or (len(self._held) < HELD_MAX and rng.random() < 0.15):
-            return self._grant(rng.choice((1, 1, 2, 4)) * self._ttl_s)
+            return self._grant(rng.choice(TTL_FACTORS) * self._ttl_s)
         lease = rng.choice(self._held)
         shape = rng.random()
         if shape < 0.3:

@@ -19,6 +19,7 @@ from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.peer import PEER_KINDS
 from protocol.types import NO_MEMBER, Incarnation, MemberId
+from testing.simulator.cluster.network import held_up_us, local_delay_us
 from testing.simulator.runs.run_failures import PowerCut, SimulationFailed
 
 if TYPE_CHECKING:
@@ -29,10 +30,6 @@ HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter")
 """Short-lived actors for snapshots."""
 TURN_US: Final = {"gateway": 60, "raft": 50, "wal": 40, "applier": 80}
 """Mean duration of a turn, without disk waits."""
-LOCAL_DELAY_US_MAX: Final = 80
-"""Maximum delay between two actors of a node, in addition to the minimum of 20 us."""
-HELD_UP_US_MAX: Final = 10_000
-"""Maximum extra delay of a local message, if the actor loses the processor while it sends."""
 LONG_WAIT_US: Final = 50_000
 """The shortest disk wait that is reported to the watchdog. No election timeout is shorter."""
 EFFECTS_PER_TURN_MAX: Final = 20_000
@@ -315,14 +312,14 @@ class Process:
         if receiver is None or receiver.incarnation != self.links.get(to):
             self.world.counts["local_lost"] += len(batch)
             return
-        at_us = leave_us + 20 + int(self._rng.random() * LOCAL_DELAY_US_MAX)
+        at_us = leave_us + local_delay_us(self._rng)
         if (
             self.world.fault_plan.held_up
             and self.world.faults_active
             and self._rng.random() < self.world.fault_plan.held_up
         ):
             self.world.counts["fault_held_up"] += 1
-            at_us += self._rng.randrange(HELD_UP_US_MAX)
+            at_us += held_up_us(self._rng)
         at_us = max(at_us, self._link_at_us.get(to, 0))
         self._link_at_us[to] = at_us
         self.world.at(at_us, self._arrive, receiver, batch, leave_us)

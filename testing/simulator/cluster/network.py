@@ -1,7 +1,7 @@
-"""The network between simulated nodes: decides when each frame arrives, and whether it is lost or duplicated.
+"""The simulated network: when each frame between nodes arrives, whether it is lost or duplicated, and local delays.
 
-Each directed link is separate for control and bulk frames. Local messages do not use it. Invariant: it has its own
-random source, so that other changes of a run do not change its decisions.
+Each directed link between nodes is separate for control and bulk frames. Messages between the actors of a node are only
+delayed. Invariant: `PeerNetwork` has its own random source, so that other changes of a run do not change its decisions.
 """
 
 import random
@@ -11,6 +11,12 @@ from typing import Final
 
 INFLIGHT_FRAMES_MAX: Final = 256
 """Maximum number of frames on a directed link, as with a send high-water mark. More are dropped and counted."""
+DELAY_US_MEANS: Final = (100, 300, 2000, 20_000)
+"""A seed chooses the mean delay between nodes from these."""
+LOCAL_DELAY_US_MAX: Final = 80
+"""Maximum delay between two actors of a node, in addition to the minimum of 20 us."""
+HELD_UP_US_MAX: Final = 10_000
+"""Maximum extra delay of a local message, if the actor loses the processor while it sends."""
 
 
 @dataclass(frozen=True)
@@ -100,3 +106,13 @@ class PeerNetwork:
         else:
             at = link.busy_until_us
         return at
+
+
+def local_delay_us(rng: random.Random) -> int:
+    """Return the delay of a message between two actors of a node."""
+    return 20 + int(rng.random() * LOCAL_DELAY_US_MAX)
+
+
+def held_up_us(rng: random.Random) -> int:
+    """Return the extra delay of a local message under the fault `held_up`."""
+    return rng.randrange(HELD_UP_US_MAX)

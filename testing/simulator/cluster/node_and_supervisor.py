@@ -25,7 +25,7 @@ from testing.simulator.cluster.joining_node import JoiningNode
 from testing.simulator.cluster.watchdog import StallReason, Watchdog
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.storage.bit_rot import BitRot, flip_log_bit, flip_store_bit
-from testing.simulator.storage.faulty_disk import FaultyDisk
+from testing.simulator.storage.faulty_disk import FaultyDisk, sync_duration_us
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ class SimNode:
     def sync_latency_us(self) -> int:
         """Return the duration of the next sync."""
         fault_plan = self.world.fault_plan
-        latency = 100 + int(self.rng.expovariate(1.0) * self.world.sync_us_mean)
+        latency = sync_duration_us(self.rng, self.world.sync_us_mean)
         if self.world.faults_active and fault_plan.disk_stall and self.rng.random() < fault_plan.disk_stall:
             self.world.counts["fault_disk_stall"] += 1
             latency += self.rng.randrange(fault_plan.disk_stall_us_max)

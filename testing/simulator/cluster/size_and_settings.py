@@ -1,4 +1,4 @@
-"""Draw the number of nodes and the configuration of a run from its seed.
+"""Draw the numbers of nodes and clients, the rate of calls and the configuration of a run from its seed.
 
 Invariant: every configuration value has its own random source, so that the minimizer can leave one out without a change
 of the others.
@@ -39,6 +39,8 @@ SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
 """By name: the default value and the extreme values. The election timeout is in heartbeat intervals."""
 NODE_COUNTS: Final = (1, 3, 3, 3, 3, 3, 3, 5, 5, 7)
 """A seed chooses its number of nodes from these."""
+CALLS_PER_TIMEOUT: Final = (4, 8, 8, 16, 30)
+"""Calls of all clients together in one election timeout. Few calls make a run cheap, with many faults per call."""
 
 
 def draw_config(seed: int, node_count: int, extreme_settings: Collection[str] | None = None) -> ClusterConfig:
@@ -71,6 +73,12 @@ def draw_extreme_settings(seed: int, extreme_settings: Collection[str] | None = 
     return tuple(
         name for name, (default, _) in SETTING_VALUES.items() if _draw_setting(seed, name, extreme_settings) != default
     )
+
+
+def draw_load(rng: random.Random, config: ClusterConfig) -> tuple[int, int]:
+    """Return the number of clients, and the mean time between two calls of one client in microseconds."""
+    count = rng.randint(2, 8)
+    return count, int(count * config.raft.election_timeout_ms * 1000 / rng.choice(CALLS_PER_TIMEOUT))
 
 
 def plain_config(node_count: int) -> ClusterConfig:

@@ -8,7 +8,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Log
@@ -27,18 +27,16 @@ from testing.simulator.cluster.actor_process import Process
 from testing.simulator.cluster.network import PeerNetwork
 from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.peer_packets import PeerTraffic
+from testing.simulator.cluster.size_and_settings import draw_load
 from testing.simulator.faults.fault_injector import FaultInjector
 from testing.simulator.faults.fault_plan import FaultPlan
 from testing.simulator.runs.run_digest import Trace
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import RunObserver, Show, StatusLine
+from testing.simulator.storage.faulty_disk import SYNC_US_MEANS
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_factory import ActorFactory
-
-
-CALLS_PER_TIMEOUT: Final = (4, 8, 8, 16, 30)
-"""Calls of all clients together in one election timeout. Few calls make a run cheap, with many faults per call."""
 
 
 class World:
@@ -80,7 +78,7 @@ class World:
         self._planned = 0
         rng = self.rng("world")
         self.invariant_check_chance = rng.choice((0.02, 0.02, 0.1, 0.5))
-        self.sync_us_mean = rng.choice((100, 300, 3000))
+        self.sync_us_mean = rng.choice(SYNC_US_MEANS)
         self.clock_drift = rng.choice((0, 1, 10))
         self.background_us_max = rng.choice((500, 20_000, 300_000))
         self.network = PeerNetwork(self.rng("network"), fault_plan.network)
@@ -98,9 +96,7 @@ class World:
         """Called with each local message that is sent."""
         self.peers = PeerTraffic(self, self.rng("peers"))
         self.faults = FaultInjector(self)
-        count = rng.randint(2, 8)
-        self.think_us = int(count * config.raft.election_timeout_ms * 1000 / rng.choice(CALLS_PER_TIMEOUT))
-        """Mean time between two calls of one client."""
+        count, self.think_us = draw_load(rng, config)
         self.clients = [
             SimClient(self, number, self.rng(f"client:{number}")) for number in range(min(count, clients_max or count))
         ]

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
+from testing.simulator.cluster.network import DELAY_US_MEANS, NO_NETWORK_FAULTS, NetworkFaults
 
 FAULT_ACTIVE_CHANCE: Final = 0.3
 """Probability that a fault kind is active in a run."""
@@ -121,7 +121,7 @@ def draw_fault_plan(seed: int, election_timeout_ms: int, kinds: Collection[str] 
     }
     rng = random.Random(f"{seed}/weather")
     network = NetworkFaults(
-        delay_us_mean=rng.choice((100, 300, 2000, 20_000)),
+        delay_us_mean=rng.choice(DELAY_US_MEANS),
         loss=coins.chance("loss", 0.01, 0.05, 0.25),
         duplicate=coins.chance("duplicate", 0.01, 0.05, 0.3),
         late=coins.chance("late", 0.005, 0.02, 0.1),

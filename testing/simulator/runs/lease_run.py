@@ -13,7 +13,7 @@ from storage.cluster_state.lease_store import leases_from
 from storage.mvcc.record_format import KV, key_value_bytes
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes, count_fenced_writes
 from testing.simulator.checks.log_replay import Replay, check_history
-from testing.simulator.clients.lease_clients import LeaseClient, ttl_s_min
+from testing.simulator.clients.lease_clients import TTL_FACTORS, LeaseClient, ttl_s_min
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config, draw_extreme_settings
 from testing.simulator.cluster.world_and_virtual_time import World
@@ -37,8 +37,6 @@ EXCLUDED_FAULTS: Final = ("clock_skew", "clock_stall", "no_space")
 """A leader with a fast clock ends leases early, and one with a slow clock believes too long that it leads; etcd has
 the same limits. Clock jumps are included because the checker knows their length. Members without space refuse puts, so
 that little is tested."""
-STRETCH_MAX: Final = 4
-"""The longest TTL as a multiple of the shortest one."""
 
 
 def run_lease_seed(seed: int, options: Options | None = None, *, show: Show | None = None) -> Report:
@@ -88,7 +86,7 @@ def _wait_until_leases_expire(world: World) -> None:
         SimulationFailed: a lease still exists after its longest possible time.
     """
     election_timeout_ms = world.config.raft.election_timeout_ms
-    length_us = STRETCH_MAX * ttl_s_min(election_timeout_ms) * 1_000_000
+    length_us = max(TTL_FACTORS) * ttl_s_min(election_timeout_ms) * 1_000_000
     until_us = world.now_us + length_us * 102 // 100 + 2 * election_timeout_ms * 1000 + SLACK_US
     while any(_leases(node) != {} for node in world.nodes):
         if world.now_us >= until_us:

@@ -3,12 +3,22 @@
 Without a fault it behaves like the disk that it wraps.
 """
 
+import random
 from collections.abc import Callable
+from typing import Final
 
 from protocol.errors import DiskFailed
 from storage.engine.disk_interface import Disk, DiskFile
 from testing.simulator.runs.run_failures import PowerCut
 from testing.simulator.storage.power_cut_disk import DiskFull
+
+SYNC_US_MEANS: Final = (100, 300, 3000)
+"""A seed chooses the mean duration of a sync from these, in addition to the minimum of 100 us."""
+
+
+def sync_duration_us(rng: random.Random, mean_us: int) -> int:
+    """Return the duration of a sync that does not stall."""
+    return 100 + int(rng.expovariate(1.0) * mean_us)
 
 
 class FaultyDisk:
