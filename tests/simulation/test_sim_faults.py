@@ -96,19 +96,19 @@ def world() -> World:
 def test_changed_clock_is_monotonic_and_invertible(world: World) -> None:
     """With jumps, skew and stalls the clock never goes back, and `world_time_us` is the exact inverse of `now_ms`."""
     node, rng = world.nodes[0], random.Random(5)
-    shown = node.now_ms()
+    shown = node.clock.now_ms()
     for _ in range(300):
         world.now_us += rng.randrange(2_000_000)
-        assert node.now_ms() >= shown
-        node.set_clock(ahead_us=rng.choice((0, rng.randrange(10**6))), rate=rng.choice((None, 1, 500, 2000)))
-        shown = node.now_ms()
+        assert node.clock.now_ms() >= shown
+        node.clock.set(ahead_us=rng.choice((0, rng.randrange(10**6))), rate=rng.choice((None, 1, 500, 2000)))
+        shown = node.clock.now_ms()
         deadline = Millis(shown + rng.randrange(1, 1000))
-        at_us = node.world_time_us(deadline)
+        at_us = node.clock.world_time_us(deadline)
         now_us = world.now_us
         world.now_us = at_us
-        assert node.now_ms() >= deadline
+        assert node.clock.now_ms() >= deadline
         world.now_us = at_us - 1
-        assert node.now_ms() < deadline
+        assert node.clock.now_ms() < deadline
         world.now_us = now_us
 
 
@@ -120,8 +120,8 @@ def test_clock_jump_wakes_actor_immediately(world: World) -> None:
     raft = node.processes["raft"]
     before = raft.actor.deadline
     assert before is not None
-    assert before > node.now_ms()
-    node.set_clock(ahead_us=10_000_000)
+    assert before > node.clock.now_ms()
+    node.clock.set(ahead_us=10_000_000)
     world.run_until(world.now_us + 10_000)
     assert world.leader() is node, "the only member started an election immediately"
 

@@ -55,7 +55,7 @@ def read_code(world: World, number: int) -> int:
     actor = applier(world, number)
     body = RangeRequest(key=b"k/1", serializable=True).SerializeToString()
     data = encode_batch(Origin(world.nodes[number].member, Incarnation(1), 1), [ReadKind.RANGE, body])
-    now = world.nodes[number].now_ms()
+    now = world.nodes[number].clock.now_ms()
     effects = actor.handle(ServeReads(batch_number=1, data=data), Source("gateway"), now)
     (served,) = [each.message for each in effects if isinstance(each, Send) and isinstance(each.message, ReadsServed)]
     ((_, code, _),) = served.results

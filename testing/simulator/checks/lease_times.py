@@ -121,7 +121,7 @@ class LeaseChecker:
             written_us, leader = self._times.written[entry.index, entry.term]
             stalled_us, recovered_us = self._last_stall(leader, written_us)
             for promise in self._promises[lease]:
-                clock_jump_us = leader.clock_jump_us(promise.call.begin_us, written_us)
+                clock_jump_us = leader.clock.jumped_us(promise.call.begin_us, written_us)
                 self.counts["lease_ended_by_clock_jump"] += promise.until_us > written_us
                 until_us = promise.until_us - clock_jump_us
                 if until_us > written_us:
@@ -158,7 +158,7 @@ class LeaseChecker:
             raise SimulationFailed("remaining TTL is at most the granted TTL", f"call {call.id} got {response}")
         for promise in self._promises[lease]:
             # The response may come from any member, so the longest clock jump counts.
-            clock_jump_us = max(node.clock_jump_us(promise.call.begin_us, call.end_us) for node in self._world.nodes)
+            clock_jump_us = max(node.clock.jumped_us(promise.call.begin_us, call.end_us) for node in self._world.nodes)
             until_us = promise.until_us - clock_jump_us
             if promise.call.end is not None and promise.call.end < call.begin and until_us > reported_until_us:
                 raise SimulationFailed(

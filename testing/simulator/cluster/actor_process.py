@@ -93,7 +93,7 @@ class Process:
 
     def start(self) -> None:
         """Run the actor's `start` as its first turn."""
-        effects = self._run_actor(lambda: self.actor.start(self.node.now_ms()))
+        effects = self._run_actor(lambda: self.actor.start(self.node.clock.now_ms()))
         self._release_effects(effects)
 
     def die(self, *, clean: bool = False) -> None:
@@ -112,7 +112,7 @@ class Process:
 
     def was_unreliable_within(self, span_us: int) -> bool:
         """Return whether it was paused, or its clock was unreliable, within the last `span_us`."""
-        return max(self.paused_until_us, self.node.clock_unreliable_until_us) > self.world.now_us - span_us
+        return max(self.paused_until_us, self.node.clock.unreliable_until_us) > self.world.now_us - span_us
 
     # --- mailbox and turns -----------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class Process:
         if deadline is None:
             self._due_us = None
             return
-        due_us = self.node.world_time_us(deadline)
+        due_us = self.node.clock.world_time_us(deadline)
         self._due_us = due_us
         if self._wake_planned_us is None or due_us < self._wake_planned_us:
             self._plan_look(due_us)
@@ -186,7 +186,7 @@ class Process:
 
     def _handle_all(self) -> list[Effect]:
         world, node, actor, mailbox = self.world, self.node, self.actor, self._mailbox
-        now = node.now_ms()
+        now = node.clock.now_ms()
         effects: list[Effect] = []
         if len(world.gateways) > 1 and self.name in world.gateways and self._rng.random() < 0.5:
             # A loop can read its clients before its links, so a call overtakes what another gateway has already shown.

@@ -1,4 +1,4 @@
-"""One simulated machine: its disk, its clock, and the supervisor of its actors.
+"""One simulated machine: its disk, its power, and the supervisor of its actors.
 
 Does what `actors.supervisor.supervisor` does with real processes: raft, wal and applier start and end together, a
 gateway is restarted alone, helpers end with the group, a machine without data joins through its contacts, and a removed
@@ -18,10 +18,11 @@ from protocol.codec import decode, encode
 from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.messages.actor_lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
 from protocol.node_identity import InitialMember, NodeIdentity
-from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis, StoreId
+from protocol.types import NO_MEMBER, Incarnation, MemberId, StoreId
 from protocol.urls import connect_url
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 from testing.simulator.cluster.joining_node import JoiningNode
+from testing.simulator.cluster.node_clock import NodeClock
 from testing.simulator.cluster.watchdog import StallReason, Watchdog
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.storage.bit_rot import BitRot, flip_log_bit, flip_store_bit
@@ -81,49 +82,13 @@ class SimNode:
         """By actor: the factor by which its turns are longer, because it gets little processor time."""
         self._stopping: list[tuple[str, ...]] = []
         self._incarnation = 0
-        self.clock_unreliable_until_us = 0
-        """Until then the clock was too wrong for promises about time."""
-        self._clock_us = 0
-        """The clock's value when it was last set."""
-        self._clock_set_us = 0
-        """The world's time when the clock was last set."""
-        self._clock_rate = 1000
-        self._clock_jumps: list[tuple[int, int]] = []
-        """When the clock jumped ahead, and how far."""
+        self.clock = NodeClock(lambda: world.now_us, rng, world.clock_drift, self._schedule_wakes)
 
     # --- clock and disk --------------------------------------------------------------------------
 
-    def jump_clock(self, ahead_us: int) -> None:
-        """Let the clock jump ahead, as after the machine was suspended."""
-        self._clock_jumps.append((self.world.now_us, ahead_us))
-        self.set_clock(ahead_us=ahead_us)
-
-    def clock_jump_us(self, since_us: int, until_us: int) -> int:
-        """Return how far the clock jumped between two times."""
-        return sum(ahead_us for at_us, ahead_us in self._clock_jumps if since_us <= at_us <= until_us)
-
-    def now_ms(self) -> Millis:
-        """Return this machine's monotonic clock, which has its own origin and rate."""
-        return Millis((self._clock_us + (self.world.now_us - self._clock_set_us) * self._clock_rate // 1000) // 1000)
-
-    def world_time_us(self, deadline: Millis) -> int:
-        """Return the first world time at which `now_ms` is at least `deadline`."""
-        return self._clock_set_us - (self._clock_us - deadline * 1000) * 1000 // self._clock_rate
-
-    def set_clock(self, *, ahead_us: int = 0, rate: int | None = None, unreliable_us: int = 0) -> None:
-        """Let the clock jump ahead, or run at another rate (per mille). Promises about time do not hold for
-        `unreliable_us`.
-        """
-        passed_us = (self.world.now_us - self._clock_set_us) * self._clock_rate // 1000
-        self._clock_us += passed_us + ahead_us
-        self._clock_set_us = self.world.now_us
-        self._clock_rate = self._drift() if rate is None else rate
-        self.clock_unreliable_until_us = max(self.clock_unreliable_until_us, self.world.now_us + unreliable_us)
+    def _schedule_wakes(self) -> None:
         for process in self.processes.values():
             process.schedule_wake()
-
-    def _drift(self) -> int:
-        return self.rng.randrange(1000 - self.world.clock_drift, 1001 + self.world.clock_drift)
 
     def sync_latency_us(self) -> int:
         """Return the duration of the next sync."""
@@ -180,7 +145,7 @@ class SimNode:
         self.faulty_disk.repair()
         if not self.powered:
             self._repair_bit_rot()
-        self.set_clock()
+        self.clock.set()
         self.slow_down(tuple(self.slowdown_factor), 1)
 
     def _repair_bit_rot(self) -> None:
@@ -195,7 +160,7 @@ class SimNode:
         assert not self.powered, f"{self.name} is already on"
         self.powered = True
         self.boot_count += 1
-        self.set_clock(ahead_us=self.rng.randrange(10**9))
+        self.clock.set(ahead_us=self.rng.randrange(10**9))
         self.faulty_disk = FaultyDisk(self.disk, self.sync_latency_us)
         self.world.note(self.name, "supervisor", "boot")
         if self.member == NO_MEMBER:
@@ -271,7 +236,7 @@ class SimNode:
         if not self._stopping or self.boot_count != boot_count:
             return
         from_us = self.world.now_us - time_limit_us
-        if self.clock_unreliable_until_us > from_us or self.watchdog.any_stall_after(from_us):
+        if self.clock.unreliable_until_us > from_us or self.watchdog.any_stall_after(from_us):
             self.lose_power("stopped_too_slowly")
             return
         raise SimulationFailed("stops when asked", f"{self.name} still runs {sorted(self.processes)}")

@@ -26,6 +26,7 @@ from testing.simulator.clients.calls_and_history import History, SimClient
 from testing.simulator.cluster.actor_process import Process
 from testing.simulator.cluster.network import PeerNetwork
 from testing.simulator.cluster.node_and_supervisor import SimNode
+from testing.simulator.cluster.node_clock import CLOCK_DRIFTS
 from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.cluster.size_and_settings import draw_load
 from testing.simulator.faults.fault_injector import FaultInjector
@@ -79,7 +80,7 @@ class World:
         rng = self.rng("world")
         self.invariant_check_chance = rng.choice((0.02, 0.02, 0.1, 0.5))
         self.sync_us_mean = rng.choice(SYNC_US_MEANS)
-        self.clock_drift = rng.choice((0, 1, 10))
+        self.clock_drift = rng.choice(CLOCK_DRIFTS)
         self.background_us_max = rng.choice((500, 20_000, 300_000))
         self.network = PeerNetwork(self.rng("network"), fault_plan.network)
         self.nodes = [

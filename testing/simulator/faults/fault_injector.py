@@ -232,7 +232,7 @@ class FaultInjector:
 
     def _clock_jump(self) -> None:
         """The clock jumps ahead."""
-        self._random_node().jump_clock(self._duration(5.0))
+        self._random_node().clock.jump(self._duration(5.0))
 
     def _clock_skew(self) -> None:
         """The clock runs at 0.5 to 2 times the normal rate."""
@@ -243,8 +243,8 @@ class FaultInjector:
         self._run_clock(self._random_node(), 1, self._duration(2.0))
 
     def _run_clock(self, node: "SimNode", rate: int, duration_us: int) -> None:
-        node.set_clock(rate=rate, unreliable_us=duration_us)
-        self._end_after(duration_us, node.set_clock)
+        node.clock.set(rate=rate, unreliable_us=duration_us)
+        self._end_after(duration_us, node.clock.set)
 
     # --- links -----------------------------------------------------------------------------------
 
