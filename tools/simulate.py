@@ -36,7 +36,9 @@ from testing.simulator.runs.dashboard_recording import Recording
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.membership_run import run_member_seed
 from testing.simulator.runs.minimize import minimize as shrink
-from testing.simulator.runs.run_phases import Options, Report, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.status_lines import Show
 from testing.simulator.runs.v2_run import run_v2_seed
 from testing.simulator.runs.watch_run import run_watch_seed

@@ -16,7 +16,9 @@ from testing.simulator.cluster.size_and_settings import draw_config, draw_extrem
 from testing.simulator.faults.fault_plan import FaultPlan
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_schedule import RandomSchedule
-from testing.simulator.runs.run_phases import Options, Report, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.watch_run import run_watch_seed
 
 TICKS = 60

@@ -18,7 +18,8 @@ from storage.mvcc.record_format import LeaseRecord
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options, Report
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_report import Report
 
 STEPS = 150
 

@@ -16,7 +16,8 @@ from raft.membership import learner_promotion, membership_rules
 from raft.membership.membership_change_queue import MembershipChangeQueue
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.runs.membership_run import run_member_seed
-from testing.simulator.runs.run_phases import Options, Report
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_report import Report
 
 
 @dataclass(frozen=True)

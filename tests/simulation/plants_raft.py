@@ -30,7 +30,8 @@ from testing.simulator.cluster.network import NetworkFaults
 from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options, Report
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_report import Report
 
 CORE = "core safety"
 BAD_NETWORK = NetworkFaults(delay_us_mean=2000, loss=0.05, duplicate=0.1, late=0.1, late_us_max=300_000, reorder=True)

@@ -14,7 +14,9 @@ from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.faults.fault_plan import FaultPlan
 from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run_phases import Options, Report, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.watch_run import run_watch_seed
 
 RUNS: dict[str, Any] = {"": run_seed, "watch": run_watch_seed, "lease": run_lease_seed}

@@ -13,7 +13,8 @@ from storage.mvcc.mvcc_store import MvccStore
 from storage.v2 import v2_reads
 from testing.simulator.clients import v2_clients
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.runs.run_phases import Options, Report
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.v2_run import run_v2_seed
 
 

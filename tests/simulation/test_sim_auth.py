@@ -7,7 +7,7 @@ import pytest
 from storage.auth.permission_checks import PermissionChecks
 from testing.simulator.runs.auth_run import run_auth_seed
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options
+from testing.simulator.runs.run_options import Options
 
 SEEDS = (7, 8, 12)
 SHORT = Options(nodes=3, ticks=60)

@@ -12,7 +12,8 @@ import pytest
 
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.runs.membership_run import run_member_seed
-from testing.simulator.runs.run_phases import Options, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
 
 ROOT = Path(__file__).parents[2]
 PRINT_DIGESTS = """

@@ -13,7 +13,8 @@ from actors.runtime.effects import Effect
 from protocol.messages.early_replies import BatchCommitted
 from protocol.messages.raft_applier import ApplyEntries
 from protocol.types import Millis
-from testing.simulator.runs.run_phases import Options, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
 
 SEEDS = range(1, 9)
 

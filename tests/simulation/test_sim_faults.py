@@ -19,7 +19,9 @@ from testing.simulator.cluster.size_and_settings import (
 )
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_plan import FAULT_KINDS, FAULT_RATES, NO_FAULTS, draw_fault_plan
-from testing.simulator.runs.run_phases import Options, Report, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.run_report import Report
 from testing.simulator.storage.bit_rot import flip_log_bit
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import DiskFull, SimDisk

@@ -22,7 +22,7 @@ from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_plan import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options
+from testing.simulator.runs.run_options import Options
 
 SHORT = Options(nodes=3)
 SEEDS = range(1, 9)

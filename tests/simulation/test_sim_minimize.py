@@ -20,7 +20,9 @@ from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.membership_run import run_member_seed
 from testing.simulator.runs.minimize import RUNS_MAX, minimize, pinned
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options, Report, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.watch_run import run_watch_seed
 from testing.simulator.storage.power_cut_disk import SimDisk
 

@@ -10,7 +10,8 @@ from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_injector import ACTORS, ENDLESS_US
 from testing.simulator.faults.fault_plan import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run_phases import Options, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
 
 SECOND_US = 1_000_000
 ELECTION_TIMEOUT_US = SECOND_US

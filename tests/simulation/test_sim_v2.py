@@ -9,7 +9,7 @@ from storage.v2.v2_json import Event, event_json
 from storage.v2.v2_node_lookup import Node
 from testing.simulator.checks.v2_replay import V2Replay, V2WaitRecord, check_waits
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options
+from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.v2_run import run_v2_seed
 
 SHORT = Options(nodes=3, ticks=60)

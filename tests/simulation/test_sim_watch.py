@@ -9,7 +9,7 @@ from protocol.protobuf.mvcc_pb2 import Event, KeyValue
 from protocol.protobuf.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
 from testing.simulator.checks.watch_guarantees import WatchRecord, changes_of, check_watch
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options
+from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.watch_run import run_watch_seed
 
 SHORT = Options(nodes=3, ticks=60)

@@ -9,7 +9,7 @@ from typing import Final
 from protocol.errors import InvariantViolation, PeerFault
 from testing.simulator.raft_core.random_schedule import RandomSchedule
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Report
+from testing.simulator.runs.run_report import Report
 
 STEPS: Final = 1500
 """Steps of the schedule before all faults end."""

@@ -15,16 +15,9 @@ from testing.simulator.clients.auth_clients import USERS, AuthActorFactory, Auth
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import (
-    CONVERGED_WITHIN_TIMEOUTS,
-    LIVE_WITHIN_TIMEOUTS,
-    SLACK_US,
-    Options,
-    Report,
-    choose_faults,
-    new_report,
-    reporting,
-)
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import CONVERGED_WITHIN_TIMEOUTS, LIVE_WITHIN_TIMEOUTS, SLACK_US, choose_faults
+from testing.simulator.runs.run_report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
 
 _NEED_USER: Final = frozenset({"Auth/UserChangePassword", "KV/Put", "KV/DeleteRange", "KV/Txn"})

@@ -18,7 +18,7 @@ from actors.runtime.effects import Log, SendPeer
 from protocol import codec
 from protocol.messages.peer import PeerMessage
 from protocol.types import NO_MEMBER
-from testing.simulator.runs.run_phases import Report
+from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.status_lines import RunObserver
 
 if TYPE_CHECKING:

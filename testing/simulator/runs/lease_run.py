@@ -18,17 +18,9 @@ from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config, draw_extreme_settings
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import (
-    SLACK_US,
-    Options,
-    Report,
-    choose_faults,
-    converge,
-    heal,
-    new_report,
-    reporting,
-    run_fault_phase,
-)
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import SLACK_US, choose_faults, converge, heal, run_fault_phase
+from testing.simulator.runs.run_report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
 
 CLIENTS: Final = 6

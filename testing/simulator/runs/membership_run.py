@@ -29,20 +29,18 @@ from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_phases import (
     LIVE_WITHIN_TIMEOUTS,
-    Options,
-    Report,
     check_answers,
     choose_faults,
     converge,
-    new_report,
     repair,
-    reporting,
     run_fault_phase,
     time_limit_us,
     wait_until_live,
 )
+from testing.simulator.runs.run_report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
 
 FOUNDERS: Final = (1, 1, 3, 3, 3, 5)

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from testing.simulator.runs.run_phases import Options, Report
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_report import Report
 
 RUNS_MAX: Final = 120
 """Maximum number of runs."""

@@ -1,14 +1,9 @@
 """Run one seed: a phase with faults, then a phase without, in which all nodes must serve writes and converge.
 
-Owns the phases, their time limits and the report. Invariant: the verdict and the digest depend only on the seed and the
-options.
+Owns the phases and their time limits. Invariant: the verdict and the digest depend only on the seed and the options.
 """
 
-import json
 import random
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
 from typing import Final
 
 from config.cluster_settings import ClusterConfig
@@ -16,10 +11,12 @@ from testing.simulator.checks.checker_input import check_linearizable
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.clients.calls_and_history import PROBES, SimClient
 from testing.simulator.cluster.actor_factory import ActorFactory, ProductionActorFactory
-from testing.simulator.cluster.size_and_settings import NODE_COUNTS, describe_config, draw_config, draw_extreme_settings
+from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_plan import FaultPlan, draw_fault_plan
 from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
 
 LIVE_WITHIN_TIMEOUTS: Final = 60
@@ -28,83 +25,6 @@ CONVERGED_WITHIN_TIMEOUTS: Final = 60
 """Election timeouts after the last call within which all stores must be equal."""
 SLACK_US: Final = 8_000_000
 """Added to both limits for slow disks, back-offs and background jobs, which do not depend on the election timeout."""
-
-
-@dataclass(frozen=True)
-class Options:
-    """Settings of a run. None: the seed decides."""
-
-    core: bool = False
-    """Run consensus without the other actors, with membership changes (`testing.simulator.raft_core.core_run`). Of the
-    other options only `member_requests` applies then."""
-    member_requests: bool = False
-    """With `core`: request the changes as clients do (`testing.simulator.raft_core.random_membership_changes`)."""
-    leases: bool = False
-    """Clients hold leases (`testing.simulator.runs.lease_run`). The default of `ticks` is then longer."""
-    watches: bool = False
-    """Clients also watch (`testing.simulator.runs.watch_run`)."""
-    v2: bool = False
-    """Clients of the v2 and the v3 API use the same keys (`testing.simulator.runs.v2_run`)."""
-    auth: bool = False
-    """Clients authenticate, and permissions change (`testing.simulator.runs.auth_run`)."""
-    members: bool = False
-    """An administrator changes the members (`testing.simulator.runs.membership_run`). `nodes` is then the initial
-    number."""
-    nodes: int | None = None
-    ticks: int = 100
-    """Length of the fault phase; a tick is a tenth of an election timeout."""
-    clients: int | None = None
-    """Maximum number of clients."""
-    faults: frozenset[str] | None = None
-    """The active fault kinds. Empty: no faults."""
-    extreme_settings: frozenset[str] | None = None
-    """The configuration values that are extreme."""
-    fault_plan: FaultPlan | None = None
-    """The faults, instead of those that the seed draws."""
-    config: ClusterConfig | None = None
-    """The cluster configuration, instead of the one that the seed draws. `nodes` is then ignored."""
-
-
-@dataclass
-class Report:
-    """What happened in a run. `failure` is None if no rule was broken."""
-
-    seed: int
-    digest: str = ""
-    nodes: int = 0
-    clients: int = 0
-    tick_us: int = 1
-    kinds: list[str] = field(default_factory=list)
-    """The fault kinds that were active."""
-    extreme_settings: list[str] = field(default_factory=list)
-    """The configuration values that were extreme."""
-    virtual_us: int = 0
-    events: int = 0
-    calls: int = 0
-    acknowledged: int = 0
-    entries: int = 0
-    live_after_us: int = 0
-    converged_after_us: int = 0
-    counts: dict[str, int] = field(default_factory=dict)
-    settings: dict[str, object] = field(default_factory=dict)
-    cpu_s: float = 0.0
-    """Processor time of the run; not part of the digest."""
-    failure: SimulationFailed | None = None
-    last_events: list[str] = field(default_factory=list)
-
-    def to_json(self) -> str:
-        """Return the report as one line of JSON for `from_json`."""
-        fields = dict(self.__dict__)
-        fields["failure"] = None if self.failure is None else [self.failure.rule, self.failure.text]
-        return json.dumps(fields)
-
-    @classmethod
-    def from_json(cls, line: str) -> "Report":
-        """Return the report that `to_json` wrote as `line`."""
-        fields = json.loads(line)
-        if fields["failure"] is not None:
-            fields["failure"] = SimulationFailed(*fields["failure"])
-        return cls(**fields)
 
 
 def run_seed(
@@ -140,32 +60,6 @@ def choose_faults(seed: int, config: ClusterConfig, options: Options, excluded: 
     if not excluded:
         return drawn
     return draw_fault_plan(seed, election_timeout_ms, frozenset(drawn.kinds) - frozenset(excluded))
-
-
-def new_report(world: World, options: Options) -> Report:
-    """Return a report with the settings of a run."""
-    return Report(
-        world.seed,
-        nodes=len(world.config.nodes),
-        clients=len(world.clients),
-        tick_us=world.config.raft.election_timeout_ms * 100,
-        kinds=list(world.fault_plan.kinds),
-        extreme_settings=list(draw_extreme_settings(world.seed, options.extreme_settings))
-        if options.config is None
-        else [],
-        settings={**describe_config(world.config), **_describe_faults(world.fault_plan)},
-    )
-
-
-@contextmanager
-def reporting(world: World, report: Report) -> Iterator[None]:
-    """Put the result of the phases in this block into `report`. A broken rule ends the block and is not raised."""
-    try:
-        yield
-    except SimulationFailed as failure:
-        report.failure = failure
-        report.last_events = world.trace.last_events()
-    _fill_report(world, report)
 
 
 def run_fault_phase(world: World, options: Options) -> None:
@@ -283,25 +177,3 @@ def _differ(one: list[tuple[bytes, bytes]], other: list[tuple[bytes, bytes]]) ->
 def time_limit_us(world: World, timeouts: int) -> int:
     """Return the time limit for `timeouts` election timeouts, with all slow entries and `SLACK_US` added."""
     return timeouts * world.config.raft.election_timeout_ms * 1000 + sum(world.slow_entries.values()) + SLACK_US
-
-
-def _describe_faults(fault_plan: FaultPlan) -> dict[str, object]:
-    """Return the active faults with their values, for the report."""
-    shown: dict[str, object] = {}
-    for kind in fault_plan.kinds:
-        value = fault_plan.rates.get(kind, getattr(fault_plan, kind, getattr(fault_plan.network, kind, None)))
-        shown[f"fault.{kind}"] = round(value, 3) if isinstance(value, float) else value
-    return shown
-
-
-def _fill_report(world: World, report: Report) -> None:
-    """Copy digest, times and counters from the world into the report."""
-    report.digest = world.trace.digest
-    report.virtual_us = world.now_us
-    report.events = world.trace.count
-    report.calls = len(world.history.calls)
-    report.acknowledged = sum(call.code == 0 for call in world.history.calls)
-    report.entries = world.logs.committed.last
-    for kind, count in world.network.counts.items():
-        world.counts[kind] += count
-    report.counts = {kind: count for kind, count in sorted(world.counts.items()) if count}

@@ -17,16 +17,9 @@ from testing.simulator.clients.v2_clients import V2ActorFactory, V2Client, V2Wai
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import (
-    Options,
-    Report,
-    choose_faults,
-    converge,
-    heal,
-    new_report,
-    reporting,
-    run_fault_phase,
-)
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import choose_faults, converge, heal, run_fault_phase
+from testing.simulator.runs.run_report import Report, new_report, reporting
 
 WAIT_CLIENTS: Final = 6
 FIRST_PROBE: Final = 2000

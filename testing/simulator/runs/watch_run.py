@@ -11,7 +11,9 @@ from testing.simulator.clients.stream_clients import StreamActorFactory, StreamC
 from testing.simulator.clients.watch_clients import WatchClient
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config, draw_extreme_settings
 from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_phases import Options, Report, run_seed
+from testing.simulator.runs.run_options import Options
+from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.status_lines import Show
 
 WATCHERS: Final = 6
