@@ -13,8 +13,9 @@ from storage.cluster_state.lease_store import attached_keys, leases_from
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes
 from testing.simulator.checks.log_replay import Replay
 from testing.simulator.clients.calls_and_history import Call, SimClient
-from testing.simulator.clients.kv_workload import RESPONSES, Request
+from testing.simulator.clients.kv_workload import Request
 from testing.simulator.clients.lease_clients import FENCED_KEY
+from testing.simulator.clients.method_table import RESPONSES
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config

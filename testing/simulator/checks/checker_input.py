@@ -13,7 +13,7 @@ from testing.checker.linearization_search import SearchOutcome, SearchVerdict, f
 from testing.checker.search_items import problem_of
 from testing.simulator.checks.log_replay import Replay
 from testing.simulator.clients.calls_and_history import Call, History
-from testing.simulator.clients.kv_workload import RESPONSES
+from testing.simulator.clients.method_table import RESPONSES
 from testing.simulator.runs.run_failures import SimulationFailed
 
 STEPS_WITHOUT_LOG_MAX: Final = 2_000

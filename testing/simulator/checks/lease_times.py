@@ -15,8 +15,8 @@ from protocol.messages.raft_wal import PersistEntries
 from protocol.types import EntryKind
 from testing.simulator.checks.log_replay import Replay
 from testing.simulator.clients.calls_and_history import Call, History
-from testing.simulator.clients.kv_workload import RESPONSES
 from testing.simulator.clients.lease_clients import FENCED_KEY
+from testing.simulator.clients.method_table import RESPONSES
 from testing.simulator.runs.run_failures import SimulationFailed
 
 if TYPE_CHECKING:

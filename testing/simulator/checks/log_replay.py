@@ -27,7 +27,7 @@ from protocol.protobuf.rpc_pb2 import (
 from protocol.types import Entry, EntryKind
 from testing.simulator.checks.store_model import KvModel
 from testing.simulator.clients.calls_and_history import Call, History
-from testing.simulator.clients.kv_workload import RESPONSES, UNLOGGED_METHODS
+from testing.simulator.clients.method_table import RESPONSES, UNLOGGED_METHODS
 from testing.simulator.runs.run_failures import SimulationFailed
 
 _REQUESTS: Final[dict[int, type[Any]]] = {

@@ -16,8 +16,8 @@ from protocol.messages.raft_wal import PersistEntries
 from protocol.types import EntryKind
 from testing.simulator.checks.tracked_configurations import PlacedConfiguration
 from testing.simulator.clients.calls_and_history import Call, History
-from testing.simulator.clients.kv_workload import RESPONSES
 from testing.simulator.clients.membership_administrator import may_have_been_applied
+from testing.simulator.clients.method_table import RESPONSES
 from testing.simulator.runs.run_failures import SimulationFailed
 
 if TYPE_CHECKING:

@@ -11,15 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.runtime.actor_interface import Source
 from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import RangeResponse
-from testing.simulator.clients.kv_workload import (
-    METHODS_WITHOUT_REVISION,
-    READ_BACK_SHARE,
-    RESPONSES,
-    ObservedState,
-    Request,
-    Workload,
-    read_back_request,
-)
+from testing.simulator.clients.kv_workload import READ_BACK_SHARE, ObservedState, Request, Workload, read_back_request
+from testing.simulator.clients.method_table import METHODS_WITHOUT_REVISION, RESPONSES
 from testing.simulator.cluster.actor_process import MailboxItem, Process
 from testing.simulator.runs.run_failures import SimulationFailed
 

@@ -10,60 +10,19 @@ from typing import Any, Final
 from google.protobuf.message import Message as ProtoMessage
 
 from protocol.protobuf.rpc_pb2 import (
-    AlarmResponse,
     CompactionRequest,
-    CompactionResponse,
     Compare,
     DeleteRangeRequest,
-    DeleteRangeResponse,
-    LeaseGrantResponse,
-    LeaseKeepAliveResponse,
-    LeaseRevokeResponse,
-    LeaseTimeToLiveResponse,
-    MemberAddResponse,
-    MemberListResponse,
-    MemberPromoteResponse,
-    MemberRemoveResponse,
-    MemberUpdateResponse,
-    MoveLeaderResponse,
     PutRequest,
-    PutResponse,
     RangeRequest,
-    RangeResponse,
     RequestOp,
     StatusRequest,
-    StatusResponse,
     TxnRequest,
-    TxnResponse,
 )
 from testing.simulator.cluster.size_and_settings import REQUEST_BYTES_MAX
 
 READ_BACK_SHARE: Final = 0.3
 """Share of the clients that read back what they have written."""
-RESPONSES: Final[dict[str, type[ProtoMessage]]] = {
-    "range": RangeResponse,
-    "put": PutResponse,
-    "delete": DeleteRangeResponse,
-    "txn": TxnResponse,
-    "compact": CompactionResponse,
-    "grant": LeaseGrantResponse,
-    "revoke": LeaseRevokeResponse,
-    "keep_alive": LeaseKeepAliveResponse,
-    "time_to_live": LeaseTimeToLiveResponse,
-    "member_list": MemberListResponse,
-    "member_add": MemberAddResponse,
-    "member_remove": MemberRemoveResponse,
-    "member_update": MemberUpdateResponse,
-    "member_promote": MemberPromoteResponse,
-    "move_leader": MoveLeaderResponse,
-    "alarm": AlarmResponse,
-    "status": StatusResponse,
-}
-"""Method name to the class of its response."""
-UNLOGGED_METHODS: Final = ("keep_alive", "time_to_live", "status")
-"""Methods whose responses depend on the time or on one member, and not on the log."""
-METHODS_WITHOUT_REVISION: Final = (*(name for name in RESPONSES if name.startswith("member_")), "move_leader")
-"""Methods whose responses have no revision in the header."""
 PREFIX: Final = b"k/"
 PREFIX_END: Final = b"k0"
 PROBED: Final = PREFIX + b"probe"

@@ -11,7 +11,8 @@ from google.protobuf.message import Message as ProtoMessage
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.simulator.clients.calls_and_history import Call, SimClient
-from testing.simulator.clients.kv_workload import RESPONSES, ObservedState, Request, Workload, write_request
+from testing.simulator.clients.kv_workload import ObservedState, Request, Workload, write_request
+from testing.simulator.clients.method_table import RESPONSES
 
 PREFIX: Final = b"l/"
 PREFIX_END: Final = b"l0"

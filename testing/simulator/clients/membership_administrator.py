@@ -16,7 +16,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER
 from raft.membership.membership_change_queue import GIVE_UP_ELECTION_TIMEOUTS
 from testing.simulator.clients.calls_and_history import Call, History, SimClient
-from testing.simulator.clients.kv_workload import RESPONSES, ObservedState, Request, Workload
+from testing.simulator.clients.kv_workload import ObservedState, Request, Workload
+from testing.simulator.clients.method_table import RESPONSES
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.node_and_supervisor import SimNode

@@ -4,12 +4,11 @@ Only this module calls the constructors of production actors. Tests of the check
 """
 
 import random
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from actors.applier.applier_actor import ApplierActor
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.open_calls import join_body
-from actors.gateway.rpc_table import KEEP_ALIVE, METHODS
 from actors.raft.raft_actor import RaftActor
 from actors.runtime.actor_interface import Actor
 from actors.snapshots.snapshot_exporter import SnapshotExporter
@@ -22,32 +21,13 @@ from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 from storage.cluster_state.hash_kv import hash_slices
 from testing.simulator.checks.compared_store_rows import compared_rows
+from testing.simulator.clients.method_table import GATEWAY_METHODS
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 if TYPE_CHECKING:
     from testing.simulator.clients.calls_and_history import Call
     from testing.simulator.cluster.node_and_supervisor import SimNode
-
-_METHODS: Final = {
-    "put": METHODS[b"/etcdserverpb.KV/Put"],
-    "range": METHODS[b"/etcdserverpb.KV/Range"],
-    "delete": METHODS[b"/etcdserverpb.KV/DeleteRange"],
-    "txn": METHODS[b"/etcdserverpb.KV/Txn"],
-    "compact": METHODS[b"/etcdserverpb.KV/Compact"],
-    "grant": METHODS[b"/etcdserverpb.Lease/LeaseGrant"],
-    "revoke": METHODS[b"/etcdserverpb.Lease/LeaseRevoke"],
-    "keep_alive": KEEP_ALIVE,
-    "time_to_live": METHODS[b"/etcdserverpb.Lease/LeaseTimeToLive"],
-    "member_list": METHODS[b"/etcdserverpb.Cluster/MemberList"],
-    "member_add": METHODS[b"/etcdserverpb.Cluster/MemberAdd"],
-    "member_remove": METHODS[b"/etcdserverpb.Cluster/MemberRemove"],
-    "member_update": METHODS[b"/etcdserverpb.Cluster/MemberUpdate"],
-    "member_promote": METHODS[b"/etcdserverpb.Cluster/MemberPromote"],
-    "status": METHODS[b"/etcdserverpb.Maintenance/Status"],
-    "alarm": METHODS[b"/etcdserverpb.Maintenance/Alarm"],
-    "move_leader": METHODS[b"/etcdserverpb.Maintenance/MoveLeader"],
-}
 
 
 class ActorFactory(Protocol):
@@ -142,7 +122,7 @@ class ProductionActorFactory:
     def submit(self, gateway: GatewayCore, call: "Call", now: Millis) -> None:
         """Pass a call to the gateway."""
         deadline = Millis(now + call.timeout_ms)
-        gateway.submit(call.id, _METHODS[call.request.method], call.request.body, now, deadline)
+        gateway.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, now, deadline)
 
     def drain_answers(self, gateway: GatewayCore) -> list[tuple[int, int, bytes]]:
         """Take the gateway's responses: call id, code, body."""
