@@ -1,4 +1,4 @@
-"""Each rule of `testing.simulator.checks.safety_rules` detects made-up messages that break it."""
+"""Each rule of `testing.simulator.checks.raft_safety_rules` detects made-up messages that break it."""
 
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, cast
@@ -21,7 +21,8 @@ from protocol.types import (
     Revision,
     Term,
 )
-from testing.simulator.checks.safety_rules import Checkers, SameState, ShownRevisions
+from testing.simulator.checks.raft_safety_rules import Checkers
+from testing.simulator.checks.revision_rules import SameState, ShownRevisions
 from testing.simulator.runs.run_failures import SimulationFailed
 
 if TYPE_CHECKING:

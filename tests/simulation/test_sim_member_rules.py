@@ -14,7 +14,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Entry, EntryKind, HardState, Index, MemberId, Revision, StoreId, Term
 from raft.membership.configuration import Configuration, MemberRecord
 from testing.simulator.checks.member_lists import check_members
-from testing.simulator.checks.safety_rules import Checkers
+from testing.simulator.checks.raft_safety_rules import Checkers
 from testing.simulator.checks.tracked_configurations import PlacedConfiguration
 from testing.simulator.clients.calls_and_history import History
 from testing.simulator.clients.kv_workload import Request

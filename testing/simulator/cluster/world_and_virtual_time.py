@@ -21,7 +21,8 @@ from protocol.messages.raft_wal import LogRecovered
 from protocol.node_identity import InitialMember
 from protocol.types import NO_MEMBER, EntryKind, MemberId
 from raft.membership.configuration import Configuration, founding_configuration
-from testing.simulator.checks.safety_rules import Checkers, SameState, ShownRevisions
+from testing.simulator.checks.raft_safety_rules import Checkers
+from testing.simulator.checks.revision_rules import SameState, ShownRevisions
 from testing.simulator.clients.calls_and_history import History, SimClient
 from testing.simulator.cluster.actor_process import Process
 from testing.simulator.cluster.network import PeerNetwork

@@ -1,7 +1,7 @@
-"""Safety rules, one per class, which see only the messages between actors.
+"""Raft's safety rules, one per class, which see only the messages between actors.
 
-They check what Raft promises (thesis, figure 3.2), that persisted entries are recovered, and that equal entries lead to
-equal stores. A rule raises `SimulationFailed` at the event that breaks it, and changes nothing but its own state.
+They check what Raft promises (thesis, figure 3.2), and that persisted entries are recovered. A rule raises
+`SimulationFailed` at the event that breaks it, and changes nothing but its own state.
 """
 
 from collections.abc import Callable
@@ -245,47 +245,6 @@ class ApplyWhatIsDurable:
             term = self._logs[name].memory.hard_state.term
             if self._committed.add(process, entry, term):
                 self._on_first(process, entry, term)
-
-
-class SameState:
-    """After the same entry all stores have the same revision; the applied index of a store never decreases."""
-
-    def __init__(self) -> None:
-        self._revisions: dict[int, tuple[int, str]] = {}
-        self._applied: dict[tuple[str, int], int] = {}
-
-    def on_store(self, process: CheckedProcess, applied: int, revision: int) -> None:
-        """Check a store after a turn."""
-        known = self._revisions.setdefault(applied, (revision, repr(process)))
-        if known[0] != revision:
-            text = f"{process!r} is at revision {revision} after entry {applied}, {known[1]} was at {known[0]}"
-            raise SimulationFailed("same entries, same state", text)
-        process_key = (process.node.name, process.incarnation)
-        before = self._applied.get(process_key, 0)
-        if applied < before:
-            raise SimulationFailed("applied only grows", f"{process!r} went from {before} to {applied}")
-        self._applied[process_key] = applied
-
-
-class ShownRevisions:
-    """A member never shows a smaller revision than it has shown before, also after a restart.
-
-    Responses may overtake each other, so only those count that clients had received when the request reached the
-    member.
-    """
-
-    def __init__(self) -> None:
-        self._highest: dict[str, int] = {}
-
-    def least(self, node: str) -> int:
-        """Return the minimum revision that a member is allowed to show to a request that arrives now."""
-        return self._highest.get(node, 0)
-
-    def on_shown(self, node: str, revision: int, least: int, where: str) -> None:
-        """Check a revision that a client has received. `least` is the result of `least` when the request arrived."""
-        if revision < least:
-            raise SimulationFailed("revisions never go back", f"{node} shows {revision} {where}, it has shown {least}")
-        self._highest[node] = max(self.least(node), revision)
 
 
 class Checkers:
