@@ -36,7 +36,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, StoreId
 from storage.cluster_state.lease_store import lease_record
 from storage.mvcc.mvcc_store import MvccStore
-from testing.simulator.cluster.lone_gateway import apply_batch, elect_own_node, serve_reads
+from testing.simulator.cluster.fake_raft_and_applier import apply_batch, elect_own_node, serve_reads
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 

@@ -28,7 +28,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from testing.simulator.cluster.size_and_settings import SETTING_VALUES
-from testing.simulator.faults.fault_plan import FAULT_KINDS
+from testing.simulator.faults.fault_kinds_and_rates import FAULT_KINDS
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
 from testing.simulator.runs.auth_run import run_auth_seed

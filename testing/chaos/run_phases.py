@@ -28,7 +28,7 @@ from testing.chaos.faults.fault_interface import Fault, start_stopped_nodes
 from testing.chaos.faults.fault_table import FAULTS
 from testing.chaos.scenarios import PlannedFault, Scenario, plan_faults
 from testing.chaos.verdict.call_records import History, now_us
-from testing.chaos.verdict.checker_input import checker_history, cross_check, linearizability
+from testing.chaos.verdict.linearizability_checks import checker_history, cross_check, linearizability
 from testing.chaos.verdict.revision_checks import RevisionChecker
 from testing.chaos.workloads.leases import record_clock_jump
 from testing.chaos.workloads.workload_interface import Workload

@@ -27,7 +27,7 @@ from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId
 from storage.mvcc.mvcc_store import MvccStore
 from testing.fuzz.target_interface import CheckFailed
-from testing.simulator.cluster.lone_gateway import apply_batch, elect_own_node, serve_reads
+from testing.simulator.cluster.fake_raft_and_applier import apply_batch, elect_own_node, serve_reads
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 

@@ -13,7 +13,7 @@ import pytest
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
 from testing.simulator.cluster.size_and_settings import draw_config, draw_extreme_settings
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_schedule import RandomSchedule
 from testing.simulator.runs.run_options import Options

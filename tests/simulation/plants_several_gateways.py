@@ -12,7 +12,7 @@ from actors.runtime.effects import Effect
 from storage.cluster_state import batch_deduplication
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_phases import run_seed

@@ -18,7 +18,7 @@ from testing.simulator.cluster.size_and_settings import (
     plain_config,
 )
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_plan import FAULT_KINDS, FAULT_RATES, NO_FAULTS, draw_fault_plan
+from testing.simulator.faults.fault_kinds_and_rates import FAULT_KINDS, FAULT_RATES, NO_FAULTS, draw_fault_plan
 from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_phases import run_seed
 from testing.simulator.runs.run_report import Report

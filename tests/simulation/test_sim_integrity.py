@@ -16,7 +16,7 @@ from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.size_and_settings import plain_config
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 
 CONFIG = plain_config(3)
 CONFIG = CONFIG.model_copy(update={"storage": CONFIG.storage.model_copy(update={"hash_check_interval_ms": 1000})})

@@ -20,7 +20,7 @@ from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_plan import NO_FAULTS
+from testing.simulator.faults.fault_kinds_and_rates import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.run_options import Options

@@ -5,7 +5,7 @@ from google.protobuf.message import Message
 
 from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse
-from testing.simulator.checks.checker_input import STEPS_WITHOUT_LOG_MAX, check_linearizable
+from testing.simulator.checks.linearizability import STEPS_WITHOUT_LOG_MAX, check_linearizable
 from testing.simulator.checks.log_replay import Outcome, Replay
 from testing.simulator.clients.calls_and_history import Call, History
 from testing.simulator.clients.kv_workload import Request

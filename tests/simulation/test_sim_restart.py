@@ -12,7 +12,7 @@ from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 
 SECOND_US = 1_000_000
 ASK_EVERY_US = 500

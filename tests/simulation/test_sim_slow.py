@@ -8,7 +8,7 @@ from testing.simulator.cluster.size_and_settings import plain_config
 from testing.simulator.cluster.watchdog import WATCHDOG_ELECTION_TIMEOUTS, StallReason
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.faults.fault_injector import ACTORS, ENDLESS_US
-from testing.simulator.faults.fault_plan import NO_FAULTS
+from testing.simulator.faults.fault_kinds_and_rates import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_phases import run_seed

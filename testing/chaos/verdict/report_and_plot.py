@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from testing.chaos.run_phases import Event, RunVerdict
 from testing.chaos.verdict.call_records import FOREVER_US, Record
-from testing.chaos.verdict.checker_input import checker_history
+from testing.chaos.verdict.linearizability_checks import checker_history
 from testing.checker.history_file import write_history
 from testing.checker.html_diagram import render_page
 from testing.checker.revision_feed import write_feed

@@ -31,7 +31,7 @@ from testing.simulator.cluster.node_clock import CLOCK_DRIFTS
 from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.cluster.size_and_settings import draw_load
 from testing.simulator.faults.fault_injector import FaultInjector
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 from testing.simulator.runs.run_digest import Trace
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import RunObserver, Show, StatusLine

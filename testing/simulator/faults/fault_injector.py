@@ -1,6 +1,7 @@
 """Inject the faults of a run, and end them.
 
-What is active and how often is decided in `testing.simulator.faults.fault_plan`; what a fault does to a machine is in
+This module decides what each fault hits and how long it lasts. What is active and how often is decided in
+`testing.simulator.faults.fault_kinds_and_rates`; what a fault does to a machine is in
 `testing.simulator.cluster.node_and_supervisor`. Invariants: each kind has its own random source; after `heal` no
 new fault is injected and everything that was broken is repaired.
 """

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from config.cluster_settings import ClusterConfig
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 
 
 @dataclass(frozen=True)

@@ -7,13 +7,13 @@ import random
 from typing import Final
 
 from config.cluster_settings import ClusterConfig
-from testing.simulator.checks.checker_input import check_linearizable
+from testing.simulator.checks.linearizability import check_linearizable
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.clients.calls_and_history import PROBES, SimClient
 from testing.simulator.cluster.actor_factory import ActorFactory, ProductionActorFactory
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_plan import FaultPlan, draw_fault_plan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan, draw_fault_plan
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_report import Report, new_report, reporting

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from testing.simulator.cluster.size_and_settings import describe_config, draw_extreme_settings
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.run_options import Options
 

@@ -9,7 +9,7 @@ from histories import MadeUpHistory, listing, pair, put_answer, txn_answer
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.requests import delete, get, if_revision, if_value, put, scan, txn
-from testing.chaos.verdict.checker_input import linearizability
+from testing.chaos.verdict.linearizability_checks import linearizability
 from testing.chaos.verdict.revision_checks import RevisionChecker
 from testing.chaos.workloads.leases import record_clock_jump
 from testing.chaos.workloads.workload_table import WORKLOADS

@@ -12,7 +12,7 @@ from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.all_keys_watcher import FeedLog, FeedWatcher
 from testing.chaos.clients.requests import delete, get, put
-from testing.chaos.verdict.checker_input import (
+from testing.chaos.verdict.linearizability_checks import (
     CROSS_CHECKED_MAX,
     beginning,
     checker_history,

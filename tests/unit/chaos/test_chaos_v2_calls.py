@@ -21,7 +21,7 @@ from testing.chaos.clients.v2_calls import (
     v2_set,
     v2_swap,
 )
-from testing.chaos.verdict.checker_input import linearizability
+from testing.chaos.verdict.linearizability_checks import linearizability
 from testing.chaos.verdict.revision_checks import RevisionChecker
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -46,7 +46,7 @@ from protocol.messages.zmq_client import ClientHelloReply
 from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId
 from testing.fuzz.expensive_requests import ExpensiveRequest, hello
-from testing.simulator.cluster.lone_gateway import elect_own_node
+from testing.simulator.cluster.fake_raft_and_applier import elect_own_node
 
 CALL_S = 2e-7
 """The time per function call on the gateway's clock, which is about the real time."""
