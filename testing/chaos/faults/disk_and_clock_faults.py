@@ -8,6 +8,8 @@ from testing.chaos.cluster.actd_and_etcd_clusters import Target
 from testing.chaos.faults.fault_interface import choose_node, start_stopped_nodes
 
 FILLER: Final = "filler"
+FSYNC_DELAYS_MS: Final = (20, 200, 1000)
+"""The fault `fsync-delay` chooses one of these."""
 
 
 class DiskFault:

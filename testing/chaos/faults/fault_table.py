@@ -4,10 +4,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from testing.chaos.faults.disk_and_clock_faults import ClockJump, DiskFault, FullFileSystem
+from testing.chaos.faults.disk_and_clock_faults import FSYNC_DELAYS_MS, ClockJump, DiskFault, FullFileSystem
 from testing.chaos.faults.fault_interface import Fault
 from testing.chaos.faults.membership_faults import ReplaceMember, ShrinkAndGrow
 from testing.chaos.faults.network_faults import (
+    DELAY,
+    LOSS,
     DegradedNetwork,
     Partition,
     bridge,
@@ -30,9 +32,9 @@ FAULTS: Final[dict[str, Callable[[], Fault]]] = {
     "one-way": lambda: Partition("one way", one_way),
     "ring": lambda: Partition("ring", ring),
     "bridge": lambda: Partition("bridge", bridge),
-    "delay": lambda: DegradedNetwork({"delay_ms": 100.0, "jitter_ms": 200.0}),
-    "loss": lambda: DegradedNetwork({"loss": 0.2, "jitter_ms": 20.0}),
-    "fsync-delay": lambda: DiskFault("fsync_delay_ms", (20, 200, 1000)),
+    "delay": lambda: DegradedNetwork(DELAY),
+    "loss": lambda: DegradedNetwork(LOSS),
+    "fsync-delay": lambda: DiskFault("fsync_delay_ms", FSYNC_DELAYS_MS),
     "fsync-error": lambda: DiskFault("fsync_fails", (1,)),
     "disk-full": lambda: DiskFault("disk_full", (1,)),
     "file-system-full": FullFileSystem,

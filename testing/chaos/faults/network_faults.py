@@ -2,11 +2,15 @@
 
 import random
 from collections.abc import Callable, Iterable, Mapping
+from typing import Final
 
 from testing.chaos.cluster.actd_and_etcd_clusters import Target
 
 CutLinks = list[tuple[str, str]]
 """Directed links that carry nothing: source, target."""
+DELAY: Final = {"delay_ms": 100.0, "jitter_ms": 200.0}
+LOSS: Final = {"loss": 0.2, "jitter_ms": 20.0}
+"""The changes of the faults `delay` and `loss`, before `DegradedNetwork` applies its random factor."""
 
 
 class Partition:
