@@ -7,12 +7,9 @@ Invariant: no process that a run starts outlives the run.
 import contextlib
 import heapq
 import random
-import re
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -20,93 +17,27 @@ from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.all_keys_watcher import FeedWatcher
 from testing.chaos.clients.recording_client import ChaosClient, repeat
 from testing.chaos.clients.transports_and_timeouts import GrpcTransport, Transport, ZmqTransport, call_once
-from testing.chaos.cluster.actd_and_etcd_clusters import Target, await_leader, make_target
+from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
 from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
 from testing.chaos.cluster.host_pauses import HostPauseMonitor
 from testing.chaos.faults.disk_and_clock_faults import ClockJump
 from testing.chaos.faults.fault_interface import Fault, start_stopped_nodes
 from testing.chaos.faults.fault_table import FAULTS
-from testing.chaos.scenarios import PlannedFault, Scenario, plan_faults
+from testing.chaos.scenarios import PlannedFault, Settings, plan_faults
 from testing.chaos.verdict.call_records import History, now_us
-from testing.chaos.verdict.linearizability_checks import checker_history, cross_check, linearizability
-from testing.chaos.verdict.revision_checks import RevisionChecker
+from testing.chaos.verdict.node_log_checks import broken_invariants
+from testing.chaos.verdict.run_verdict import Event, RunVerdict, check_history
+from testing.chaos.verdict.store_hashes import store_hashes
 from testing.chaos.workloads.leases import record_clock_jump
 from testing.chaos.workloads.workload_interface import Workload
 from testing.chaos.workloads.workload_table import ACTD_WORKLOADS, WORKLOADS
-from testing.checker.entry_point import CheckResult
-from testing.checker.revision_feed import Feed
 
-START_S: Final = 60.0
 HEAL_S: Final = 60.0
 """Time in which a healed cluster must serve on every node and have equal stores."""
 COMPACTION_INTERVAL_S: Final = 0.7
 REVISIONS_KEPT: Final = 300
 ATTEMPTS_MAX: Final = 30
 """Attempts of a call after the healing."""
-OK_CALLS_MIN: Final = 50
-"""A run with fewer successful calls fails: it proves nothing."""
-_BROKEN_INVARIANT: Final = re.compile(r"InvariantViolation|AssertionError|Corruption")
-"""Texts that no injected fault is allowed to cause: they report a bug of actd or changed bytes on the disk."""
-
-
-@dataclass(frozen=True)
-class Settings:
-    """The parameters of a run.
-
-    Args:
-        seconds: duration of the fault injection.
-        transport: the transport of all clients but one; "" distributes the clients evenly over all transports.
-        calls_per_s: approximate limit for all clients together; 0 means no limit.
-    """
-
-    scenario: Scenario
-    seed: int
-    seconds: float
-    target: str = "actd"
-    clients: int = 4
-    transport: str = ""
-    calls_per_s: float = 0.0
-
-
-@dataclass(frozen=True)
-class Event:
-    """An event of the run, on the history's clock."""
-
-    at_us: int
-    text: str
-    kind: str
-    """"begin" and "end" of a fault, else "note"."""
-    fault: str = ""
-
-
-@dataclass
-class RunVerdict:
-    """The result of a run."""
-
-    settings: Settings
-    history: History
-    events: list[Event] = field(default_factory=list)
-    safety: list[str] = field(default_factory=list)
-    liveness: list[str] = field(default_factory=list)
-    host_pauses: list[tuple[float, float]] = field(default_factory=list)
-    logs: dict[str, str] = field(default_factory=dict)
-    faults: Counter[str] = field(default_factory=Counter)
-    check_result: CheckResult | None = None
-    """The result of the linearizability check."""
-    check_duration_s: float = 0.0
-    feed: Feed | None = None
-    """The changes of every revision, from a watcher of all keys; None if the watcher missed a revision."""
-    feed_status: str = "none"
-    """The state of that watcher, as text for the report."""
-
-    @property
-    def ok(self) -> bool:
-        """Whether the run found no fault."""
-        return not self.safety and not self.liveness
-
-    def outcomes(self) -> Counter[str]:
-        """Count the calls by transport and outcome, for example `grpc ok`."""
-        return Counter(f"{record.transport} {record.outcome}" for record in self.history.records)
 
 
 def run(settings: Settings, directory: Path, print_line: Callable[[str], None] = lambda _line: None) -> RunVerdict:
@@ -132,18 +63,9 @@ def run(settings: Settings, directory: Path, print_line: Callable[[str], None] =
             verdict.logs = target.logs()
         finally:
             target.close()
-    verdict.safety += _broken_invariants(verdict.logs)
+    verdict.safety += broken_invariants(verdict.logs)
     verdict.host_pauses = list(watch.host_pauses)
     return verdict
-
-
-def _broken_invariants(logs: dict[str, str]) -> list[str]:
-    faults = []
-    for name, text in logs.items():
-        lines = [line for line in text.splitlines() if _BROKEN_INVARIANT.search(line)]
-        if lines:
-            faults.append(f"{name}: a process reported a broken invariant: {lines[0][:500]}")
-    return faults
 
 
 class _Run:
@@ -215,21 +137,8 @@ class _Run:
         verdict = self._verdict
         verdict.feed_status = self._feed.text()
         verdict.safety += self._feed.log.faults
-        for workload in self._workloads:
-            verdict.safety += workload.check(list(self._history.of(workload.name)))
-        verdict.safety += RevisionChecker(self._history.records).check()
-        began = time.monotonic()
-        verdict.check_result = linearizability(self._history, verdict.feed)
-        verdict.check_duration_s = time.monotonic() - began
-        if not verdict.check_result.passed:
-            verdict.safety.append(f"linearizability: {verdict.check_result.text()}")
-        if verdict.feed is not None:
-            differs = cross_check(checker_history(self._history), verdict.feed)
-            verdict.safety += [f"feed: {differs}"] if differs else []
+        check_history(verdict, self._workloads)
         verdict.safety += self._client_errors
-        good = sum(record.ok for record in self._history.records)
-        if good < OK_CALLS_MIN:
-            verdict.liveness.append(f"only {good} calls succeeded: the run proves nothing")
 
     # --- clients -----------------------------------------------------------------------------------
 
@@ -360,31 +269,8 @@ class _Run:
         if not mark.ok:
             self._verdict.liveness.append(f"the last write failed: {mark.error}")
             return
-        hashes = store_hashes(target, mark.revision, self._watch.running_s)
+        hashes = store_hashes(target, mark.revision, self._watch.running_s, HEAL_S)
         if None in hashes.values() or len({found[1] for found in hashes.values() if found is not None}) > 1:
             self._verdict.liveness.append(f"stores are at different compactions after {HEAL_S:.0f} s: {hashes}")
         elif len(set(hashes.values())) > 1:
             self._verdict.safety.append(f"stores differ at revision {mark.revision}: {hashes}")
-
-
-Hashes = dict[str, tuple[int, int] | None]
-
-
-def store_hashes(target: Target, revision: int, clock: Callable[[], float]) -> Hashes:
-    """Return each member's hash of its history up to a revision, and the compaction revision of the hash.
-
-    Wait up to `HEAL_S` until every member answers and all have the same compaction revision.
-    """
-    until = clock() + HEAL_S
-    while True:
-        hashes = {name: _hash(target, name, revision) for name in target.names}
-        compacted = {found[1] for found in hashes.values() if found is not None}
-        if (None not in hashes.values() and len(compacted) == 1) or clock() > until:
-            return hashes
-        time.sleep(0.2)
-
-
-def _hash(target: Target, name: str, revision: int) -> tuple[int, int] | None:
-    answer = call_once(target.grpc(name), rpc.HashKVRequest(revision=revision), 5.0)
-    assert answer is None or isinstance(answer, rpc.HashKVResponse), "HashKV returns a HashKVResponse"
-    return (answer.hash, answer.compact_revision) if answer is not None else None

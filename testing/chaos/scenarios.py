@@ -1,4 +1,4 @@
-"""The scenarios, and the plan that a seed makes from one: which fault begins when.
+"""The scenarios, the settings of a run, and the plan that a seed makes from them: which fault begins when.
 
 Pure. Refers to faults and workloads by name only.
 """
@@ -38,6 +38,25 @@ class Scenario:
     """Whether a client compacts the history repeatedly."""
     settings: dict[str, dict[str, object]] = field(default_factory=dict)
     """Sections of the cluster file that differ from the defaults of chaos runs."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The parameters of a run.
+
+    Args:
+        seconds: duration of the fault injection.
+        transport: the transport of all clients but one; "" distributes the clients evenly over all transports.
+        calls_per_s: approximate limit for all clients together; 0 means no limit.
+    """
+
+    scenario: Scenario
+    seed: int
+    seconds: float
+    target: str = "actd"
+    clients: int = 4
+    transport: str = ""
+    calls_per_s: float = 0.0
 
 
 @dataclass(frozen=True)

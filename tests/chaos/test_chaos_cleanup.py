@@ -13,8 +13,8 @@ from etcd_server import ETCD, need_etcd
 from testing.chaos.cluster.actd_and_etcd_clusters import ActdTarget, EtcdTarget, await_leader
 from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
 from testing.chaos.cluster.process_cleanup import processes_in
-from testing.chaos.run_phases import Settings, run
-from testing.chaos.scenarios import SCENARIOS
+from testing.chaos.run_phases import run
+from testing.chaos.scenarios import SCENARIOS, Settings
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 

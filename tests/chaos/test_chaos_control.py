@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from testing.chaos.run_phases import Settings, run
-from testing.chaos.scenarios import SCENARIOS
+from testing.chaos.run_phases import run
+from testing.chaos.scenarios import SCENARIOS, Settings
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 ETCD_SCENARIOS = ("kill-nodes", "kill-all", "pause-nodes", "halves", "one-way", "ring-and-bridge", "bad-network")

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from testing.chaos.faults.fault_table import CHANGE_MEMBERS
-from testing.chaos.run_phases import RunVerdict, Settings, run
-from testing.chaos.scenarios import SCENARIOS
+from testing.chaos.run_phases import run
+from testing.chaos.scenarios import SCENARIOS, Settings
+from testing.chaos.verdict.run_verdict import RunVerdict
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 """Long timeouts: runs wait for a cluster slot of the machine."""

@@ -17,9 +17,10 @@ from rich.console import Console
 from rich.table import Table
 
 from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
-from testing.chaos.run_phases import RunVerdict, Settings, run
-from testing.chaos.scenarios import SCENARIOS
+from testing.chaos.run_phases import run
+from testing.chaos.scenarios import SCENARIOS, Settings
 from testing.chaos.verdict.report_and_plot import HISTORY, PLOT, summary, write
+from testing.chaos.verdict.run_verdict import RunVerdict
 
 app = typer.Typer(add_completion=False, help=__doc__)
 TARGETS = ("actd", "etcd")

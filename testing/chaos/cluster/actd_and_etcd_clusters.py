@@ -36,6 +36,8 @@ HEARTBEAT_MS: Final = 300
 SNAPSHOT_COUNT: Final = 400
 CATCHUP_ENTRIES: Final = 100
 SMALL_DISK_BYTES: Final = 64 << 20
+START_S: Final = 60.0
+"""Time in which a new cluster must have a leader."""
 
 
 class TargetFailed(RuntimeError):

@@ -17,14 +17,14 @@ from google.protobuf.message import Message
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.watch_streams import GrpcWatch
-from testing.chaos.cluster.actd_and_etcd_clusters import Target, await_leader, make_target
+from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
 from testing.chaos.random_requests.known_differences import are_equivalent, skip_reason
 from testing.chaos.random_requests.kv_response_normalization import comparable
 from testing.chaos.random_requests.requests_to_all_rpcs import ROOT, RequestGenerator, Step, with_member_ids
 from testing.chaos.random_requests.rpc_list import RPCS
 from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint
-from testing.chaos.random_requests.survival_under_kills import ended_processes, is_logged
-from testing.chaos.run_phases import START_S
+from testing.chaos.random_requests.survival_under_kills import is_logged
+from testing.chaos.verdict.node_log_checks import ended_processes
 
 CALL_S: Final = 30.0
 SETTINGS: Final[dict[str, dict[str, object]]] = {"auth": {"bcrypt_cost": 4}}

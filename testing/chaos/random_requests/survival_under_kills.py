@@ -5,7 +5,6 @@ The run kills whole nodes, so a supervisor logs the end of an actor only if the 
 """
 
 import random
-import re
 import threading
 import time
 from collections import Counter, deque
@@ -19,7 +18,7 @@ from google.protobuf.message import Message
 
 from actors.gateway.rpc_table import METHODS, Route
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.actd_and_etcd_clusters import Target, await_leader, make_target
+from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
 from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
 from testing.chaos.cluster.host_pauses import HostPauseMonitor
 from testing.chaos.faults.fault_interface import start_stopped_nodes
@@ -33,7 +32,9 @@ from testing.chaos.random_requests.requests_to_all_rpcs import (
 )
 from testing.chaos.random_requests.rpc_list import RPCS
 from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint, json_of
-from testing.chaos.run_phases import HEAL_S, START_S, store_hashes
+from testing.chaos.run_phases import HEAL_S
+from testing.chaos.verdict.node_log_checks import ended_processes
+from testing.chaos.verdict.store_hashes import store_hashes
 
 CALL_S: Final = 3.0
 STREAM_S: Final = 0.5
@@ -41,8 +42,6 @@ STREAM_S: Final = 0.5
 CLIENTS: Final = 6
 DOWN_S: Final = (0.5, 2.0)
 UP_S: Final = (6.0, 12.0)
-ENDED: Final = re.compile(r"actor_died|actor_silent|node_failed|supervisor_failed|unintelligible")
-"""Log events of a supervisor whose actor failed, and of a node that stops."""
 SHOWN_CHARS_MAX: Final = 400
 LATEST: Final = 10
 """Number of recent requests of each client in the report."""
@@ -247,7 +246,7 @@ class _Run:
             with closing(endpoint):
                 self._ask(endpoint, rpc.RangeRequest(key=b"served"), rpc.RangeResponse)
         revision = self._ask(first_endpoint, rpc.PutRequest(key=b"end"), rpc.PutResponse).header.revision
-        hashes = store_hashes(self.target, revision, self._watch.running_s)
+        hashes = store_hashes(self.target, revision, self._watch.running_s, HEAL_S)
         if None in hashes.values() or len(set(hashes.values())) > 1:
             self.verdict.failures.append(f"stores differ at revision {revision}: {hashes}")
         until = self._watch.running_s() + HEAL_S
@@ -290,15 +289,6 @@ def is_logged(step: Step) -> bool:
         method is not None
         and method.route_request(step.messages[0].SerializeToString(), OPERATIONS_MAX).route in _LOGGED
     )
-
-
-def ended_processes(target: Target) -> list[str]:
-    """Return the log lines about unexpected process ends, at most one for each log."""
-    found = []
-    for name, text in target.logs().items():
-        lines = [line for line in text.splitlines() if ENDED.search(line)]
-        found += [f"{name}: {line[:SHOWN_CHARS_MAX]}" for line in lines[:1]]
-    return found
 
 
 def command(step: Step) -> str:

@@ -26,9 +26,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients import requests
 from testing.chaos.clients.transports_and_timeouts import CallFailed, GrpcTransport, Transport, ZmqTransport, call_once
 from testing.chaos.clients.watch_streams import GrpcWatch
-from testing.chaos.cluster.actd_and_etcd_clusters import Target, await_leader, make_target
+from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
 from testing.chaos.faults.fault_interface import start_stopped_nodes
-from testing.chaos.run_phases import START_S
 from testing.chaos.soak.trends_and_tolerances import TOLERANCES, Trend, trend_of
 
 SAMPLE_S: Final = 10.0

@@ -8,9 +8,9 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
-from testing.chaos.run_phases import Event, RunVerdict
 from testing.chaos.verdict.call_records import FOREVER_US, Record
 from testing.chaos.verdict.linearizability_checks import checker_history
+from testing.chaos.verdict.run_verdict import Event, RunVerdict
 from testing.checker.history_file import write_history
 from testing.checker.html_diagram import render_page
 from testing.checker.revision_feed import write_feed

@@ -6,9 +6,9 @@ from pathlib import Path
 from histories import MadeUpHistory, listing, pair, put_answer
 
 from testing.chaos.clients.requests import get, put
-from testing.chaos.run_phases import Event, RunVerdict, Settings
-from testing.chaos.scenarios import SCENARIOS
+from testing.chaos.scenarios import SCENARIOS, Settings
 from testing.chaos.verdict.report_and_plot import FAULTS, FEED, HISTORY, LOGS, PLOT, VERDICT, write
+from testing.chaos.verdict.run_verdict import Event, RunVerdict
 from testing.checker.history_file import Outcome, read_history
 from testing.checker.revision_feed import read_feed
 

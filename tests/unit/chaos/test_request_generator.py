@@ -18,7 +18,7 @@ from testing.chaos.random_requests.requests_to_all_rpcs import (
     with_member_ids,
 )
 from testing.chaos.random_requests.rpc_list import RPCS
-from testing.chaos.random_requests.survival_under_kills import ENDED
+from testing.chaos.verdict.node_log_checks import ENDED
 
 STEPS = 3_000
 

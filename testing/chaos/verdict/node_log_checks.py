@@ -1,0 +1,30 @@
+"""Finds the lines in the nodes' logs that fail a run: broken invariants, and processes that ended unexpectedly."""
+
+import re
+from typing import Final
+
+from testing.chaos.cluster.actd_and_etcd_clusters import Target
+
+_BROKEN_INVARIANT: Final = re.compile(r"InvariantViolation|AssertionError|Corruption")
+"""Texts that no injected fault is allowed to cause: they report a bug of actd or changed bytes on the disk."""
+ENDED: Final = re.compile(r"actor_died|actor_silent|node_failed|supervisor_failed|unintelligible")
+"""Log events of a supervisor whose actor failed, and of a node that stops."""
+
+
+def broken_invariants(logs: dict[str, str]) -> list[str]:
+    """Return the log lines about broken invariants, at most one for each log."""
+    faults = []
+    for name, text in logs.items():
+        lines = [line for line in text.splitlines() if _BROKEN_INVARIANT.search(line)]
+        if lines:
+            faults.append(f"{name}: a process reported a broken invariant: {lines[0][:500]}")
+    return faults
+
+
+def ended_processes(target: Target) -> list[str]:
+    """Return the log lines about unexpected process ends, at most one for each log."""
+    found = []
+    for name, text in target.logs().items():
+        lines = [line for line in text.splitlines() if ENDED.search(line)]
+        found += [f"{name}: {line[:400]}" for line in lines[:1]]
+    return found

@@ -1,0 +1,30 @@
+"""The hashes of all members' stores, which must be equal at the end of a run."""
+
+import time
+from collections.abc import Callable
+
+from protocol.protobuf import rpc_pb2 as rpc
+from testing.chaos.clients.transports_and_timeouts import call_once
+from testing.chaos.cluster.actd_and_etcd_clusters import Target
+
+Hashes = dict[str, tuple[int, int] | None]
+
+
+def store_hashes(target: Target, revision: int, clock: Callable[[], float], timeout_s: float) -> Hashes:
+    """Return each member's hash of its history up to a revision, and the compaction revision of the hash.
+
+    Wait up to `timeout_s` until every member answers and all have the same compaction revision.
+    """
+    until = clock() + timeout_s
+    while True:
+        hashes = {name: _hash(target, name, revision) for name in target.names}
+        compacted = {found[1] for found in hashes.values() if found is not None}
+        if (None not in hashes.values() and len(compacted) == 1) or clock() > until:
+            return hashes
+        time.sleep(0.2)
+
+
+def _hash(target: Target, name: str, revision: int) -> tuple[int, int] | None:
+    answer = call_once(target.grpc(name), rpc.HashKVRequest(revision=revision), 5.0)
+    assert answer is None or isinstance(answer, rpc.HashKVResponse), "HashKV returns a HashKVResponse"
+    return (answer.hash, answer.compact_revision) if answer is not None else None
