@@ -7,7 +7,7 @@ from grpc_endpoint import GrpcEndpoint, answer_of
 
 from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.kv_response_normalization import Answer
+from testing.chaos.random_requests.response_normalization import Answer
 
 SIMPLE_TOKEN = r"[A-Za-z]{16}\.[0-9]+"
 SIGNED_TOKEN = r"[\w-]+\.[\w-]+\.[\w-]+"

@@ -6,7 +6,7 @@ import grpc
 from google.protobuf.message import Message
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.kv_response_normalization import Answer
+from testing.chaos.random_requests.response_normalization import Answer
 
 CALL_S = 30.0
 METHODS: dict[Any, tuple[str, Any]] = {

@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from actd import Client, RequestRefused
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.kv_response_normalization import Answer, comparable
+from testing.chaos.random_requests.response_normalization import Answer, comparable
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

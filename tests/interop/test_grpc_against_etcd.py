@@ -13,7 +13,7 @@ from etcd_server import need_etcd, running_etcd
 from grpc_endpoint import GrpcEndpoint
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.kv_response_normalization import Answer
+from testing.chaos.random_requests.response_normalization import Answer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 KV = "/etcdserverpb.KV/"

@@ -20,7 +20,7 @@ from grpc_endpoint import GrpcEndpoint, answer_of
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.random_requests.kv_requests import RequestMaker
-from testing.chaos.random_requests.kv_response_normalization import Answer, comparable
+from testing.chaos.random_requests.response_normalization import Answer, comparable
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 STEPS = 60

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from grpc_endpoint import GrpcEndpoint
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.kv_response_normalization import comparable
+from testing.chaos.random_requests.response_normalization import comparable
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -22,7 +22,7 @@ from watch_stream_client import WatchStream
 from actd import Client
 from actd.errors import ActdError
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.random_requests.kv_response_normalization import Answer
+from testing.chaos.random_requests.response_normalization import Answer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 TTL_S = 4

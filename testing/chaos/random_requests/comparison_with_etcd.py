@@ -1,7 +1,7 @@
 """Send the same random requests to a new node of actd and of real etcd, and find the first difference.
 
-Defines which parts of two responses must be equal. `known_differences` has the requests that are skipped. No fault is
-injected here.
+`response_normalization` defines which parts of two responses must be equal. `known_differences` has the requests that
+are skipped. No fault is injected here.
 """
 
 import time
@@ -13,17 +13,14 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from google.protobuf.message import Message
-
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.watch_streams import GrpcWatch
 from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
 from testing.chaos.random_requests.known_differences import are_equivalent, skip_reason
-from testing.chaos.random_requests.kv_response_normalization import comparable
-from testing.chaos.random_requests.requests_to_all_rpcs import ROOT, RequestGenerator, Step, with_member_ids
+from testing.chaos.random_requests.requests_to_all_rpcs import ROOT, RequestGenerator, Step, is_logged, with_member_ids
+from testing.chaos.random_requests.response_normalization import comparable_part
 from testing.chaos.random_requests.rpc_list import RPCS
-from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint
-from testing.chaos.random_requests.survival_under_kills import is_logged
+from testing.chaos.random_requests.rpc_transports import Endpoint
 from testing.chaos.verdict.node_log_checks import ended_processes
 
 CALL_S: Final = 30.0
@@ -35,20 +32,6 @@ WATCH_S: Final = 10.0
 LAST_WATCH: Final = 1 << 40
 """The id of a watcher that is created last, for a key that has just changed."""
 LAST_KEY: Final = b"\x00watched"
-
-_RANDOM_FIELDS: Final[dict[type[Message], tuple[str, ...]]] = {
-    rpc.AuthenticateResponse: ("token",),
-    rpc.HashResponse: ("hash",),
-    rpc.AlarmResponse: ("header",),  # etcd 3.4 has no header
-    rpc.StatusResponse: tuple(name for name in rpc.StatusResponse.DESCRIPTOR.fields_by_name if name != "isLearner"),
-    rpc.MemberListResponse: ("members",),
-    rpc.MemberAddResponse: ("member", "members"),
-    rpc.MemberRemoveResponse: ("members",),
-    rpc.MemberUpdateResponse: ("members",),
-    rpc.MemberPromoteResponse: ("members",),
-    rpc.SnapshotResponse: tuple(rpc.SnapshotResponse.DESCRIPTOR.fields_by_name),
-}
-"""Fields with ids, sizes, secrets or times."""
 
 
 class Difference(NamedTuple):
@@ -101,7 +84,7 @@ class NodePair:
             for response in answer.responses:
                 if isinstance(response, rpc.MemberAddResponse):
                     self._added[number] = response.member.ID
-            found.append(_comparable_part(step, answer, self._initial_members[number]))
+            found.append(comparable_part(step, answer, self._initial_members[number]))
         return found[0], found[1]
 
     def _watch(self, step: Step) -> tuple[object, object]:
@@ -164,36 +147,6 @@ def _transcript(responses: Sequence[rpc.WatchResponse]) -> dict[int, list[object
         if response.canceled:
             received.setdefault(response.watch_id, []).append((response.cancel_reason, response.compact_revision))
     return received
-
-
-def _comparable_part(step: Step, answer: CallResult, initial_members: Sequence[int]) -> object:
-    """Return the parts of a response that must be equal."""
-    if answer.status != "OK":
-        return answer.status, answer.text
-    if step.rpc.name == "RangeStream":
-        whole = rpc.RangeResponse()
-        for response in answer.responses:
-            whole.MergeFrom(response.range_response)  # type: ignore[attr-defined]
-        return [_without_random_fields(step.messages[0], whole)]
-    for response in answer.responses:
-        if isinstance(response, rpc.AlarmResponse):
-            for alarm in response.alarms:
-                alarm.memberID = 1 if alarm.memberID in initial_members else alarm.memberID
-            response.alarms.sort(key=lambda alarm: (alarm.memberID, alarm.alarm))  # etcd's order is random
-    if step.rpc.name == "Snapshot":
-        return "OK"
-    return [
-        _without_random_fields(request, response)
-        for request, response in zip(step.messages * len(answer.responses), answer.responses, strict=False)
-    ]
-
-
-def _without_random_fields(request: Message, response: Message) -> Message:
-    if "header" in response.DESCRIPTOR.fields_by_name:
-        response = comparable(request, ("OK", response))[1]
-    for name in _RANDOM_FIELDS.get(type(response), ()):
-        response.ClearField(name)
-    return response
 
 
 @contextmanager

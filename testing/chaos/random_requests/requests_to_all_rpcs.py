@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from actors.gateway.rpc_table import METHODS, Route
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission
 from testing.chaos.random_requests.kv_requests import RequestMaker
@@ -80,6 +81,7 @@ _VALUES: Final[dict[str, tuple[Any, ...]]] = {
 """Likely values by field name. The `ID` values are leases; `_OTHER_MEMBERS` has those for members."""
 _OTHER_MEMBERS: Final = (ADDED, ADDED, 0, 77)
 _PASSWORDS: Final = (rpc.AuthUserAddRequest, rpc.AuthUserChangePasswordRequest, rpc.AuthenticateRequest)
+_LOGGED: Final = (Route.COMMAND, Route.GRANT, Route.AUTHENTICATION, Route.RAFT)
 
 
 class Step(NamedTuple):
@@ -327,3 +329,12 @@ def with_member_ids(step: Step, initial_members: list[int], added: int) -> Step:
                 setattr(message, name, ids[getattr(message, name)])
         messages.append(message)
     return step._replace(messages=tuple(messages))
+
+
+def is_logged(step: Step) -> bool:
+    """Return whether a request becomes a log entry, which every member applies; most crashes come from these."""
+    method = METHODS.get(step.rpc.path.encode())
+    return (
+        method is not None
+        and method.route_request(step.messages[0].SerializeToString(), OPERATIONS_MAX).route in _LOGGED
+    )

@@ -16,7 +16,6 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from actors.gateway.rpc_table import METHODS, Route
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
 from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
@@ -24,10 +23,10 @@ from testing.chaos.cluster.host_pauses import HostPauseMonitor
 from testing.chaos.faults.fault_interface import start_stopped_nodes
 from testing.chaos.faults.process_faults import KillNodes
 from testing.chaos.random_requests.requests_to_all_rpcs import (
-    OPERATIONS_MAX,
     ROOT,
     RequestGenerator,
     Step,
+    is_logged,
     with_member_ids,
 )
 from testing.chaos.random_requests.rpc_list import RPCS
@@ -45,7 +44,6 @@ UP_S: Final = (6.0, 12.0)
 SHOWN_CHARS_MAX: Final = 400
 LATEST: Final = 10
 """Number of recent requests of each client in the report."""
-_LOGGED: Final = (Route.COMMAND, Route.GRANT, Route.AUTHENTICATION, Route.RAFT)
 SETTINGS: Final[dict[str, dict[str, object]]] = {
     "auth": {"bcrypt_cost": 4},
     "raft": {"heartbeat_interval_ms": 100, "election_timeout_ms": 1000},
@@ -280,15 +278,6 @@ class _Run:
             if answer.status not in _TRY_AGAIN or self._watch.running_s() > until:
                 raise _NotServed(f"{method.name} as root ended with {answer.status}: {answer.text}")
             time.sleep(0.1)
-
-
-def is_logged(step: Step) -> bool:
-    """Return whether a request becomes a log entry, which every member applies; most crashes come from these."""
-    method = METHODS.get(step.rpc.path.encode())
-    return (
-        method is not None
-        and method.route_request(step.messages[0].SerializeToString(), OPERATIONS_MAX).route in _LOGGED
-    )
 
 
 def command(step: Step) -> str:

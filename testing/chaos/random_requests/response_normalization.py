@@ -1,18 +1,34 @@
-"""Normalizes responses to KV requests of two stores for comparison: removes ids and terms, and sorts equal rows.
+"""Normalizes the responses of two stores for comparison: removes ids, terms and random fields, and sorts equal rows.
 
 etcd's sort is not stable: the order of rows with equal sort fields is random, and so is which of them a limit removes.
 Everything else is deterministic.
 """
 
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
+from testing.chaos.random_requests.requests_to_all_rpcs import Step
+from testing.chaos.random_requests.rpc_transports import CallResult
 
 Answer = tuple[str, Any]
 """The name of a gRPC status, and the response or the error text."""
+_RANDOM_FIELDS: Final[dict[type[Message], tuple[str, ...]]] = {
+    rpc.AuthenticateResponse: ("token",),
+    rpc.HashResponse: ("hash",),
+    rpc.AlarmResponse: ("header",),  # etcd 3.4 has no header
+    rpc.StatusResponse: tuple(name for name in rpc.StatusResponse.DESCRIPTOR.fields_by_name if name != "isLearner"),
+    rpc.MemberListResponse: ("members",),
+    rpc.MemberAddResponse: ("member", "members"),
+    rpc.MemberRemoveResponse: ("members",),
+    rpc.MemberUpdateResponse: ("members",),
+    rpc.MemberPromoteResponse: ("members",),
+    rpc.SnapshotResponse: tuple(rpc.SnapshotResponse.DESCRIPTOR.fields_by_name),
+}
+"""Fields with ids, sizes, secrets or times."""
 
 
 def comparable(request: Message, answer: Answer) -> Answer:
@@ -79,3 +95,33 @@ def _order_equals(request: rpc.RangeRequest, response: rpc.RangeResponse) -> Non
     pairs = [pair for group in groups for pair in group]
     del response.kvs[:]
     response.kvs.extend(pairs)
+
+
+def comparable_part(step: Step, answer: CallResult, initial_members: Sequence[int]) -> object:
+    """Return the parts of a response that must be equal."""
+    if answer.status != "OK":
+        return answer.status, answer.text
+    if step.rpc.name == "RangeStream":
+        whole = rpc.RangeResponse()
+        for response in answer.responses:
+            whole.MergeFrom(response.range_response)  # type: ignore[attr-defined]
+        return [_without_random_fields(step.messages[0], whole)]
+    for response in answer.responses:
+        if isinstance(response, rpc.AlarmResponse):
+            for alarm in response.alarms:
+                alarm.memberID = 1 if alarm.memberID in initial_members else alarm.memberID
+            response.alarms.sort(key=lambda alarm: (alarm.memberID, alarm.alarm))  # etcd's order is random
+    if step.rpc.name == "Snapshot":
+        return "OK"
+    return [
+        _without_random_fields(request, response)
+        for request, response in zip(step.messages * len(answer.responses), answer.responses, strict=False)
+    ]
+
+
+def _without_random_fields(request: Message, response: Message) -> Message:
+    if "header" in response.DESCRIPTOR.fields_by_name:
+        response = comparable(request, ("OK", response))[1]
+    for name in _RANDOM_FIELDS.get(type(response), ()):
+        response.ClearField(name)
+    return response
