@@ -1,4 +1,4 @@
-"""Runs single inputs and checks their exceptions, CPU time and memory.
+"""The limits of fuzz inputs, and the runner that checks the exceptions, CPU time and memory of each input.
 
 Invariant: a failing input is written to a file before `InputFailed` is raised.
 """
@@ -18,6 +18,12 @@ ATTEMPTS: Final = 3
 """Number of runs of a slow input, because other processes can slow down a single run."""
 MEMORY_MIB_MAX: Final = 256
 """Limit for the growth of the process over all inputs, each with at most `INPUT_BYTES_MAX`."""
+INPUT_BYTES_MAX: Final = 8192
+"""Longer inputs find few additional faults and take much longer."""
+RSS_MIB_MAX: Final = 1024
+"""Memory limit at which libFuzzer ends the process."""
+HANG_S_MAX: Final = 30
+"""Time after which libFuzzer stops an input that does not return; `InputRunner` checks all others."""
 
 
 def peak_mib() -> float:

@@ -19,10 +19,6 @@ if TYPE_CHECKING:
     from testing.fuzz.target_interface import FuzzTarget
 
 UNDER_TEST: Final = ["protocol", "config", "storage", "actd", "actors"]
-RSS_MIB_MAX: Final = 1024
-"""Memory limit at which libFuzzer ends the process."""
-HANG_S_MAX: Final = 30
-"""Time after which libFuzzer stops an input that does not return; `cpu_and_memory_limits` checks all others."""
 REPORT: Final = "fuzz report: "
 
 
@@ -66,8 +62,15 @@ def _guided(arguments: argparse.Namespace) -> int:
     atheris: Any = import_module("atheris")
     with atheris.instrument_imports(include=UNDER_TEST):
         targets = import_module("testing.fuzz.target_table")
-    from testing.fuzz.cpu_and_memory_limits import CPU_S_MAX, InputFailed, InputRunner, peak_mib
-    from testing.fuzz.target_interface import INPUT_BYTES_MAX
+    from testing.fuzz.cpu_and_memory_limits import (
+        CPU_S_MAX,
+        HANG_S_MAX,
+        INPUT_BYTES_MAX,
+        RSS_MIB_MAX,
+        InputFailed,
+        InputRunner,
+        peak_mib,
+    )
 
     _quiet()
     target: FuzzTarget = targets.TARGETS[arguments.target]

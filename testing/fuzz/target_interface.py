@@ -1,10 +1,7 @@
 """The definition of a fuzz target, and helpers for targets."""
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
-
-INPUT_BYTES_MAX: Final = 8192
-"""Longer inputs find few additional faults and take much longer."""
+from typing import NamedTuple
 
 
 class FuzzTarget(NamedTuple):

@@ -8,10 +8,10 @@ import pytest
 from typer.testing import CliRunner
 
 from testing.fuzz import cpu_and_memory_limits
-from testing.fuzz.cpu_and_memory_limits import InputFailed, InputRunner
+from testing.fuzz.cpu_and_memory_limits import INPUT_BYTES_MAX, InputFailed, InputRunner
 from testing.fuzz.mutation import Mutator
 from testing.fuzz.random_fuzzer import run_random_inputs
-from testing.fuzz.target_interface import INPUT_BYTES_MAX, FuzzedData, FuzzTarget
+from testing.fuzz.target_interface import FuzzedData, FuzzTarget
 from testing.fuzz.target_table import TARGETS
 from tools import fuzz as command
 

@@ -19,8 +19,9 @@ from actors.gateway.http.json_paths import json_routes
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
+from testing.fuzz.cpu_and_memory_limits import INPUT_BYTES_MAX
 from testing.fuzz.lone_gateway import LoneGateway
-from testing.fuzz.target_interface import INPUT_BYTES_MAX, FuzzedData, FuzzTarget, expect
+from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 
 _ROUTES: Final = json_routes(all_methods(METHODS, STREAM_METHODS))
 _PATHS: Final = tuple(sorted(_ROUTES))
