@@ -23,7 +23,7 @@ from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, Tls, cpu_seco
 from tools.bench.clients.api_server import start_api_server
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import default_etcd, has_go
-from tools.bench.load_table import CASES, Case
+from tools.bench.load_table import BUSY_PROCESSES, CASES, Case
 from tools.bench.report import Report, million_table, table_of, write
 
 app = typer.Typer(add_completion=False, help=__doc__)
@@ -61,7 +61,7 @@ def measure_case(target: Target, case: Case, report: Report, api_server_url: str
     pids = target.pids()
     revision = target.revision()
     cpu = cpu_seconds(pids)
-    with load_runners.busy_processes(load_runners.BUSY_PROCESSES if case.busy else 0):
+    with load_runners.busy_processes(BUSY_PROCESSES if case.busy else 0):
         if case.in_go:
             figure = load_runners.go(
                 api_server_url if case.load.startswith("kubernetes") else target.load_url(leader), case

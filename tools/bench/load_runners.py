@@ -23,13 +23,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import go_client
-from tools.bench.load_table import Case
+from tools.bench.load_table import INFLIGHT, KEY, KEYS_VARIED, VALUE_BYTES, Case
 
-VALUE_BYTES: Final = 256
-INFLIGHT: Final[dict[int, tuple[int, int]]] = {1: (1, 1), 16: (16, 1), 64: (64, 1), 1000: (100, 10)}
-"""Number of connections and of streams per connection, by requests in flight."""
-KEY: Final = b"bench/fixed-key"
-KEYS_VARIED: Final = 100_000
 PUT_PATH: Final = "/etcdserverpb.KV/Put"
 RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 
@@ -41,10 +36,6 @@ class Measurement(NamedTuple):
     p50_ms: float
     p99_ms: float
     cpu_us: float = 0.0
-
-
-BUSY_PROCESSES: Final = 2
-"""Number of processes that run an endless loop during the `busy` loads."""
 
 
 @contextmanager

@@ -1,6 +1,14 @@
-"""The table of loads that `python -m tools.bench` measures."""
+"""The table of loads that `python -m tools.bench` measures, with their keys, values and connections."""
 
 from typing import Final, NamedTuple
+
+VALUE_BYTES: Final = 256
+INFLIGHT: Final[dict[int, tuple[int, int]]] = {1: (1, 1), 16: (16, 1), 64: (64, 1), 1000: (100, 10)}
+"""Number of connections and of streams per connection, by requests in flight."""
+KEY: Final = b"bench/fixed-key"
+KEYS_VARIED: Final = 100_000
+BUSY_PROCESSES: Final = 2
+"""Number of processes that run an endless loop during the `busy` loads."""
 
 
 class Case(NamedTuple):

@@ -10,8 +10,8 @@ from clusters import wait_until
 
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.compare_servers import shortened, wanted_cases
-from tools.bench.load_runners import INFLIGHT, Measurement, busy_processes, h2load_measurement
-from tools.bench.load_table import CASES, Case
+from tools.bench.load_runners import Measurement, busy_processes, h2load_measurement
+from tools.bench.load_table import CASES, INFLIGHT, Case
 from tools.bench.report import COLUMNS, Report, Usage, markdown, million_table, row_of, table_of, write
 
 PUT, RANGE = Case("put", 16, 4), Case("range", 16, 4)

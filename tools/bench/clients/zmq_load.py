@@ -15,8 +15,7 @@ import uvloop
 
 from actd import AsyncClient
 from tools.bench.clients.grpc_load import sequence_of_keys
-from tools.bench.load_runners import KEY, KEYS_VARIED, VALUE_BYTES
-from tools.bench.load_table import Case
+from tools.bench.load_table import KEY, KEYS_VARIED, VALUE_BYTES, Case
 
 
 async def worker(client: AsyncClient, case: Case, count: int, keys: Iterator[bytes], latencies: list[float]) -> None:
