@@ -1,10 +1,12 @@
 """Compares watches, leases, transactions and Kubernetes' requests of actd and etcd: `python -m tools.bench.watches`.
 
 Each server runs in a new cluster of three nodes. The watches use 100 connections to a follower. After the measurement
-the events are checked: each once and in order, also if the follower restarts meanwhile (`resume`).
+the events are checked: each once and in order, also if the follower restarts meanwhile (`resume`). The loads
+without watches are in `lease_loads` and `txn_loads`.
 """
 
 import asyncio
+import functools
 import json
 import statistics
 import sys
@@ -21,9 +23,10 @@ from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, pss_bytes
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
-from tools.bench.clients.watching_clients import Watchers
+from tools.bench.clients.watching_clients import WatchConnection
 from tools.bench.go_programs import default_etcd
-from tools.bench.lease_expiry import expiry
+from tools.bench.lease_loads import expiry, lease
+from tools.bench.txn_loads import kubernetes, txn
 
 app = typer.Typer(add_completion=False, help=__doc__)
 console = Console(width=max(Console().width, 120))
@@ -34,6 +37,124 @@ RESUME_PUTS: Final = 300
 RESUME_PAUSE_S: Final = 0.02
 """Pause between two puts of `resume`, so that some arrive during the restart and some after it."""
 CASES: Final = ("watch", "fan", "resume", "idle", "lease", "txn", "kubernetes", "expiry")
+CONNECTIONS: Final = 100
+POLL_S: Final = 0.02
+DELIVERY_S: Final = 60.0
+"""Time limit for deliveries after the last put."""
+
+
+class Watchers:
+    """All watches of a load, distributed over the connections."""
+
+    def __init__(self, keys: list[tuple[bytes, bytes]]) -> None:
+        """`keys` contains the key and range end of each watch."""
+        self.count = len(keys)
+        self.resumed = 0
+        """Number of streams that were lost and resumed."""
+        self._is_reconnecting = False
+        self._shares = [keys[number::CONNECTIONS] for number in range(CONNECTIONS)]
+        self.connections: list[list[WatchConnection]] = [[] for _ in self._shares]
+        """For each share of the watches, its connections in order."""
+
+    async def open(self, address: str) -> None:
+        """Connect and wait until all watches are created."""
+        for number in range(CONNECTIONS):
+            await self._connect(number, address, {})
+        await self.wait(0)
+
+    async def reconnect_lost(self, address: str) -> None:
+        """Resume every lost stream at the revision after the last event of each watch. Runs until it is cancelled."""
+        self._is_reconnecting = True
+        while True:
+            await asyncio.sleep(POLL_S)
+            for number, connections in enumerate(self.connections):
+                if connections[-1].lost:
+                    try:
+                        await self._connect(number, address, self._last_revisions(number))
+                    except OSError:
+                        break
+                    self.resumed += 1
+
+    async def _connect(self, number: int, address: str, received: dict[int, int]) -> None:
+        host, _, port = address.rpartition(":")
+        creates = [
+            rpc.WatchRequest(
+                create_request=rpc.WatchCreateRequest(
+                    key=key, range_end=end, watch_id=watch, start_revision=received[watch] + 1 if received else 0
+                )
+            ).SerializeToString()
+            for watch, (key, end) in enumerate(self._shares[number], 1)
+        ]
+        loop = asyncio.get_running_loop()
+        _, made = await loop.create_connection(functools.partial(WatchConnection, creates), host, int(port))
+        self.connections[number].append(made)
+
+    def _last_revisions(self, number: int) -> dict[int, int]:
+        """Return the newest revision that each watch of a share has received, at least that of its creation."""
+        received: dict[int, int] = {}
+        for connection in self.connections[number]:
+            for body in connection.responses:
+                response = _response(body)
+                newest = response.events[-1].kv.mod_revision if response.events else 0
+                if response.created:
+                    # A resumed watch starts after its last event, so the revision of its creation must not count.
+                    newest = 0 if response.watch_id in received else response.header.revision
+                received[response.watch_id] = max(received.get(response.watch_id, 0), newest)
+        return received
+
+    @property
+    def received(self) -> int:
+        """Number of received responses."""
+        return sum(len(connection.responses) for connections in self.connections for connection in connections)
+
+    async def wait(self, events: int) -> None:
+        """Wait until all watches are created and `events` events have arrived.
+
+        Raises:
+            BenchFailed: they have not arrived in time.
+        """
+        until = time.perf_counter() + DELIVERY_S
+        while self.received < self.count + events:
+            before = self.received
+            await asyncio.sleep(POLL_S)
+            if self.received != before:
+                continue
+            # Several events can share a response. Count them only if no more responses arrive.
+            if self.received >= self.count and self._events() >= events:
+                return
+            lost = next((connections[-1].lost for connections in self.connections if connections[-1].lost), "")
+            if (lost and not self._is_reconnecting) or time.perf_counter() > until:
+                raise BenchFailed(f"{self._events()} of {events} events arrived: {lost or 'timed out'}")
+
+    def _events(self) -> int:
+        bodies = (body for connections in self.connections for each in connections for body in each.responses)
+        return sum(len(_response(body).events) for body in bodies)
+
+    def check(self) -> int:
+        """Return the number of delivered events.
+
+        Raises:
+            BenchFailed: an event was delivered twice or out of order.
+        """
+        total = 0
+        for connections in self.connections:
+            last: dict[int, int] = {}
+            for response in (_response(body) for connection in connections for body in connection.responses):
+                for event in response.events:
+                    if event.kv.mod_revision <= last.get(response.watch_id, 0):
+                        raise BenchFailed("an event was delivered twice or out of order")
+                    last[response.watch_id] = event.kv.mod_revision
+                    total += 1
+        return total
+
+    def close(self) -> None:
+        """Close the connections."""
+        for connections in self.connections:
+            connections[-1].transport.close()
+
+
+def _response(body: bytes) -> rpc.WatchResponse:
+    return rpc.WatchResponse.FromString(body)
 
 
 def put_bodies(keys: list[bytes]) -> list[bytes]:
@@ -112,44 +233,6 @@ async def idle(target: Target) -> dict[str, float]:
     watchers.close()
     share = statistics.median(beside) / statistics.median(alone)
     return {"puts/s beside 1,000 idle watchers": statistics.median(beside), "share of the puts/s alone": share}
-
-
-async def lease(target: Target) -> dict[str, float]:
-    """Measure lease grants, 64 in flight."""
-    bodies = [rpc.LeaseGrantRequest(TTL=3600).SerializeToString()]
-    measured = await grpc_load.load(target.leader(), "/etcdserverpb.Lease/LeaseGrant", bodies, 16, 4, PUTS // 2)
-    return {"grants/s": measured["per_s"]}
-
-
-async def txn(target: Target) -> dict[str, float]:
-    """Measure transactions with two comparisons, a put and a range, 64 in flight."""
-    bodies = []
-    for number in range(1000):
-        key = b"t/%04d" % number
-        compares = [
-            rpc.Compare(key=key, target=rpc.Compare.VERSION, result=rpc.Compare.GREATER, version=-1),
-            rpc.Compare(key=b"t/none", target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=0),
-        ]
-        put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=VALUE))
-        get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
-        bodies.append(rpc.TxnRequest(compare=compares, success=[put, get]).SerializeToString())
-    measured = await grpc_load.load(target.leader(), "/etcdserverpb.KV/Txn", bodies, 16, 4, PUTS)
-    return {"txns/s": measured["per_s"]}
-
-
-async def kubernetes(target: Target) -> dict[str, float]:
-    """Measure creations with the condition `mod_revision == 0`, and pages of 500 objects."""
-    bodies = []
-    for number in range(PUTS):
-        key = b"/registry/pods/default/pod-%06d" % number
-        absent = rpc.Compare(key=key, target=rpc.Compare.MOD, result=rpc.Compare.EQUAL, mod_revision=0)
-        put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=VALUE * 4))
-        get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
-        bodies.append(rpc.TxnRequest(compare=[absent], success=[put], failure=[get]).SerializeToString())
-    created = await grpc_load.load(target.leader(), "/etcdserverpb.KV/Txn", bodies, 16, 4, PUTS)
-    page = rpc.RangeRequest(key=b"/registry/pods/", range_end=b"/registry/pods0", limit=500).SerializeToString()
-    listed = await grpc_load.load(target.leader(), "/etcdserverpb.KV/Range", [page], 4, 1, 200)
-    return {"creates/s": created["per_s"], "pages of 500/s": listed["per_s"]}
 
 
 LOADS: Final[dict[str, Callable[[Target], Coroutine[object, object, dict[str, float]]]]] = {

@@ -1,6 +1,6 @@
-"""Measures puts while 100,000 leases expire in the same second, and the time until all their keys are deleted.
+"""Measures lease grants, and puts while 100,000 leases expire in the same second, until all their keys are deleted.
 
-`tools.bench.watches` runs it as `expiry`. Each lease has one key, so each expiry is a write.
+`tools.bench.watches` runs them as `lease` and `expiry`. Each expiring lease has one key, so each expiry is a write.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from tools.bench.actd_and_etcd_clusters import Target
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
 
+GRANTS: Final = 6_000
 LEASES: Final = 100_000
 PREFIX: Final = b"held/"
 PREFIX_END: Final = b"held0"
@@ -95,3 +96,10 @@ async def expiry(target: Target) -> dict[str, float]:
         "times the p99 before": _p99_ms(beside) / _p99_ms(baseline),
         "s until all are gone": gone_s,
     }
+
+
+async def lease(target: Target) -> dict[str, float]:
+    """Measure lease grants, 64 in flight."""
+    bodies = [rpc.LeaseGrantRequest(TTL=3600).SerializeToString()]
+    measured = await grpc_load.load(target.leader(), GRANT, bodies, 16, 4, GRANTS)
+    return {"grants/s": measured["per_s"]}
