@@ -17,7 +17,7 @@ from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.size_and_settings import plain_config
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_plan import FaultPlan
+from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 
 CONFIG = plain_config(3)
 CONFIG = CONFIG.model_copy(update={"storage": CONFIG.storage.model_copy(update={"hash_check_interval_ms": 1000})})
@@ -56,7 +56,7 @@ def read_code(world: World, number: int) -> int:
     actor = applier(world, number)
     body = RangeRequest(key=b"k/1", serializable=True).SerializeToString()
     data = encode_batch(Origin(world.nodes[number].member, Incarnation(1), 1), [ReadKind.RANGE, body])
-    now = world.nodes[number].now_ms()
+    now = world.nodes[number].clock.now_ms()
     effects = actor.handle(ServeReads(batch_number=1, data=data), Source("gateway"), now)
     (served,) = [each.message for each in effects if isinstance(each, Send) and isinstance(each.message, ReadsServed)]
     ((_, code, _),) = served.results

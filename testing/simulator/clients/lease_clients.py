@@ -11,7 +11,8 @@ from google.protobuf.message import Message as ProtoMessage
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.simulator.clients.calls_and_history import Call, SimClient
-from testing.simulator.clients.kv_workload import RESPONSES, ObservedState, Request, Workload, write_request
+from testing.simulator.clients.kv_workload import ObservedState, Request, Workload, write_request
+from testing.simulator.clients.method_table import RESPONSES
 
 PREFIX: Final = b"l/"
 PREFIX_END: Final = b"l0"
@@ -19,6 +20,8 @@ LOCK: Final = b"lock"
 FENCED_KEY: Final = b"guarded"
 """Only the owner of the lock writes this key. The value begins with its token."""
 HELD_MAX: Final = 3
+TTL_FACTORS: Final = (1, 1, 2, 4)
+"""The TTL of a lease is one of these multiples of the shortest TTL."""
 
 
 def ttl_s_min(election_timeout_ms: int) -> int:
@@ -43,7 +46,7 @@ class LeaseWorkload(Workload):
         self._request_count += 1
         rng = self._rng
         if not self._held or (len(self._held) < HELD_MAX and rng.random() < 0.15):
-            return self._grant(rng.choice((1, 1, 2, 4)) * self._ttl_s)
+            return self._grant(rng.choice(TTL_FACTORS) * self._ttl_s)
         lease = rng.choice(self._held)
         shape = rng.random()
         if shape < 0.3:

@@ -19,6 +19,7 @@ from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.peer import PEER_KINDS
 from protocol.types import NO_MEMBER, Incarnation, MemberId
+from testing.simulator.cluster.network import held_up_us, local_delay_us
 from testing.simulator.runs.run_failures import PowerCut, SimulationFailed
 
 if TYPE_CHECKING:
@@ -29,10 +30,6 @@ HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter")
 """Short-lived actors for snapshots."""
 TURN_US: Final = {"gateway": 60, "raft": 50, "wal": 40, "applier": 80}
 """Mean duration of a turn, without disk waits."""
-LOCAL_DELAY_US_MAX: Final = 80
-"""Maximum delay between two actors of a node, in addition to the minimum of 20 us."""
-HELD_UP_US_MAX: Final = 10_000
-"""Maximum extra delay of a local message, if the actor loses the processor while it sends."""
 LONG_WAIT_US: Final = 50_000
 """The shortest disk wait that is reported to the watchdog. No election timeout is shorter."""
 EFFECTS_PER_TURN_MAX: Final = 20_000
@@ -96,7 +93,7 @@ class Process:
 
     def start(self) -> None:
         """Run the actor's `start` as its first turn."""
-        effects = self._run_actor(lambda: self.actor.start(self.node.now_ms()))
+        effects = self._run_actor(lambda: self.actor.start(self.node.clock.now_ms()))
         self._release_effects(effects)
 
     def die(self, *, clean: bool = False) -> None:
@@ -115,7 +112,7 @@ class Process:
 
     def was_unreliable_within(self, span_us: int) -> bool:
         """Return whether it was paused, or its clock was unreliable, within the last `span_us`."""
-        return max(self.paused_until_us, self.node.clock_unreliable_until_us) > self.world.now_us - span_us
+        return max(self.paused_until_us, self.node.clock.unreliable_until_us) > self.world.now_us - span_us
 
     # --- mailbox and turns -----------------------------------------------------------------------
 
@@ -138,7 +135,7 @@ class Process:
         if deadline is None:
             self._due_us = None
             return
-        due_us = self.node.world_time_us(deadline)
+        due_us = self.node.clock.world_time_us(deadline)
         self._due_us = due_us
         if self._wake_planned_us is None or due_us < self._wake_planned_us:
             self._plan_look(due_us)
@@ -189,7 +186,7 @@ class Process:
 
     def _handle_all(self) -> list[Effect]:
         world, node, actor, mailbox = self.world, self.node, self.actor, self._mailbox
-        now = node.now_ms()
+        now = node.clock.now_ms()
         effects: list[Effect] = []
         if len(world.gateways) > 1 and self.name in world.gateways and self._rng.random() < 0.5:
             # A loop can read its clients before its links, so a call overtakes what another gateway has already shown.
@@ -315,14 +312,14 @@ class Process:
         if receiver is None or receiver.incarnation != self.links.get(to):
             self.world.counts["local_lost"] += len(batch)
             return
-        at_us = leave_us + 20 + int(self._rng.random() * LOCAL_DELAY_US_MAX)
+        at_us = leave_us + local_delay_us(self._rng)
         if (
             self.world.fault_plan.held_up
             and self.world.faults_active
             and self._rng.random() < self.world.fault_plan.held_up
         ):
             self.world.counts["fault_held_up"] += 1
-            at_us += self._rng.randrange(HELD_UP_US_MAX)
+            at_us += held_up_us(self._rng)
         at_us = max(at_us, self._link_at_us.get(to, 0))
         self._link_at_us[to] = at_us
         self.world.at(at_us, self._arrive, receiver, batch, leave_us)
