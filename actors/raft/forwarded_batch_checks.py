@@ -4,11 +4,11 @@ A forwarded batch becomes an entry that every member applies, and every member c
 So a malformed request must be refused here. Whether a well-formed one is granted is decided in `raft/`.
 """
 
-from collections.abc import Callable, Collection
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
-from protocol.errors import Corruption, PeerFault
-from protocol.log_entries.caller_identity import decode_with_identity
+from protocol.errors import ClientError, Corruption, PeerFault
+from protocol.log_entries.caller_identity import decode_token_assignment, decode_with_identity
 from protocol.log_entries.command_batch import (
     COMMAND_BYTES_MAX,
     COMMANDS_PER_BATCH_MAX,
@@ -16,25 +16,37 @@ from protocol.log_entries.command_batch import (
     ReadKind,
     decode_kinds_and_bodies,
 )
+from protocol.log_entries.hash_check import decode_hash_check, decode_member_hash
+from protocol.log_entries.v2_command import decode_v2_command
 from protocol.messages import peer
 from protocol.messages.membership import ChangeKind
 from protocol.types import NO_MEMBER, MemberId
 from protocol.urls import parse_peer_urls
 
-_COMMANDS: Final = frozenset([int(kind) for kind in CommandKind])
-_LESSOR_CALLS: Final = frozenset((int(ReadKind.LEASE_KEEP_ALIVE), int(ReadKind.LEASE_TIME_TO_LIVE)))
-_AS_USER: Final = int(ReadKind.AS_USER)
+_COMMAND_AS_USER: Final = int(CommandKind.AS_USER)
+_AS_NODE: Final = int(CommandKind.AS_NODE)
+_COMMANDS_OF_NODES: Final = frozenset(map(int, CommandKind)) - {_COMMAND_AS_USER, _AS_NODE}
+_COMMANDS_OF_CLIENTS: Final = _COMMANDS_OF_NODES - {int(CommandKind.HASH_CHECK), int(CommandKind.MEMBER_HASH)}
+_DECODERS: Final[dict[int, Callable[[bytes], object]]] = {
+    CommandKind.ASSIGN_TOKEN: decode_token_assignment,
+    CommandKind.HASH_CHECK: decode_hash_check,
+    CommandKind.MEMBER_HASH: decode_member_hash,
+    CommandKind.V2: decode_v2_command,
+}
+"""The commands in formats of our own. A member halts at one that it cannot decode."""
+_READ_AS_USER: Final = int(ReadKind.AS_USER)
+_LEASE_REQUESTS: Final = frozenset((int(ReadKind.LEASE_KEEP_ALIVE), int(ReadKind.LEASE_TIME_TO_LIVE)))
 PUBLISHED_CHARS_MAX: Final = 65_536
 """Limit of a member's name and client URLs together, because every member list contains them."""
 
 
-def _check_batch(data: bytes, sender: MemberId, kinds: Collection[int]) -> list[Any]:
-    """Return `[kind, body, kind, body, ...]` of a batch from another member, after validation.
+def _check_batch(data: bytes, sender: MemberId, check_command: Callable[[int, bytes], None]) -> None:
+    """Check a batch from another member.
 
     Args:
         data: the batch.
         sender: the member that sent it. It must be the batch's origin, because duplicates are recognised by origin.
-        kinds: the accepted kinds of commands.
+        check_command: gets each kind and body; raises `PeerFault` or `Corruption`.
 
     Raises:
         PeerFault: the batch is invalid.
@@ -42,46 +54,51 @@ def _check_batch(data: bytes, sender: MemberId, kinds: Collection[int]) -> list[
     if len(data) > COMMAND_BYTES_MAX:
         raise PeerFault(f"a batch of {len(data)} bytes is over {COMMAND_BYTES_MAX}")
     try:
-        # `Any`, here and below: compiled code would raise `TypeError` for a value of another type than the declared.
-        decoded: Any = decode_kinds_and_bodies(data)
+        origin, kinds_and_bodies = decode_kinds_and_bodies(data)
+        if len(kinds_and_bodies) > 2 * COMMANDS_PER_BATCH_MAX:
+            raise PeerFault(f"a batch with over {COMMANDS_PER_BATCH_MAX} commands")
+        if origin.member != sender or min(origin) < 0:
+            raise PeerFault(f"a batch of {origin} came from {sender:x}")
+        for at in range(0, len(kinds_and_bodies), 2):
+            if type(kinds_and_bodies[at]) is not int or type(kinds_and_bodies[at + 1]) is not bytes:
+                raise PeerFault("a batch with a command that is not a kind and a body")
+            check_command(kinds_and_bodies[at], kinds_and_bodies[at + 1])
     except Corruption as error:
         raise PeerFault(str(error)) from error
-    origin, kinds_and_bodies = decoded
-    if type(kinds_and_bodies) is not list or len(kinds_and_bodies) > 2 * COMMANDS_PER_BATCH_MAX:
-        raise PeerFault("a batch without a list of commands, or with too many of them")
-    for number in origin:
-        if type(number) is not int or number < 0:
-            raise PeerFault("a batch whose origin is not three numbers")
-    if origin.member != sender:
-        raise PeerFault(f"a batch of {origin.member:x} came from {sender:x}")
-    for at in range(0, len(kinds_and_bodies), 2):
-        if (
-            type(kinds_and_bodies[at]) is not int
-            or kinds_and_bodies[at] not in kinds
-            or type(kinds_and_bodies[at + 1]) is not bytes
-        ):
-            raise PeerFault(f"a batch with a command of kind {kinds_and_bodies[at]!r:.20}")
-    return kinds_and_bodies
+
+
+def _check_command(kind: int, body: bytes) -> None:
+    """Unwrap and decode a command as the store does. The store itself refuses a request with invalid protobuf."""
+    kinds = _COMMANDS_OF_CLIENTS
+    if kind == _COMMAND_AS_USER:
+        _, kind, body = decode_with_identity(body)
+    if kind == _AS_NODE and body:
+        kind, body, kinds = body[0], body[1:], _COMMANDS_OF_NODES
+    if kind not in kinds:
+        raise PeerFault(f"a batch with a command of kind {kind}")
+    decode = _DECODERS.get(kind)
+    if decode is not None:
+        try:
+            decode(body)
+        except ClientError:
+            return  # all members refuse the command, and apply the others
+
+
+def _check_lease_request(kind: int, body: bytes) -> None:
+    if kind == _READ_AS_USER:
+        kind = decode_with_identity(body).kind
+    if kind not in _LEASE_REQUESTS:
+        raise PeerFault(f"a lease request of kind {kind}")
 
 
 def _check_proposal(sender: MemberId, message: peer.PeerMessage) -> None:
     assert isinstance(message, peer.ForwardProposal), f"{message.kind} is not a proposal"
-    _check_batch(message.data, sender, _COMMANDS)
+    _check_batch(message.data, sender, _check_command)
 
 
 def _check_lease_requests(sender: MemberId, message: peer.PeerMessage) -> None:
     assert isinstance(message, peer.ForwardLeaseRequests), f"{message.kind} has no lease requests"
-    kinds_and_bodies = _check_batch(message.data, sender, _LESSOR_CALLS | {_AS_USER})
-    for at in range(0, len(kinds_and_bodies), 2):
-        if kinds_and_bodies[at] == _AS_USER:
-            try:
-                command: Any = decode_with_identity(kinds_and_bodies[at + 1])
-            except Corruption as error:
-                raise PeerFault(str(error)) from error
-            identity, kind, body = command
-            values = (*identity, kind, body)
-            if tuple(map(type, values)) != (str, int, int, bytes) or kind not in _LESSOR_CALLS:
-                raise PeerFault("a request with a user's identity is not a lease request")
+    _check_batch(message.data, sender, _check_lease_request)
 
 
 def _check_change(sender: MemberId, message: peer.PeerMessage) -> None:

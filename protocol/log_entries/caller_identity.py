@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from protocol.errors import Corruption
+from protocol.msgpack_packer import unpack_fields
 
 ROOT: Final = "root"
 """Name of the user that must exist, and of the role that has all permissions."""
@@ -59,10 +59,7 @@ def decode_with_identity(data: bytes) -> IdentifiedCommand:
     Raises:
         Corruption: `data` has another format; the node must halt, because a member that skips it would differ.
     """
-    try:
-        user, revision, kind, body = msgpack.unpackb(data)
-    except Exception as error:
-        raise Corruption(f"undecodable identity of a command in {len(data)} bytes") from error
+    user, revision, kind, body = unpack_fields(data, (str, int, int, bytes), "identity of a command")
     return IdentifiedCommand(Identity(user, revision), kind, body)
 
 
@@ -78,7 +75,4 @@ def decode_token_assignment(data: bytes) -> TokenAssignment:
     Raises:
         Corruption: `data` has another format.
     """
-    try:
-        return TokenAssignment(*msgpack.unpackb(data))
-    except Exception as error:
-        raise Corruption(f"undecodable token assignment of {len(data)} bytes") from error
+    return TokenAssignment(*unpack_fields(data, (str, str, int), "token assignment"))

@@ -9,10 +9,8 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
 from protocol.errors import Corruption
-from protocol.msgpack_packer import pack
+from protocol.msgpack_packer import pack, unpack_fields
 from protocol.types import Incarnation, MemberId
 
 COMMAND_FORMAT_VERSION: Final = 1
@@ -21,6 +19,7 @@ BATCH_BYTES_MAX: Final = 1024 * 1024
 """Target size of a batch. Only a batch of one command can be larger."""
 COMMAND_BYTES_MAX: Final = 33 << 20
 """Limit for every batch: the largest request that a cluster file can allow, with its identity."""
+_FIELD_TYPES: Final = (int, int, int, int, list)
 
 
 class CommandKind(IntEnum):
@@ -150,15 +149,11 @@ def decode_kinds_and_bodies(data: bytes) -> tuple[Origin, list[Any]]:
         Corruption: `data` is not a batch of a known version; the node must halt, because a member that skips it would
             differ.
     """
-    try:
-        version, member, incarnation, batch_number, kinds_and_bodies = msgpack.unpackb(data)
-        parts = len(kinds_and_bodies)
-    except Exception as error:
-        raise Corruption(f"undecodable command batch of {len(data)} bytes") from error
+    version, member, incarnation, batch_number, kinds_and_bodies = unpack_fields(data, _FIELD_TYPES, "command batch")
     if version != COMMAND_FORMAT_VERSION:
         raise Corruption(f"command batch of format {version}, this build knows {COMMAND_FORMAT_VERSION}")
-    if parts % 2:
-        raise Corruption(f"command batch of {parts} parts: kinds and bodies alternate")
+    if len(kinds_and_bodies) % 2:
+        raise Corruption(f"command batch of {len(kinds_and_bodies)} parts: kinds and bodies alternate")
     return Origin(member, incarnation, batch_number), kinds_and_bodies
 
 

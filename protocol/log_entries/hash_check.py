@@ -5,11 +5,12 @@ check's entry, and proposes the hash. Both are commands within `CommandKind.AS_N
 Examples: a check is msgpack of `[1, revisions]`, a member's hash `[1, number, member, crc]`.
 """
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 
 from protocol.errors import Corruption
+from protocol.msgpack_packer import unpack_fields
 from protocol.types import Index, MemberId
 
 HASH_CHECK_FORMAT_VERSION: Final = 1
@@ -38,7 +39,7 @@ def decode_hash_check(data: bytes) -> int:
         Corruption: `data` has no known version; the node must halt, because a member that skips it would differ.
     """
     (revisions,) = _fields(data, 1)
-    return int(revisions)
+    return revisions
 
 
 def encode_member_hash(member_hash: MemberHash) -> bytes:
@@ -57,11 +58,8 @@ def decode_member_hash(data: bytes) -> MemberHash:
     return MemberHash(Index(number), MemberId(member), crc)
 
 
-def _fields(data: bytes, count: int) -> list[Any]:
-    try:
-        version, *fields = msgpack.unpackb(data)
-        if version != HASH_CHECK_FORMAT_VERSION or len(fields) != count:
-            raise Corruption(f"hash check of format {version} with {len(fields)} fields")
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise Corruption(f"undecodable hash check of {len(data)} bytes") from error
-    return list(fields)
+def _fields(data: bytes, count: int) -> list[int]:
+    version, *fields = unpack_fields(data, (int,) * (1 + count), "hash check")
+    if version != HASH_CHECK_FORMAT_VERSION:
+        raise Corruption(f"hash check of format {version}, this build knows {HASH_CHECK_FORMAT_VERSION}")
+    return fields
