@@ -5,7 +5,7 @@ import pytest
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench.clients.grpc_load import DATA, BenchFailed, frame
-from tools.bench.clients.watching_clients import WatchConnection
+from tools.bench.clients.watch_connection import WatchConnection
 from tools.bench.watches import Watchers
 
 

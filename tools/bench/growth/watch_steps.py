@@ -10,7 +10,7 @@ import uvloop
 
 from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench.clients.grpc_load import BenchFailed
-from tools.bench.clients.watching_clients import WatchConnection
+from tools.bench.clients.watch_connection import WatchConnection
 from tools.bench.growth.lone_member import LoneMember
 from tools.bench.growth.store_steps import KEY, REQUESTS, Results, latency_ms, metric
 from tools.bench.load_runners import PUT_PATH
