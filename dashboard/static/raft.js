@@ -145,6 +145,7 @@ function start(next) {
 
 function showRecording(text) {
   const { run, records, end } = parseRecording(text);
+  replay?.pause();
   live?.stop();
   live = null;
   whole = new Cluster();

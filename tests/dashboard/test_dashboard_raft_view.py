@@ -19,6 +19,12 @@ pytestmark = [
     pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
 ]
 LEADER = "document.querySelector('.ring .leader .name')?.textContent"
+COUNT_NEW_TIMERS = """{
+  const [set, clear] = [setInterval, clearInterval];
+  window.timers = new Set();
+  window.setInterval = (...values) => { const timer = set(...values); timers.add(timer); return timer; };
+  window.clearInterval = (timer) => { timers.delete(timer); clear(timer); };
+}"""
 
 
 @pytest.fixture
@@ -100,15 +106,21 @@ def test_member_started_outside_of_the_demo_follows_in_the_page(page: Page, tmp_
             launcher.terminate()
 
 
-def test_recorded_run_is_replayed_step_by_step(page: Page, tmp_path: Path) -> None:
-    """The page shows the recording's leaders instead of the cluster's, and then returns to the cluster."""
-    file = tmp_path / "run.trace"
-    subprocess.run([sys.executable, "-m", "tools.simulate", "--seed", "7", "--record", file], cwd=ROOT, check=True)
-    records = [json.loads(line) for line in file.read_text().splitlines()]
-    elected = next(record for record in records if record.get("event") == "leader_elected")
+def choose_recording(page: Page, directory: Path, seed: int) -> Path:
+    """Record a run of the simulator, open it in the page, and return its file."""
+    file = directory / f"{seed}.trace"
+    subprocess.run([sys.executable, "-m", "tools.simulate", f"--seed={seed}", "--record", file], cwd=ROOT, check=True)
     chooser = page.call("Runtime.evaluate", expression="document.querySelector('[type=file]')")["result"]["objectId"]
     page.call("DOM.setFileInputFiles", files=[str(file)], objectId=chooser)
-    page.wait_for_text("Seed 7", ".source")
+    page.wait_for_text(f"Seed {seed}", ".source")
+    return file
+
+
+def test_recorded_run_is_replayed_step_by_step(page: Page, tmp_path: Path) -> None:
+    """The page shows the recording's leaders instead of the cluster's, and then returns to the cluster."""
+    file = choose_recording(page, tmp_path, 7)
+    records = [json.loads(line) for line in file.read_text().splitlines()]
+    elected = next(record for record in records if record.get("event") == "leader_elected")
     position = "document.querySelector('.player [type=range]')"
     page.evaluate(f"{position}.value = {int(elected['at']) - 1}; {position}.dispatchEvent(new Event('input'))")
     page.wait_for(f"!{LEADER}")
@@ -124,3 +136,11 @@ def test_recorded_run_is_replayed_step_by_step(page: Page, tmp_path: Path) -> No
     page.click("button", "Back to the cluster")
     page.wait_for_text("live", ".source")
     page.wait_for(LEADER)
+
+
+def test_second_recording_stops_the_first(page: Page, tmp_path: Path) -> None:
+    """Two replays that play together would mix their records in one picture."""
+    page.evaluate(COUNT_NEW_TIMERS)
+    for seed in (7, 8):
+        choose_recording(page, tmp_path, seed)
+        assert page.evaluate("timers.size") == 1
