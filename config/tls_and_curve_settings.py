@@ -1,6 +1,6 @@
 """Settings for TLS (gRPC and HTTP clients, other members) and CURVE (ZeroMQ clients), as immutable models.
 
-`actors.tls.contexts_and_revocation_lists` and `actors.gateway.zmq.curve_authentication` read the
+`actors.tls.ssl_contexts` and `actors.gateway.zmq.curve_authentication` read the
 files that are named here.
 
 Invariant: every `TlsConfig` names only versions and cipher suites that OpenSSL supports.

@@ -29,7 +29,7 @@ from actors.supervisor.rotating_log import RotatingLog
 from actors.supervisor.sigstop_and_sigcont import start_freezer
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.systemd_notify import Notifier, ReadyNotifier, notifier
-from actors.tls.certificate_files import check_tls
+from actors.tls.certificate_choice import check_tls
 from config.discovery.initial_members import find_initial_members
 from config.flags.command_line import CommandLineError, HelpRequested, read_command_line
 from config.flags.flag_table import FLAGS

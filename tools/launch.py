@@ -34,7 +34,7 @@ from actors.supervisor.child_process import die_with_parent
 from actors.supervisor.ports_in_use import check_ports
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
-from actors.tls.certificate_files import check_tls
+from actors.tls.certificate_choice import check_tls
 from config.cluster_settings import ClusterConfig
 from config.dashboard_settings import DashboardConfig
 from config.node_addresses_and_directories import NodeConfig

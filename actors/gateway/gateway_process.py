@@ -30,8 +30,8 @@ from actors.links.socket_poller import SocketPoller
 from actors.runtime.listening_sockets import addresses_by_socket, listen_address_of
 from actors.runtime.process_entry_points import ProcessContext
 from actors.runtime.process_tuning import tune_garbage_collection
-from actors.tls.certificate_files import open_tls
-from actors.tls.contexts_and_revocation_lists import ServerTls
+from actors.tls.certificate_choice import open_tls
+from actors.tls.ssl_contexts import ServerTls
 from protocol.etcd_version import ETCD_VERSION, STORAGE_VERSION
 from protocol.messages import gateway_raft
 from protocol.urls import Address

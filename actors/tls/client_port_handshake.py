@@ -1,6 +1,6 @@
 """TLS on one connection of the client port: the handshake, then an asyncio transport for the protocol above.
 
-It connects a socket with `ssl.SSLObject`. Certificates are in `actors.tls.contexts_and_revocation_lists`.
+It connects a socket with `ssl.SSLObject`. Certificates are in `actors.tls.ssl_contexts`.
 
 The event loop's own TLS needs the same CPU time per call and per handshake, but when 200 clients connect at once, all
 others wait for 300 ms instead of 9 ms, an idle connection takes 48 KB instead of 26 KB, and a refused client does not
@@ -23,7 +23,8 @@ import structlog
 
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.certificate_names import CertificateRefused
-from actors.tls.contexts_and_revocation_lists import ServerTls, reason_of
+from actors.tls.handshake_failures import reason_of
+from actors.tls.ssl_contexts import ServerTls
 
 HANDSHAKE_MS_MAX: Final = 10_000
 """The time limit of a handshake."""

@@ -22,20 +22,19 @@ import structlog
 from actors.links.connection_interface import Connection
 from actors.links.socket_options import connect
 from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls.certificate_files import certificate_files, client_certificate_files
+from actors.tls.certificate_choice import certificate_files, client_certificate_files
 from actors.tls.certificate_names import Certificate, CertificateRefused, check_names
 from actors.tls.certificate_reload import ReloadedContext
-from actors.tls.contexts_and_revocation_lists import make_client_context, make_context, reason_of
+from actors.tls.handshake_failures import describe_failure
 from actors.tls.peer_address_check import covers_address, names_host
 from actors.tls.peer_handshake_thread import HANDSHAKE_S_MAX, HandshakeThread
 from actors.tls.peer_tls_socket import TlsSocket
+from actors.tls.ssl_contexts import make_client_context, make_context
 from config.tls_and_curve_settings import PeerTlsConfig
 from protocol.errors import ConfigError
 
 LOG_INTERVAL_S: Final = 5.0
 HOSTS_LOGGED_MAX: Final = 1000
-_NO_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST"})
-"""OpenSSL's reasons if the other side sends plain text."""
 
 
 class PeerTls:
@@ -170,21 +169,6 @@ class PeerTls:
             self._logged_at[direction + other] = now
         event = "peer_tls_refused" if direction == "in" else "peer_tls_failed"
         self._log.warning(event, peer=other, reason=reason, detail=detail)
-
-
-def describe_failure(error: Exception) -> tuple[str, str]:
-    """Return the label for the counter and the description for the log."""
-    if isinstance(error, CertificateRefused):
-        return "not_allowed", str(error)
-    if isinstance(error, ConfigError):
-        return "own_files", str(error)
-    if isinstance(error, ssl.SSLError):
-        if error.reason in _NO_TLS:
-            return "plain_text", "the other side does not use TLS: one of the peer URLs must be https instead of http"
-        return reason_of(error, "member")
-    if isinstance(error, ValueError):
-        return "not_allowed", f"a name in the certificate is invalid: {error}"
-    return ("timeout" if isinstance(error, TimeoutError) else "gone"), str(error)
 
 
 def _finish_handshake(secured: TlsSocket) -> None:

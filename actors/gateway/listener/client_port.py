@@ -33,7 +33,7 @@ from actors.runtime.listening_sockets import (
     remove_socket_file,
 )
 from actors.tls.client_port_handshake import Handshakes, TlsConnection
-from actors.tls.contexts_and_revocation_lists import ServerTls
+from actors.tls.ssl_contexts import ServerTls
 from config.cluster_settings import LimitsConfig
 
 SWEEP_S: Final = 5.0

@@ -34,7 +34,7 @@ from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Meth
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt
-from actors.tls.contexts_and_revocation_lists import ServerTls
+from actors.tls.ssl_contexts import ServerTls
 from config.cluster_settings import LimitsConfig
 from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ErrorCode

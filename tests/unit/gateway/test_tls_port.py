@@ -25,7 +25,7 @@ from echo_gateway import EchoGateway, echo_gateway
 from actors.gateway.listener.http2_buffers_and_stalls import Http2Protocol
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.client_port_handshake import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
-from actors.tls.contexts_and_revocation_lists import ServerTls
+from actors.tls.ssl_contexts import ServerTls
 from actors.tls.x509_builder import issue, make_ca, write_file
 from config.tls_and_curve_settings import TlsConfig
 from protocol.protobuf import rpc_pb2 as rpc

@@ -9,7 +9,7 @@ from cryptography import x509
 from typer.testing import CliRunner, Result
 
 from actors.gateway.zmq.curve_authentication import check_curve
-from actors.tls.contexts_and_revocation_lists import make_context
+from actors.tls.ssl_contexts import make_context
 from actors.tls.x509_builder import load_pair, load_revocation_list
 from config.tls_and_curve_settings import CurveConfig, TlsConfig
 from tools.keygen import app

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.auto_tls import PEER_SELF_SIGNED_DIR, client_port_certificate
-from actors.tls.contexts_and_revocation_lists import ServerTls, make_client_context, make_context
+from actors.tls.ssl_contexts import ServerTls, make_client_context, make_context
 from config.node_addresses_and_directories import NodeConfig
 from config.tls_and_curve_settings import PeerTlsConfig
 from protocol.errors import ConfigError
