@@ -17,11 +17,12 @@ from actors.gateway.http2 import frames
 from actors.links import zmtp
 from config import auth_token_option
 from protocol import codec
-from protocol.log_entries import caller_identity, v2_command
+from protocol.log_entries import caller_identity
 from protocol.log_entries.command_batch import CommandKind
 from protocol.messages.raft_applier import EntriesApplied
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import Index
+from protocol.v2 import v2_command
 from storage.mvcc import record_format, response_encoding
 
 ROOT = Path(__file__).parent.parent

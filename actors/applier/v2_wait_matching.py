@@ -14,10 +14,11 @@ from typing import Final, NamedTuple
 
 from actors.runtime.effects import Effect, Send
 from protocol.codec import MESSAGE_BYTES_MAX
-from protocol.log_entries.v2_command import V2_REMOVALS
 from protocol.message import Message
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
-from protocol.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_command import V2_REMOVALS
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_path_rules import is_root, parent_of
 from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import log_key
@@ -25,7 +26,6 @@ from storage.v2.v2_dispatch import V2Response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION, SUB_MAX
 from storage.v2.v2_json import Event, error_json, event_json
-from storage.v2.v2_node_lookup import is_root, parent_of
 from storage.v2.v2_record_format import raised_index, range_below
 
 V2_WAIT_KINDS: Final = ("BeginV2Wait", "EndV2Wait")

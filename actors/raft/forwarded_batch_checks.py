@@ -17,11 +17,11 @@ from protocol.log_entries.command_batch import (
     decode_kinds_and_bodies,
 )
 from protocol.log_entries.hash_check import decode_hash_check, decode_member_hash
-from protocol.log_entries.v2_command import decode_v2_command
 from protocol.messages import peer
 from protocol.messages.membership import ChangeKind
 from protocol.types import NO_MEMBER, MemberId
 from protocol.urls import parse_peer_urls
+from protocol.v2.v2_command import decode_v2_command
 
 _COMMAND_AS_USER: Final = int(CommandKind.AS_USER)
 _AS_NODE: Final = int(CommandKind.AS_NODE)

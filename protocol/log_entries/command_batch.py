@@ -59,7 +59,7 @@ class CommandKind(IntEnum):
     MEMBER_HASH = 43
     DOWNGRADE = 44
     V2 = 50
-    """A write of etcd's v2 keys API (`protocol.log_entries.v2_command`)."""
+    """A write of etcd's v2 keys API (`protocol.v2.v2_command`)."""
 
 
 class ReadKind(IntEnum):
@@ -98,7 +98,7 @@ class ReadKind(IntEnum):
     RANGE_PAGE = 150
     """One page of a RangeRequest's pairs, without count; `RangeStream` sends such pages."""
     V2 = 160
-    """A read of a v2 node (`protocol.log_entries.v2_command`)."""
+    """A read of a v2 node (`protocol.v2.v2_command`)."""
     PERMIT_V2_WAIT = 161
     """Returns an empty body if the user can wait for changes of the node of a V2 read."""
     PERMIT_V2_COMMAND = 162

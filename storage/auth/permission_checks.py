@@ -13,8 +13,8 @@ from typing import Final
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import ROOT, Identity
 from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.log_entries.v2_command import decode_v2_command, decode_v2_read
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.v2.v2_command import decode_v2_command, decode_v2_read
 from storage.auth.auth_store import AuthStore
 from storage.auth.v2_permissions import check_v2_command, check_v2_read, check_v2_wait
 from storage.cluster_state.lease_store import lease_record

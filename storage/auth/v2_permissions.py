@@ -8,7 +8,7 @@ from typing import Final
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import ROOT, Identity
-from protocol.log_entries.v2_command import V2Action, V2Command, V2Read
+from protocol.v2.v2_command import V2Action, V2Command, V2Read
 from storage.auth.auth_store import AuthStore, Grants
 from storage.key_range_index import KeyRange, prefix_end
 from storage.mvcc.record_format import request_bounds

@@ -11,8 +11,8 @@ from datetime import datetime
 from heapq import heapify, heappop, heappush
 from typing import Any, Final
 
-from protocol.log_entries.v2_command import TIME_NS_MAX
 from protocol.protobuf.etcd_log_pb2 import V2Request
+from protocol.v2.v2_command import TIME_NS_MAX
 from storage.v2.v2_writes import EXPIRATION_NS_MIN
 
 Path = tuple[bytes, ...]

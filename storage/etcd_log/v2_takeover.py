@@ -10,16 +10,11 @@ from typing import Final
 from protocol.errors import StartRefused
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
-from protocol.log_entries.v2_command import (
-    PATH_PARTS_MAX,
-    RAISED_INDEX_MAX,
-    V2Action,
-    V2Command,
-    encode_v2_command,
-)
 from protocol.protobuf.rpc_pb2 import AlarmRequest, AlarmType
 from protocol.types import Incarnation, Index, MemberId
-from protocol.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_command import RAISED_INDEX_MAX, V2Action, V2Command, encode_v2_command
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_path_rules import PATH_PARTS_MAX
 from storage.etcd_log.etcd_v2_store import EtcdV2Store
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.unwritten_changes import Reader

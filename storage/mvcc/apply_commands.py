@@ -15,7 +15,6 @@ from protocol.log_entries.caller_identity import NO_IDENTITY, decode_token_assig
 from protocol.log_entries.command_batch import CommandKind, Origin
 from protocol.log_entries.hash_check import MemberHash, decode_hash_check, decode_member_hash
 from protocol.log_entries.plain_put_parser import plain_put
-from protocol.log_entries.v2_command import V2_REMOVALS, decode_v2_command
 from protocol.protobuf.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -31,6 +30,7 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
+from protocol.v2.v2_command import V2_REMOVALS, decode_v2_command
 from storage.auth.auth_dispatch import AUTH_COMMANDS
 from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks

@@ -7,9 +7,9 @@ live makes one for each node, as every change needs its own index.
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.log_entries.v2_command import V2Action, V2Command
 from protocol.types import Index, Term
-from protocol.v2_errors import V2Error
+from protocol.v2.v2_command import V2Action, V2Command
+from protocol.v2.v2_errors import V2Error
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.record_format import log_key, parse_log_key
 from storage.mvcc.unwritten_changes import Reader

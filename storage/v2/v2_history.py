@@ -6,7 +6,8 @@ Nodes that are hidden from a listing are hidden from a recursive wait too.
 
 from collections.abc import Iterator
 
-from protocol.log_entries.v2_command import V2_REMOVALS, V2Action, is_v2_path
+from protocol.v2.v2_command import V2_REMOVALS, V2Action
+from protocol.v2.v2_path_rules import is_v2_path
 from storage.engine.slice_budget import further_steps
 from storage.mvcc.record_format import PUT, log_key, parse_log_key, record_key, trailer, value_of
 from storage.mvcc.unwritten_changes import Reader

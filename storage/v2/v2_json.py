@@ -6,9 +6,10 @@ from datetime import UTC, datetime, timedelta
 from json.encoder import encode_basestring
 from typing import Final
 
-from protocol.log_entries.v2_command import V2Action
-from protocol.v2_errors import MESSAGES, V2Error
-from storage.v2.v2_node_lookup import Node, is_root, parent_of, path_in_space
+from protocol.v2.v2_command import V2Action
+from protocol.v2.v2_errors import MESSAGES, V2Error
+from protocol.v2.v2_path_rules import is_root, parent_of, path_in_space
+from storage.v2.v2_node_lookup import Node
 
 ACTION_NAMES: Final = {
     V2Action.SET: "set",

@@ -5,7 +5,8 @@ begin with it and a slash. So neither a key nor a directory of a v2 client disap
 with the same path, above or below it.
 """
 
-from protocol.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_path_rules import is_root, path_in_space
 from storage.mvcc.record_format import KV, create_revision_and_version, main_and_sub, value_of
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_index import index_of
@@ -25,22 +26,6 @@ class Node:
         self.modified = modified
         self.created = created
         self.expires_ns = expires_ns
-
-
-def is_root(path: bytes) -> bool:
-    """Return whether `path` is the top directory of a key space; only this one ends with a slash."""
-    return path[-1:] == b"/"
-
-
-def parent_of(path: bytes) -> bytes:
-    """Return the path of the directory that contains `path`."""
-    end = path.rindex(b"/")
-    return path[:end] if b"/" in path[:end] else path[: end + 1]
-
-
-def path_in_space(path: bytes) -> bytes:
-    """Return the path that v2 clients see: it begins after the name of the key space."""
-    return path[path.index(b"/") :]
 
 
 def path_error(code: V2ErrorCode, path: bytes) -> V2Error:

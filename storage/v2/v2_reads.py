@@ -10,16 +10,17 @@ from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.v2_command import PATH_PARTS_MAX, V2Read, decode_v2_read
 from protocol.types import Index, Term
-from protocol.v2_errors import V2Error
+from protocol.v2.v2_command import V2Read, decode_v2_read
+from protocol.v2.v2_errors import V2Error
+from protocol.v2.v2_path_rules import PATH_PARTS_MAX, parent_of
 from storage.engine.engine_interface import Engine
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget, further_steps
 from storage.mvcc.reads.range_read import Slices
 from storage.mvcc.record_format import KV
 from storage.v2.v2_dispatch import V2Commands, pack_v2_response
 from storage.v2.v2_json import error_json, file_json, read_pieces
-from storage.v2.v2_node_lookup import Node, directory_node, file_node, implied_directory, need_node, parent_of
+from storage.v2.v2_node_lookup import Node, directory_node, file_node, implied_directory, need_node
 from storage.v2.v2_record_format import DIRECTORY, range_below
 
 NODE_JSON_BYTES_MIN: Final = 60

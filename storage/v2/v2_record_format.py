@@ -15,7 +15,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from protocol.errors import Corruption
-from protocol.log_entries.v2_command import V2Action
+from protocol.v2.v2_command import V2Action
 from storage.mvcc.unwritten_changes import Reader
 
 DIRECTORY: Final = b"d"

@@ -10,22 +10,14 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from protocol.log_entries.v2_command import V2Action, V2Command
-from protocol.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_command import V2Action, V2Command
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_path_rules import is_root, parent_of, path_in_space
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.record_format import KV
 from storage.v2.v2_index import index_of
 from storage.v2.v2_json import Event
-from storage.v2.v2_node_lookup import (
-    Node,
-    file_node,
-    find_node,
-    is_root,
-    need_node,
-    parent_of,
-    path_error,
-    path_in_space,
-)
+from storage.v2.v2_node_lookup import Node, file_node, find_node, need_node, path_error
 from storage.v2.v2_record_format import (
     DIRECTORY,
     EXPIRY,

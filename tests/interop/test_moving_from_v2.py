@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from config.flags.node_from_flags import plan
 from config.flags.precedence import read_settings
-from protocol.log_entries.v2_command import is_v2_path
+from protocol.v2.v2_path_rules import is_v2_path
 from storage.engine.engine_interface import Engine
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import KV, KV_END

@@ -3,7 +3,7 @@
 import pytest
 from plants_v2 import tighten
 
-from protocol.log_entries.v2_command import V2Action
+from protocol.v2.v2_command import V2Action
 from storage.v2.v2_dispatch import V2Response
 from storage.v2.v2_json import Event, event_json
 from storage.v2.v2_node_lookup import Node

@@ -60,7 +60,8 @@ COMPILED_MODULES: Final = {
     "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
-    "protocol/log_entries": "command_batch plain_put_parser v2_command",
+    "protocol/log_entries": "command_batch plain_put_parser",
+    "protocol/v2": "v2_command v2_path_rules",
     "raft": (
         "check_quorum core election follower follower_progress invariants lazy_followers leader leader_state "
         "leadership_transfer member_state peer_message_checks quorum_arithmetic role_transition_table"

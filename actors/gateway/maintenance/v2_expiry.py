@@ -6,8 +6,8 @@ from typing import Final
 from actors.gateway.maintenance.quota_alarm import Propose
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind
-from protocol.log_entries.v2_command import V2Action, V2Command, encode_v2_command
 from protocol.types import Millis
+from protocol.v2.v2_command import V2Action, V2Command, encode_v2_command
 
 CHECK_INTERVAL_MS: Final = 10_000
 """The time of day is read at least this often while nodes have a time to live, because it can jump."""

@@ -15,9 +15,9 @@ from typing import Any, Final
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Command, CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
-from protocol.log_entries.v2_command import V2Action, V2Command, V2Read
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import ClusterId, Incarnation, MemberId
+from protocol.v2.v2_command import V2Action, V2Command, V2Read
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read

@@ -13,9 +13,9 @@ from actors.gateway.rpc_table import Route
 from actors.gateway.services.v2_wait_service import V2_WAIT, encode_v2_wait
 from actors.runtime.actor_interface import Actor
 from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.log_entries.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
+from protocol.v2.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from testing.simulator.checks.v2_replay import V2WaitRecord

@@ -11,7 +11,6 @@ from protocol.log_entries.caller_identity import Identity, encode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, decode_kinds_and_bodies, encode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep
-from protocol.log_entries.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import (
@@ -37,6 +36,7 @@ from protocol.protobuf.rpc_pb2 import (
     TxnResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Revision, Term
+from protocol.v2.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from storage.engine.engine_interface import Engine
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.early_put_replies import can_reply_early, early_put_results

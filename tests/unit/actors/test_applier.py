@@ -16,7 +16,6 @@ from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
-from protocol.log_entries.v2_command import V2Read, encode_v2_read
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
 from protocol.messages.applier_gateway import (
@@ -58,6 +57,7 @@ from protocol.protobuf.rpc_pb2 import (
     StatusResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from protocol.v2.v2_command import V2Read, encode_v2_read
 from storage.engine.duration_metrics import APPLY, COMMIT, RANGE, RANGE_REFUSED
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine

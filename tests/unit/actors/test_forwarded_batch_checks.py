@@ -17,11 +17,11 @@ from protocol.log_entries.caller_identity import (
 from protocol.log_entries.command_batch import COMMAND_FORMAT_VERSION, CommandKind, ReadKind
 from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.log_entries.hash_check import MemberHash, encode_hash_check, encode_member_hash
-from protocol.log_entries.v2_command import V2Action, V2Command, encode_v2_command
 from protocol.messages import peer
 from protocol.msgpack_packer import pack
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, MemberId, Term
+from protocol.v2.v2_command import V2Action, V2Command, encode_v2_command
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

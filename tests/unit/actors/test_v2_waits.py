@@ -7,9 +7,9 @@ import pytest
 
 from actors.applier import v2_wait_matching
 from actors.applier.v2_wait_matching import V2Waits
-from protocol.log_entries.v2_command import V2Action, V2Command
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.protobuf.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from protocol.v2.v2_command import V2Action, V2Command
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_history import concerns
 from storage.v2.v2_json import Event

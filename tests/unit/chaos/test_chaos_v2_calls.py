@@ -9,7 +9,7 @@ import pytest
 from histories import MadeUpHistory
 
 from actors.gateway.http.v2.v2_keys_parameters import parse_v2_request
-from protocol.log_entries.v2_command import V2Command, V2Read
+from protocol.v2.v2_command import V2Command, V2Read
 from testing.chaos.clients.requests import delete, get, put
 from testing.chaos.clients.v2_calls import (
     V2Answer,

@@ -4,8 +4,8 @@ from typing import Any
 
 from actors.gateway.maintenance.v2_expiry import CHECK_INTERVAL_MS, RETRY_MS, V2Expiry
 from protocol.errors import ErrorCode
-from protocol.log_entries.v2_command import V2Action, V2Command, decode_v2_command
 from protocol.types import Millis
+from protocol.v2.v2_command import V2Action, V2Command, decode_v2_command
 
 SECOND_NS = 1_000_000_000
 

@@ -10,9 +10,9 @@ from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, encode_upkeep
-from protocol.log_entries.v2_command import V2Action, V2Command, encode_v2_command
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, LeaseId, Term
+from protocol.v2.v2_command import V2Action, V2Command, encode_v2_command
 from storage.cluster_state.hash_kv import hash_slices
 from storage.engine.progress_reports import PROGRESS_ROWS
 from storage.mvcc.apply_commands import Result

@@ -9,10 +9,10 @@ import pytest
 from actors.applier.v2_wait_matching import V2Waits
 from actors.snapshots.snapshot_exporter import SnapshotExporter
 from protocol.log_entries.command_batch import ReadKind
-from protocol.log_entries.v2_command import V2Read, encode_v2_read
 from protocol.messages.v2_waits import BeginV2Wait
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, Millis
+from protocol.v2.v2_command import V2Read, encode_v2_read
 from storage.cluster_state.hash_check_crc import hash_check_slices, next_hash_check
 from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read

@@ -14,16 +14,6 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.log_entries.lease_upkeep import GrantedLease
-from protocol.log_entries.v2_command import (
-    PATH_PARTS_MAX,
-    V2_FORMAT_VERSION,
-    V2Action,
-    V2Command,
-    V2Read,
-    decode_v2_command,
-    encode_v2_read,
-    is_v2_path,
-)
 from protocol.protobuf.rpc_pb2 import (
     DeleteRangeRequest,
     LeaseGrantRequest,
@@ -33,6 +23,8 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import Incarnation, Index, LeaseId
+from protocol.v2.v2_command import V2_FORMAT_VERSION, V2Action, V2Command, V2Read, decode_v2_command, encode_v2_read
+from protocol.v2.v2_path_rules import PATH_PARTS_MAX, is_v2_path, parent_of
 from storage.engine.engine_interface import Engine
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, begin_read
@@ -43,7 +35,7 @@ from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from storage.v2.v2_json import event_json
-from storage.v2.v2_node_lookup import find_node, parent_of
+from storage.v2.v2_node_lookup import find_node
 from storage.v2.v2_record_format import (
     DIRECTORY,
     EVENT,

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from protocol.errors import ErrorCode
 from protocol.log_entries.caller_identity import Identity
 from protocol.log_entries.command_batch import ReadKind
-from protocol.log_entries.v2_command import V2Action, V2Command, V2Read
+from protocol.v2.v2_command import V2Action, V2Command, V2Read
 from storage.auth.range_permissions import PermittedRanges
 from storage.auth.v2_permissions import V2_GUEST
 from storage.key_range_index import prefix_end

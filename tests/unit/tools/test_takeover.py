@@ -15,9 +15,9 @@ from config.cluster_settings import ClusterConfig
 from config.flags.node_from_flags import plan
 from config.flags.precedence import read_settings
 from protocol.errors import StartRefused
-from protocol.log_entries.v2_command import PATH_PARTS_MAX
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, V2Request
+from protocol.v2.v2_path_rules import PATH_PARTS_MAX
 from storage.cluster_state.alarms_and_refusals import AlarmStore
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine

@@ -6,7 +6,7 @@ Etcd does not have this page.
 from starlette.responses import Response
 
 from actors.gateway.http.v2.v2_page_helpers import PageError, PageRequest, json_page
-from protocol.log_entries.v2_command import RAISED_INDEX_MAX, V2Action, V2Command
+from protocol.v2.v2_command import RAISED_INDEX_MAX, V2Action, V2Command
 
 
 async def serve_index(request: PageRequest) -> Response:

@@ -48,9 +48,9 @@ from actors.gateway.rpc_table import Route
 from actors.gateway.services.v2_wait_service import V2_WAIT, encode_v2_wait
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind
-from protocol.log_entries.v2_command import V2Read, encode_v2_read
 from protocol.types import ClusterId
-from protocol.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_command import V2Read, encode_v2_read
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 
 _TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff")]

@@ -9,8 +9,8 @@ from actors.gateway.http1.http1_messages import Fields
 from actors.gateway.rpc_table import Method, Route
 from protocol.errors import WIRE_ERRORS
 from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.log_entries.v2_command import V2_REMOVALS, V2Command, encode_v2_command, encode_v2_read
-from protocol.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_command import V2_REMOVALS, V2Command, encode_v2_command, encode_v2_read
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_json import error_json, without_nodes
 

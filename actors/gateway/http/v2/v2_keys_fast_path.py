@@ -24,9 +24,9 @@ from actors.gateway.http.v2.v2_keys_parameters import METHODS, V2_KEYS, V2Wait, 
 from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_response
 from actors.gateway.http1.http1_parser_and_keep_alive import Respond
 from actors.gateway.open_calls import Body, join_body
-from protocol.log_entries.v2_command import V2Read
 from protocol.types import ClusterId
-from protocol.v2_errors import V2Error
+from protocol.v2.v2_command import V2Read
+from protocol.v2.v2_errors import V2Error
 from storage.v2.v2_dispatch import read_metric
 
 _PREFIX: Final = V2_KEYS.encode() + b"/"

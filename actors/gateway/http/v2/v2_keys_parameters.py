@@ -4,8 +4,9 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from protocol.log_entries.v2_command import PATH_PARTS_MAX, V2Action, V2Command, V2Read
-from protocol.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_command import V2Action, V2Command, V2Read
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from protocol.v2.v2_path_rules import PATH_PARTS_MAX
 
 V2_KEYS: Final = "/v2/keys"
 METHODS: Final = ("HEAD", "GET", "PUT", "POST", "DELETE")

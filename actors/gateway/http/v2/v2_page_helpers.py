@@ -17,9 +17,9 @@ from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls
 from actors.gateway.rpc_table import Route
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.log_entries.v2_command import V2Command, encode_v2_command
 from protocol.protobuf.auth_pb2 import Permission, Role
 from protocol.types import ClusterId
+from protocol.v2.v2_command import V2Command, encode_v2_command
 
 _PERMIT_ROOT: Final = v2_method("permit root", Route.LINEARIZABLE, ReadKind.PERMIT_ROOT)
 _CHANGE: Final = v2_method("change", Route.COMMAND, CommandKind.V2, quota=True)

@@ -11,8 +11,8 @@ from starlette.responses import Response
 
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http.v2.v2_page_helpers import PageError, PageRequest, ServePage, json_text, not_found
-from protocol.log_entries.v2_command import V2Action
 from protocol.types import NO_MEMBER
+from protocol.v2.v2_command import V2Action
 from storage.v2.v2_dispatch import EXPIRES_METRIC, read_metric, write_metric
 
 _WRITES: Final = {

@@ -12,15 +12,11 @@ import msgpack
 
 from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.msgpack_packer import pack
+from protocol.v2.v2_path_rules import is_v2_path
 
 V2_FORMAT_VERSION: Final = 1
 TIME_NS_MAX: Final = (1 << 63) - 1
 """The year 2262."""
-PATH_PARTS_MAX: Final = 128
-"""Limit for the parts of a path, because creating a node writes a row for each directory above it.
-
-A domain name has at most 127 labels, which SkyDNS stores as the parts of a path.
-"""
 RAISED_INDEX_MAX: Final = 1 << 50
 """Leaves enough indexes for all later changes, also for clients whose numbers have 53 bits."""
 
@@ -109,20 +105,6 @@ def decode_v2_command(data: bytes) -> V2Command:
     if not (is_v2_path(new_path) and 0 <= command.expires_ns <= TIME_NS_MAX and 0 <= command.now_ns <= TIME_NS_MAX):
         raise ClientError(ErrorCode.MALFORMED)
     return command
-
-
-def is_v2_path(path: bytes) -> bool:
-    """Return whether v2 requests can name this path: it has no empty part, `.` or `..`, and not too many parts.
-
-    The part before the first slash is the name of a key space.
-    """
-    slashes = path.count(b"/")
-    if not slashes or slashes > PATH_PARTS_MAX:
-        return False
-    if path.endswith(b"/"):
-        return slashes == 1
-    closed = path + b"/"
-    return b"//" not in closed and b"/./" not in closed and b"/../" not in closed
 
 
 def encode_v2_read(read: V2Read) -> bytes:

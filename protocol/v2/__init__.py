@@ -1,0 +1,1 @@
+"""What gateway and store share of the v2 API: commands, paths and errors."""
