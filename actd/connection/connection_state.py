@@ -20,6 +20,7 @@ from actd.connection.endpoint_failover import (
     DRAIN_TIMEOUT_S,
     HELLO_TIMEOUT_S,
     IDLE_SILENCE_S,
+    RECONNECT_PAUSE_S,
     STREAM_SILENCE_S,
     Endpoints,
 )
@@ -314,7 +315,7 @@ class Session:
                 self._send_hello(now)
         elif refused.code == "stopping":
             if self.state is ConnectionState.HELLO_SENT:
-                self._switch_endpoint(now, RETRY_DELAY_S)
+                self._switch_endpoint(now, RECONNECT_PAUSE_S)
             else:
                 self._drain(now)
         elif refused.code == "too_many_clients":
@@ -329,7 +330,7 @@ class Session:
             self.calls.fail_all(lambda unknown: kind(text, retryable=retryable, outcome_unknown=unknown))
             if not retryable:
                 self.streams.fail_all(lambda: kind(text))
-        self._switch_endpoint(now, RETRY_DELAY_S)
+        self._switch_endpoint(now, RECONNECT_PAUSE_S)
 
     def _on_replies(self, message: ReplyBatch, frame_bytes: int, now: float) -> None:
         calls = self.calls

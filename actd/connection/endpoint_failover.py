@@ -31,6 +31,8 @@ STREAM_SILENCE_S: Final = 2.0
 """The same as `CALL_SILENCE_S` if only streams are open: they may be idle, but a dead server must be detected."""
 IDLE_SILENCE_S: Final = 60.0
 """Time without calls after which a hello precedes the next call: the server may have dropped the connection's state."""
+RECONNECT_PAUSE_S: Final = 0.05
+"""Pause before the client connects to the next endpoint after a refusal."""
 DRAIN_TIMEOUT_S: Final = 1.0
 """Time for answers to open calls from an endpoint that accepts no more calls."""
 
