@@ -1,7 +1,7 @@
 """Service discovery: nginx distributes requests to all instances of a service that are running now.
 
     python examples/service_discovery.py balance web --listen 127.0.0.1:8080
-    python examples/service_discovery.py register web 127.0.0.1:8001 -- python -m http.server 8001
+    python examples/service_discovery.py register web 127.0.0.1:8001 -- python -m http.server 8001 --bind 127.0.0.1
 
 `register` runs a program, and registers its address while it accepts connections. The key has a lease, so it disappears
 if this machine fails. `balance` runs nginx with the registered addresses, and reloads it after each change.

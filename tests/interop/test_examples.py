@@ -244,3 +244,11 @@ def test_queries_continue_while_password_is_rotated(
         assert start("database_connections.py", "rotate", "orders", administrator).wait(START_S) == 0
         assert user in map(str.strip, queries.stdout)
     assert not accepts(first.text)
+
+
+def test_advised_file_servers_listen_only_on_loopback() -> None:
+    """`http.server` serves the current directory, which is a checkout with private keys."""
+    files = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*.*")]
+    advised = [line for file in files for line in file.read_text().splitlines() if "-m http.server" in line]
+    assert advised
+    assert [line for line in advised if "--bind 127.0.0.1" not in line] == []
