@@ -1,5 +1,9 @@
 """Database connections: a PostgreSQL password changes while programs use their connections.
 
+You need a running PostgreSQL server, and a user that can create roles: here `postgres`, with its password in
+`PGPASSWORD`. The first command creates the role and the database; run it once.
+
+    psql -h 127.0.0.1 -U postgres -c "CREATE ROLE orders" -c "CREATE DATABASE shop OWNER orders"
     python examples/database_connections.py rotate orders "host=127.0.0.1 dbname=shop user=postgres"
     python examples/database_connections.py query orders "SELECT current_user"
 
@@ -93,7 +97,11 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with Client() as client, contextlib.suppress(KeyboardInterrupt):
         if arguments.action == "rotate":
-            print("new password for", rotate(client, arguments.name, arguments.administrator))
+            try:
+                print("new password for", rotate(client, arguments.name, arguments.administrator))
+            except psycopg.Error as error:
+                reason = str(error).partition("\n")[0]
+                sys.exit(f"PostgreSQL: {reason} (--help shows how to prepare the server)")
             return
         with connections(client, arguments.name) as pool:
             while True:

@@ -252,3 +252,16 @@ def test_advised_file_servers_listen_only_on_loopback() -> None:
     advised = [line for file in files for line in file.read_text().splitlines() if "-m http.server" in line]
     assert advised
     assert [line for line in advised if "--bind 127.0.0.1" not in line] == []
+
+
+@pytest.mark.parametrize("store", ["one node"], indirect=True)
+def test_rotation_without_role_database_or_server_prints_one_line(store: Store, administrator: str) -> None:
+    """The line has the reason, and refers to the preparation."""
+    command = [sys.executable, str(ROOT / "examples" / "database_connections.py"), "rotate", "absent"]
+    environment = os.environ | {"ACTD_ENDPOINTS": ",".join(store.endpoints)}
+    for change, reason in (("", 'role "absent"'), ("dbname=shop", 'database "shop"'), ("port=1", "refused")):
+        done = subprocess.run([*command, f"{administrator} {change}"], env=environment, capture_output=True, text=True)
+        (line,) = done.stderr.splitlines()
+        assert done.returncode == 1
+        assert reason in line
+        assert "--help" in line
