@@ -1,5 +1,6 @@
 """The commands in `docs/workshop/` print what the pages show."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -104,3 +105,14 @@ def test_quick_chapters_show_what_their_commands_print() -> None:
 def test_whole_workshop_shows_what_its_commands_print() -> None:
     """A reader goes through all chapters without a break. `test_container_chapter.py` has the one with podman."""
     follow([page for page in PAGES if page.name != "05-in-a-container.md"])
+
+
+def text_of(chapter: str) -> str:
+    """Return the page whose name begins with this number."""
+    return next(page for page in PAGES if page.name.startswith(chapter)).read_text()
+
+
+def test_decimal_lease_id_equals_the_granted_one() -> None:
+    """The comparison with the real output treats the two as independent ids."""
+    (granted,) = re.findall(r"lease (\w+) granted", text_of("07"))
+    assert f'"Lease" : {int(granted, 16)}\n' in text_of("07")
