@@ -10,6 +10,8 @@ from clusters import ROOT
 from run_pages import namespaces
 from workshop_pages import File, ReadersValues, Step, steps_of
 
+from config.read_cluster_file import load_config
+
 PAGES = sorted((ROOT / "docs" / "workshop").glob("[01]*.md"))
 QUICK = {"introduction", "how-it-works", "connecting", "data", "http-api"}
 """Pages that need only the cluster of the first page. A normal test run includes them."""
@@ -124,3 +126,10 @@ def test_list_of_packages_fits_with_and_without_compiled_modules(compiled: str) 
     (step,) = [step for step in steps_of(text_of("04")) if isinstance(step, Step) and step.command == "ls dist"]
     output = f"actd-0.1.0-py3-none-any.whl\n{compiled}actd_server-0.1.0-py3-none-any.whl\n"
     assert ReadersValues().matched(step.output, output) is not None
+
+
+def test_repaired_members_listen_on_the_endpoints_of_the_dashboard() -> None:
+    """A node with other `--listen-...` flags has no ZeroMQ port by default."""
+    commands = {step.terminal: step.command for step in steps_of(text_of("16")) if isinstance(step, Step)}
+    for node in load_config(ROOT / "cluster.toml").nodes:
+        assert f"--listen-zmq-urls http://{node.zmq}" in commands[node.name]
