@@ -5,6 +5,7 @@ not depend on it. If authentication is enabled, log in as a user of the store.
 """
 
 import asyncio
+import contextlib
 import socket
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Annotated, Final
 
 import typer
 import uvicorn
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from actd import CurveKeys
 from dashboard.application import build_app
@@ -22,6 +24,27 @@ EXIT_REFUSED: Final = 2
 STOP_TIMEOUT_S: Final = 1
 
 app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+
+
+class QuietServer(uvicorn.Server):
+    """A server that ends its open requests when it stops, and prints nothing about them."""
+
+    def __init__(self, application: ASGIApp) -> None:
+        async def respond(scope: Scope, receive: Receive, send: Send) -> None:
+            with contextlib.suppress(asyncio.CancelledError):  # uvicorn would print its traceback
+                await application(scope, receive, send)
+
+        super().__init__(
+            uvicorn.Config(respond, log_level="warning", access_log=False, timeout_graceful_shutdown=STOP_TIMEOUT_S)
+        )
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Stop without waiting: streams never end, and calls to a stopped cluster end only at their timeout."""
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+        for task in self.server_state.tasks:
+            task.cancel()
+        await super().shutdown(sockets)
 
 
 def refuse(reason: str) -> typer.Exit:
@@ -59,13 +82,11 @@ def dashboard(
         settings = DashboardSettings(tuple(endpoints.split(",")), frozenset(names), curve, ca_file, controls_fd)
     except (ListenRefused, ValueError) as error:
         raise refuse(str(error)) from error
-    config = uvicorn.Config(
-        build_app(settings), log_level="warning", access_log=False, timeout_graceful_shutdown=STOP_TIMEOUT_S
-    )
+    server = QuietServer(build_app(settings))
     if listen_fd < 0:
         typer.echo(url_of(listener))
         sys.stdout.flush()
-    asyncio.run(uvicorn.Server(config).serve([listener]))
+    asyncio.run(server.serve([listener]))
 
 
 if __name__ == "__main__":

@@ -73,3 +73,19 @@ def test_cluster_serves_while_its_dashboard_hangs_and_dies(
                 cluster.await_serving(name)
             assert len(set(cluster.hashes(revision).values())) == 1
     assert launcher.poll() is None
+
+
+@pytest.mark.long
+def test_dashboard_with_open_pages_ends_without_output(
+    make_cluster: Callable[..., Cluster], tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """As after Ctrl-C of the demo, a stream is open and a request waits for the stopped cluster."""
+    cluster = make_cluster(nodes=1)
+    cluster.start()
+    with running_browser(tmp_path) as browser, running_dashboard([cluster.zmq("n1")]) as dashboard:
+        page = browser.open(f"{dashboard.url}/raft")
+        page.wait_for("document.querySelector('.ring .leader')")
+        cluster.stop()
+        page.evaluate("void fetch('/api/keys/count', {headers: {'Dashboard-Session': ''}})")
+        page.evaluate("fetch('/static/icon.svg', {cache: 'no-store'}).then((one) => one.status)")
+    assert capfd.readouterr().err == ""
