@@ -96,6 +96,7 @@ def test_member_started_outside_of_the_demo_follows_in_the_page(page: Page, tmp_
     leader = page.evaluate(LEADER)
     page.click(f"button[aria-label='Kill {leader}']")
     page.wait_for(f"document.querySelector(\"button[aria-label='Start {leader}']\")")
+    assert page.text(f"tr:has([data-member={leader}]) .role") == "down"
     command = [sys.executable, "-m", "tools.launch", "cluster.toml", "--node", leader]
     with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}) as launcher:
         try:

@@ -2,6 +2,9 @@
 
 const SPANS_MAX = 5000;
 
+/** The label of each status. "stopped" includes crashes, so its label differs from the button for a clean shutdown. */
+export const STATUS_TEXT = { leader: "leader", follower: "follower", candidate: "candidate", stopped: "down", paused: "paused", silent: "no contact" };
+
 /** Return what a member is now: leader, follower, candidate, stopped, paused or silent. */
 export function statusOf(member) {
   if (member.process === "stopped" || member.process === "paused") return member.process;

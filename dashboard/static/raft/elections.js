@@ -27,7 +27,7 @@ export function sentenceOf(cluster, record) {
   }
 }
 
-/** Return the elections, the newest first, each with `loss`: why there was no leader before, if that is known. */
+/** Return the elections, the newest first, each with the `previous` won one and the `loss` of its leader, if these are known. */
 export function historyOf(cluster) {
   const found = [...cluster.elections.values()].sort((a, b) => b.term - a.term);
   return found.map((election, index) => {
@@ -35,8 +35,10 @@ export function historyOf(cluster) {
     const previous = found.slice(index + 1).find((one) => one.winner);
     const from = Math.max(until - REASON_MS, previous?.electedAt ?? -Infinity);
     const losses = cluster.losses.filter((loss) => loss.at <= until && loss.at > from);
-    const loss = losses.find((one) => one.kind !== "silent") ?? losses.find((one) => one.by === election.winner) ?? losses[0];
-    return { ...election, loss, gapMs: loss && election.winner ? until - loss.since : null };
+    // After a long outage, the leader of the term before has stepped down earlier than `REASON_MS`.
+    const stepDown = previous?.term === election.term - 1 ? cluster.losses.find((one) => one.kind === "stepped_down" && one.leader === previous.winner && one.at > previous.electedAt && one.at <= until) : undefined;
+    const loss = losses.find((one) => one.kind !== "silent") ?? losses.find((one) => one.by === election.winner) ?? losses[0] ?? stepDown;
+    return { ...election, previous, loss, gapMs: loss && election.winner ? until - loss.since : null };
   });
 }
 
@@ -62,8 +64,10 @@ function electionItem(cluster, election, ago, isNewest) {
   );
 }
 
-function reasonOf(cluster, { loss, winner }) {
-  if (!loss) return winner ? "There was no leader before." : "";
+/** Return why an election of `historyOf` was necessary, as far as that is known. */
+export function reasonOf(cluster, { loss, winner, term, previous }) {
+  if (!loss && previous) return `${cluster.nameOf(previous.winner)} was the leader in term ${previous.term}.`;
+  if (!loss) return winner && term === 1 ? "There was no leader before." : "";
   const leader = cluster.nameOf(loss.leader);
   if (loss.kind === "transfer") return `${leader} handed over leadership.`;
   if (loss.kind === "stepped_down") return `${leader} stepped down: ${loss.reason}.`;

@@ -1,13 +1,12 @@
 /** The members in a ring, with their election timers and the end of their logs, and the messages between them. */
 
 import { replace, svg } from "../parts/element.js";
-import { statusOf } from "./cluster_state.js";
+import { STATUS_TEXT, statusOf } from "./cluster_state.js";
 
 const RADIUS = 48;
 const RING = { x: 235, y: 148 };
 const CELLS = 10;
 const FRAME_MS = 40;
-const STATUS_TEXT = { leader: "leader", follower: "follower", candidate: "candidate", stopped: "stopped", paused: "paused", silent: "no contact" };
 const calm = matchMedia("(prefers-reduced-motion: reduce)");
 
 export class Stage {

@@ -4,7 +4,7 @@ import { element, replace, setText } from "../parts/element.js";
 import { count } from "../parts/format.js";
 import { reporting } from "../parts/notice.js";
 import { get, post, repeat } from "../parts/server.js";
-import { statusOf } from "./cluster_state.js";
+import { STATUS_TEXT, statusOf } from "./cluster_state.js";
 
 const INTERVAL_MS = 1000;
 const LOSSES = { kill: "was killed", stop: "was stopped", pause: "was paused" };
@@ -80,7 +80,7 @@ export class MembersTable {
     }
     for (const member of cluster.list) {
       const row = this.rows.get(member.id);
-      setText(row.role, statusOf(member) === "silent" ? "no contact" : statusOf(member));
+      setText(row.role, STATUS_TEXT[statusOf(member)]);
       row.role.className = `role ${statusOf(member)}`;
       for (const [field, cell] of row.numbers) setText(cell, member[field] === undefined ? "" : count(member[field]));
     }

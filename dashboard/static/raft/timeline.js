@@ -1,7 +1,7 @@
 /** A row for each member that shows when it led, followed, asked for votes, or was down. */
 
 import { element, replace } from "../parts/element.js";
-import { statusOf } from "./cluster_state.js";
+import { STATUS_TEXT, statusOf } from "./cluster_state.js";
 
 const LIVE_WINDOW_MS = 60_000;
 
@@ -34,7 +34,7 @@ export class Timeline {
     const lanes = cluster.list.map((member) => {
       const spans = member.spans.map((span, at) => ({ ...span, to: member.spans[at + 1]?.from ?? to }));
       const seen = spans.filter((span) => span.to > from && span.from < to);
-      const bars = seen.map((span) => place(element("i", { class: span.status, title: `${member.name}: ${span.status}` }), percent(span.from), percent(span.to)));
+      const bars = seen.map((span) => place(element("i", { class: span.status, title: `${member.name}: ${STATUS_TEXT[span.status]}` }), percent(span.from), percent(span.to)));
       return element("div", { class: "lane" }, element("span", { class: `name ${statusOf(member)}` }, member.name), element("div", { class: "bars" }, bars));
     });
     const ticks = marks.filter((at) => at >= from && at <= to).map((at) => place(element("i", { class: "mark" }), percent(at), percent(at)));

@@ -86,3 +86,28 @@ def test_page_says_why_each_leader_was_lost() -> None:
     command = [str(NODE), "--input-type=module", "--eval", script]
     printed = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     assert json.loads(printed) == [["3", "transfer", None, 5], ["2", "silent", "2", 1530], ["1", None, None, None]]
+
+
+@pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
+def test_election_after_long_outage_names_the_previous_leader() -> None:
+    """Only the first term has no leader before it."""
+    records = [
+        state(0, "1", "leader", 1),
+        event(1, "1", "leader_elected", term=1, votes="1 2"),
+        event(5000, "1", "leader_stepped_down", term=1, reason="no quorum"),
+        event(90_000, "2", "leader_elected", term=2, votes="1 2"),
+        event(200_000, "3", "leader_elected", term=3, votes="2 3"),
+    ]
+    script = f"""
+        import {{ Cluster }} from "{ROOT}/dashboard/static/raft/cluster_state.js";
+        import {{ historyOf, reasonOf }} from "{ROOT}/dashboard/static/raft/elections.js";
+        const cluster = new Cluster();
+        for (const record of {json.dumps(records)}) cluster.apply(record);
+        for (const one of historyOf(cluster)) console.log(reasonOf(cluster, one));
+    """
+    command = [str(NODE), "--input-type=module", "--eval", script]
+    assert subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines() == [
+        "n2 was the leader in term 2.",
+        "n1 stepped down: no quorum.",
+        "There was no leader before.",
+    ]
