@@ -2,6 +2,7 @@
 
 import { element, replace } from "./parts/element.js";
 import { duration } from "./parts/format.js";
+import { answering } from "./parts/header.js";
 import { failure, reporting } from "./parts/notice.js";
 import { Cluster, statusOf } from "./raft/cluster_state.js";
 import { Director } from "./raft/animation_timing.js";
@@ -71,6 +72,14 @@ function showControls({ members, cuts }) {
   dispatchEvent(new Event("memberschange"));
 }
 
+/** A member without a ZeroMQ endpoint sends no reports. The header knows whether it runs. */
+function markAnswering() {
+  for (const member of cluster.members.values()) {
+    const answers = answering.has(member.name);
+    if (!member.role && answers !== member.answers) cluster.change(member.id, { answers }, performance.now());
+  }
+}
+
 // --- drawing ---------------------------------------------------------------------------------------
 
 let timer = 0;
@@ -95,6 +104,7 @@ function draw() {
   if (document.hidden || performance.now() - drawnAt < DRAW_MS) return;
   drawnAt = performance.now();
   busy.hidden = !live?.isBusy;
+  if (!replay) markAnswering();
   stage.draw(cluster, now());
   table.draw(cluster, !replay);
   const seconds = replay ? 0 : Math.floor(performance.now() / 1000);

@@ -494,3 +494,22 @@ def test_each_view_works_with_a_million_keys(make_cluster: Callable[..., Cluster
             page.wait_for_text(text)
         assert page.errors() == []
         assert dashboard.resident_bytes < 80_000_000
+
+
+def test_member_without_zmq_endpoint_is_shown_as_running(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """It sends no reports. It has no contact only when its client port does not answer either."""
+    cluster = make_cluster(raft=STABLE_LEADER)
+    cluster.start_separately()
+    silent = next(name for name in cluster.names if name != cluster.await_leader())
+    endpoints = [cluster.zmq(name) for name in cluster.names if name != silent]
+    cluster.kill_node(silent)
+    address = cluster.zmq(silent).removeprefix("tcp://")
+    cluster.file.write_text(cluster.file.read_text().replace(f'zmq = "{address}"', 'zmq = ""'))
+    cluster.launch(silent)
+    with running_dashboard(endpoints) as dashboard, running_browser(tmp_path) as browser:
+        page = browser.open(f"{dashboard.url}/raft")
+        role = f"tr:has([data-member={silent}]) .role"
+        page.wait_for_text("running, no reports", role)
+        photograph(page, "no-reports", tmp_path)
+        cluster.kill_node(silent)
+        page.wait_for_text("no contact", role)

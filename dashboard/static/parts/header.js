@@ -9,6 +9,8 @@ const place = document.getElementById("cluster");
 const state = element("span", { class: "members" });
 const user = element("span");
 const theme = element("button", { class: "quiet", onclick: switchTheme });
+/** The names of the members whose client port has answered in the last update. */
+export let answering = new Set();
 
 function showTheme() {
   const chosen = localStorage.getItem("theme") || "";
@@ -32,10 +34,12 @@ function member(one) {
 async function update() {
   try {
     const cluster = await get("cluster/");
+    answering = new Set(cluster.members.filter((one) => one.name && !one.is_down).map((one) => one.name));
     const revision = element("span", { class: "revision", title: "Revision of the store" }, "rev ", count(cluster.revision));
     replace(state, cluster.members.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })).map(member), revision);
     replace(user, cluster.user && element("button", { class: "quiet", onclick: logOut }, `Log out ${cluster.user}`));
   } catch (error) {
+    answering = new Set();
     replace(state, element("span", { class: "bad" }, error.status === 401 ? "" : error.message));
   }
 }

@@ -3,12 +3,13 @@
 const SPANS_MAX = 5000;
 
 /** The label of each status. "stopped" includes crashes, so its label differs from the button for a clean shutdown. */
-export const STATUS_TEXT = { leader: "leader", follower: "follower", candidate: "candidate", stopped: "down", paused: "paused", silent: "no contact" };
+export const STATUS_TEXT = { leader: "leader", follower: "follower", candidate: "candidate", stopped: "down", paused: "paused", silent: "no contact", running: "running" };
 
-/** Return what a member is now: leader, follower, candidate, stopped, paused or silent. */
+/** Return what a member is now: leader, follower, candidate, stopped, paused, silent, or running if it runs but has sent no report. */
 export function statusOf(member) {
   if (member.process === "stopped" || member.process === "paused") return member.process;
   if (member.is_running === false) return "stopped";
+  if (!member.role && (member.answers || member.process === "external")) return "running";
   if (!member.role || member.isSilent) return "silent";
   return member.role === "pre_candidate" ? "candidate" : member.role;
 }

@@ -21,6 +21,7 @@ const ACTIONS = {
   stopped: [["Start", "start", "Start it again with its data"]],
 };
 const HELP = "Kill is a crash. Stop is a clean shutdown: a leader hands over first. Pause freezes a member. Click a line between two members to cut their link.";
+const NO_REPORTS = "running, no reports over ZeroMQ";
 const COLUMNS = [["Member"], ["Role"], ["Term", "term"], ["Last", "last"], ["On disk", "durable"], ["Committed", "committed"], ["Applied", "applied"]];
 
 /** The controls that the demo's launcher offers. */
@@ -80,7 +81,7 @@ export class MembersTable {
     }
     for (const member of cluster.list) {
       const row = this.rows.get(member.id);
-      setText(row.role, STATUS_TEXT[statusOf(member)]);
+      setText(row.role, statusOf(member) === "running" ? NO_REPORTS : STATUS_TEXT[statusOf(member)]);
       row.role.className = `role ${statusOf(member)}`;
       for (const [field, cell] of row.numbers) setText(cell, member[field] === undefined ? "" : count(member[field]));
     }
