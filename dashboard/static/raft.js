@@ -18,6 +18,10 @@ const TICK_MS = 60;
 const DRAW_MS = 120;
 /** Without a GPU, each frame takes CPU time from nodes on the same machine. So nothing moves while they are busy. */
 const BUSY_TICK_MS = 3000;
+const CONNECT_TIMEOUT_MS = 5000;
+const CONNECTING = "Connecting to the members…";
+const NONE_RUNS = "No member runs. Start or continue the members in the table below.";
+const NONE_REPORTS = "No member answers at the dashboard's ZeroMQ endpoints. Start the members with --listen-zmq-urls.";
 const LEGEND = [["leader", "leader"], ["follower", "follower, with its election timer"], ["candidate", "candidate, asks for votes"], ["committed", "committed entry"], ["durable", "on disk"], ["new", "in memory"]];
 
 let cluster = new Cluster();
@@ -27,7 +31,7 @@ let replay = null;
 let whole = null;
 let live = null;
 
-const sentence = element("p", { class: "sentence", "aria-live": "polite" }, "Connecting to the members…");
+const sentence = element("p", { class: "sentence", "aria-live": "polite" }, CONNECTING);
 const elections = element("ol", { class: "elections" });
 const timeline = new Timeline();
 const busy = element("span", { class: "tag", hidden: true }, `many writes: one picture every ${BUSY_TICK_MS / 1000} s`);
@@ -65,6 +69,11 @@ function addFault({ node, what }) {
 function showControls({ members, cuts }) {
   if (replay) return;
   stage.showLinks(cuts, members !== null);
+  const processes = Object.values(members ?? {});
+  if (members && !cluster.members.size && !processes.includes("running")) {
+    cluster.addPlaceholders(Object.keys(members));
+    if (!processes.includes("external")) replace(sentence, NONE_RUNS);
+  }
   const changed = cluster.list.filter((member) => members?.[member.name] !== member.process);
   for (const member of changed) cluster.change(member.id, { process: members?.[member.name] }, performance.now());
   if (!changed.length) return;
@@ -124,10 +133,13 @@ function showLive() {
   start(new Cluster());
   player.hidden = true;
   replace(source, element("span", { class: "tag good" }, "live"));
-  replace(sentence, "Connecting to the members…");
+  replace(sentence, CONNECTING);
+  setTimeout(() => sentence.textContent === CONNECTING && replace(sentence, NONE_REPORTS), CONNECT_TIMEOUT_MS);
+  let hasState = false;
   live = new LiveSource(
     (record) => {
-      if (!cluster.members.size && record.type === "state") replace(sentence, "");
+      if (record.type === "state" && !hasState) replace(sentence, "");
+      hasState ||= record.type === "state";
       director.push(record);
     },
     (id, isSilent) => {

@@ -107,6 +107,25 @@ def test_member_started_outside_of_the_demo_follows_in_the_page(page: Page, tmp_
             launcher.terminate()
 
 
+def test_killed_members_can_be_started_after_a_reload(page: Page, tmp_path: Path) -> None:
+    """No member reports, so only the launcher knows their names."""
+    names = ("n1", "n2", "n3")
+    for name in names:
+        page.click(f"button[aria-label='Kill {name}']")
+        page.wait_for(f"document.querySelector(\"button[aria-label='Start {name}']\")")
+    page.show("/raft?again")
+    page.wait_for_text("No member runs.", ".sentence")
+    page.wait_for("document.querySelectorAll('.ring .stopped').length === 3")
+    page.screenshot(Path(os.environ.get("ACTD_SCREENSHOTS", tmp_path), "all-killed.png"))
+    for name in names:
+        page.evaluate(f"document.querySelector(\"button[aria-label='Start {name}']\").click()")
+    page.wait_for_text("leader", ".members-table")
+    page.wait_for(LEADER)
+    assert page.evaluate("document.querySelectorAll('.ring .node').length") == len(names)
+    assert "No member" not in page.text(".sentence")
+    assert [error for error in page.errors() if "503" not in error] == []
+
+
 def choose_recording(page: Page, directory: Path, seed: int) -> Path:
     """Record a run of the simulator, open it in the page, and return its file."""
     file = directory / f"{seed}.trace"

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from clusters import STABLE_LEADER, START_S, Cluster, put_until_acknowledged, running, wait_until
+from clusters import STABLE_LEADER, START_S, Cluster, free_ports, put_until_acknowledged, running, wait_until
 from dashboard_process import OBSERVE_RAFT_VIEW, Dashboard, running_dashboard
 from loads import Load
 
@@ -513,3 +513,10 @@ def test_member_without_zmq_endpoint_is_shown_as_running(make_cluster: Callable[
         photograph(page, "no-reports", tmp_path)
         cluster.kill_node(silent)
         page.wait_for_text("no contact", role)
+
+
+def test_raft_view_says_that_no_endpoint_answers(tmp_path: Path) -> None:
+    """Members that were started without a ZeroMQ port look like this."""
+    (port,) = free_ports(1)
+    with running_dashboard([f"tcp://127.0.0.1:{port}"]) as dashboard, running_browser(tmp_path) as browser:
+        browser.open(f"{dashboard.url}/raft").wait_for_text("--listen-zmq-urls", ".sentence")

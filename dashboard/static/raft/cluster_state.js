@@ -61,9 +61,19 @@ export class Cluster {
     if (member.spans.length > SPANS_MAX) member.spans.shift();
   }
 
+  /** Add members that only the demo's launcher names. The first report with their ids replaces them. */
+  addPlaceholders(names) {
+    for (const name of names) this.member(name).isPlaceholder = true;
+  }
+
   #applyState({ type, at, member: id, members, ...fields }) {
     if (members) {
       for (const one of members) Object.assign(this.member(one.id), { name: one.name || one.id, votes: one.votes });
+      for (const placeholder of [...this.members.values()].filter((one) => one.isPlaceholder)) {
+        this.members.delete(placeholder.id);
+        const named = members.find((one) => one.name === placeholder.name);
+        if (named) Object.assign(this.member(named.id), { process: placeholder.process, spans: placeholder.spans });
+      }
       const known = new Set(members.map((one) => one.id));
       if (fields.role === "leader") for (const other of [...this.members.keys()]) if (!known.has(other)) this.members.delete(other);
     }

@@ -68,7 +68,7 @@ export class MembersTable {
   /** Only a live cluster gets controls: the members of a recording have the same names. */
   draw(cluster, isLive) {
     const processes = isLive ? this.controls.state.members : null;
-    const layout = cluster.list.map((member) => `${member.name} ${processes?.[member.name]} ${statusOf(member) === "leader"}`).join();
+    const layout = cluster.list.map((member) => `${member.id} ${member.name} ${processes?.[member.name]} ${statusOf(member) === "leader"}`).join();
     if (layout !== this.layout) {
       this.layout = layout;
       this.help.hidden = !processes;
