@@ -102,6 +102,18 @@ def test_history_of_a_key_leads_back_to_an_earlier_value(page: Page, cluster: Cl
         assert json.loads(client.get("/shop/config/checkout").text)["features"]["rollout_percent"] == 50
 
 
+def test_heading_describes_the_selected_version(page: Page, cluster: Cluster) -> None:
+    """Each number has its name."""
+    with cluster.client() as client:
+        first = client.put("/versions", "old").revision
+        client.put("/versions", "longer")
+    page.show("/keys?key=/versions")
+    page.click(".versions button", "created")
+    page.wait_for_text("old", ".value")
+    expected = f"version 1 · written at revision {first:,} · key created at revision {first:,} · value size 3 B"
+    assert page.text(".facts").startswith(expected)
+
+
 def test_keys_can_be_used_by_keyboard(page: Page) -> None:
     """The arrow keys move and open, Enter selects, and a slash leads to the search."""
     page.wait_for("document.querySelectorAll('.tree li').length > 3")

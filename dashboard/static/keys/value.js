@@ -20,9 +20,10 @@ export async function showValue(place, { key, revision, onWritten }) {
   const versions = element("ol", { class: "versions" });
   const content = element("div", { class: "content" });
   const actions = element("div", { class: "toolbar" });
+  const summary = element("p", { class: "facts soft" });
   const format = localStorage.getItem("format");
-  const state = { current, shown: current, previous: null, mode: "value", format, place, revision, onWritten, content, actions, versions };
-  replace(place, heading(key), facts(current, revision), actions, element("div", { class: "split" }, content, element("section", { class: "history" }, element("h2", "History"), versions)));
+  const state = { current, shown: current, previous: null, mode: "value", format, place, revision, onWritten, summary, content, actions, versions };
+  replace(place, heading(key), summary, actions, element("div", { class: "split" }, content, element("section", { class: "history" }, element("h2", "History"), versions)));
   draw(state);
   await addVersions(state, revision);
   return current.mod_revision;
@@ -36,17 +37,20 @@ const heading = (key) =>
     element("button", { class: "quiet", title: "Copy the key", onclick: () => navigator.clipboard.writeText(key).then(() => notice("Copied")) }, "Copy"),
   );
 
-function facts(current, revision) {
-  const expiry = current.ttl_s === undefined ? `lease ${current.lease}` : `expires in ${duration(Math.max(0, current.ttl_s))}`;
+/** Return the parts of the line that describes the selected version. */
+function facts({ shown, current, revision }) {
+  const isOld = shown.mod_revision !== current.mod_revision;
+  const ttl = isOld ? undefined : current.ttl_s;
+  const expiry = ttl === undefined ? `lease ${shown.lease}` : `expires in ${duration(Math.max(0, ttl))}`;
   const list = [
-    `revision ${count(current.mod_revision)}`,
-    `version ${count(current.version)}`,
-    `created at ${count(current.create_revision)}`,
-    bytes(current.size),
+    `version ${count(shown.version)}`,
+    `written at revision ${count(shown.mod_revision)}`,
+    `key created at revision ${count(shown.create_revision)}`,
+    `value size ${bytes(shown.size)}`,
   ];
-  const lease = current.lease && element("a", { href: `/clients?lease=${current.lease}`, class: "tag warn" }, expiry);
-  const old = revision && element("span", { class: "tag" }, `as of revision ${count(revision)}`);
-  return element("p", { class: "facts soft" }, list.join(" · "), " ", lease, " ", old);
+  const lease = shown.lease && element("a", { href: `/clients?lease=${shown.lease}`, class: "tag warn" }, expiry);
+  const note = isOld ? "earlier version" : revision && `as of revision ${count(revision)}`;
+  return [list.join(" · "), " ", lease, " ", note && element("span", { class: "tag" }, note)];
 }
 
 function draw(state) {
@@ -64,6 +68,7 @@ function draw(state) {
     state.mode = mode === "value" ? "difference" : "value";
     draw(state);
   };
+  replace(state.summary, facts(state));
   replace(
     actions,
     element("div", { class: "choices", role: "group", "aria-label": "Format" }, names.map((name) => element("button", { "aria-pressed": String(name === format), onclick: choose(name) }, name))),
