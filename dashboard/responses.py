@@ -8,7 +8,8 @@ from typing import Any, Final
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
-from actd import ActdError
+from actd import ActdError, Unavailable
+from dashboard.health.health_history import HealthHistory
 from dashboard.logins import LoginRequired
 from protocol.errors import ErrorCode
 
@@ -56,9 +57,13 @@ def describe(error: Exception) -> tuple[int, str]:
     return (503 if error.retryable else 400), text
 
 
-async def on_error(_request: Request, error: Exception) -> Response:
+async def on_error(request: Request, error: Exception) -> Response:
     """Return the response for an error of a handler."""
     status, text = describe(error)
+    if isinstance(error, Unavailable) and not error.outcome_unknown:
+        health: HealthHistory = request.app.state.health
+        if finding := await health.missing_majority():
+            text = f"{finding.title}: {finding.text}"
     return JSONResponse({"error": text}, status)
 
 

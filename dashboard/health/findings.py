@@ -58,12 +58,19 @@ def _alarms(members: Members) -> list[Finding]:
     return found
 
 
+def no_majority(down: list[str], members: int) -> Finding | None:
+    """Return the finding if those of `members` that are not `down` are no majority."""
+    if not down or members - len(down) > members // 2:
+        return None
+    text = f"{_names(down)} did not answer. Without a majority no request is served. Start one of them."
+    return Finding("bad", "No majority", text)
+
+
 def _availability(members: Members) -> list[Finding]:
     down = [name for name, member in members.items() if member is None]
     found = []
-    if len(members) - len(down) <= len(members) // 2:
-        text = f"{_names(down)} did not answer. Without a majority no request is served. Start one of them."
-        found.append(Finding("bad", "No majority", text))
+    if finding := no_majority(down, len(members)):
+        found.append(finding)
     elif down:
         more = (len(members) - 1) // 2 - len(down)
         effect = f"{more} more may fail." if more else "If one more fails, no request is served."

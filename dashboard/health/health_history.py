@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from actd import ActdError, AsyncClient, Member
+from dashboard.health.findings import Finding, no_majority
 from dashboard.health.metrics_scraping import Metrics, Unreachable, answers, read_metrics
 from dashboard.health.rates_and_latencies import WANTED, make_point
 
@@ -36,6 +37,10 @@ class HealthHistory:
         urls = self._urls
         found = await asyncio.gather(*(answers(url, self._tls) for url in urls.values()))
         return {name for name, has_answered in zip(urls, found, strict=True) if not has_answered}
+
+    async def missing_majority(self) -> Finding | None:
+        """Return the finding "No majority" if too few members answer now."""
+        return no_majority(sorted(await self.silent_members()), len(self._urls))
 
     async def run(self, client: AsyncClient) -> None:
         """Collect points until the task is cancelled.

@@ -60,7 +60,11 @@ const showDetail = reporting(async () => {
     await tree.refresh(key);
     await showDetail();
   });
-  let seen = await showValue(place, { key, revision: shown.revision, onWritten });
+  replace(place, element("p", { class: "faint" }, "Loading…"));
+  let seen = await showValue(place, { key, revision: shown.revision, onWritten }).catch((error) => {
+    replace(place, element("p", { class: "bad" }, error.message));
+    throw error;
+  });
   if (shown.revision || !place.isConnected) return;
   const showChange = async ({ events }) => {
     // A message without events begins a watch. The key can have changed before it.

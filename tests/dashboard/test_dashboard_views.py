@@ -532,3 +532,21 @@ def test_raft_view_says_that_no_endpoint_answers(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     with running_dashboard([f"tcp://127.0.0.1:{port}"]) as dashboard, running_browser(tmp_path) as browser:
         browser.open(f"{dashboard.url}/raft").wait_for_text("--listen-zmq-urls", ".sentence")
+
+
+def test_keys_without_majority_load_and_then_say_so(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """The page looks neither empty nor live."""
+    cluster = make_cluster()
+    cluster.start_separately()
+    for name in cluster.names:
+        cluster.await_serving(name)
+    with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
+        cluster.kill_node("n2")
+        cluster.kill_node("n3")
+        wait_until(lambda: cluster.leader() is None, START_S, "no member leads")
+        page = browser.open(f"{dashboard.url}/keys")
+        page.wait_for("/Loading|cannot be read/.test(document.querySelector('.tree').innerText)")
+        page.wait_for_text("No majority: n2 and n3 did not answer.", ".detail")
+        page.wait_for_text("cannot be read", ".tree")
+        photograph(page, "no-majority", tmp_path)
+        assert "Live" not in page.text(".detail")

@@ -1,6 +1,6 @@
 /** The tree of keys: folders are read when they are opened, one page at a time. */
 
-import { element } from "../parts/element.js";
+import { element, replace } from "../parts/element.js";
 import { reporting } from "../parts/notice.js";
 import { get } from "../parts/server.js";
 
@@ -17,8 +17,15 @@ export class Tree {
 
   /** Read the first level again. Open the folders on the way to `path`. */
   async load(path = "") {
-    this.node.replaceChildren();
-    await this.read(this.node, "", "");
+    const state = element("li", { class: "empty", role: "none" }, "Loading…");
+    this.node.replaceChildren(state);
+    try {
+      await this.read(this.node, "", "");
+    } catch (error) {
+      replace(state, "The keys cannot be read. ", element("button", { onclick: () => location.reload() }, "Try again"));
+      throw error;
+    }
+    state.remove();
     await this.reveal(path);
   }
 
