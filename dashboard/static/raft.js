@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT_MS = 5000;
 const CONNECTING = "Connecting to the members…";
 const NONE_RUNS = "No member runs. Start or continue the members in the table below.";
 const NONE_REPORTS = "No member answers at the dashboard's ZeroMQ endpoints. Start the members with --listen-zmq-urls.";
-const LEGEND = [["leader", "leader"], ["follower", "follower, with its election timer"], ["candidate", "candidate, asks for votes"], ["committed", "committed entry"], ["durable", "on disk"], ["new", "in memory"]];
+const LEGEND = [["leader", "leader"], ["follower", "follower, with its election timer"], ["candidate", "candidate, asks for votes"], ["committed", "committed entry"], ["durable", "on disk"], ["new", "in memory"], ["sent", "moving: heartbeat or entries"], ["reply", "moving: reply"], ["down", "timeline: down or paused"]];
 
 let cluster = new Cluster();
 /** The recording that is shown, or null. */

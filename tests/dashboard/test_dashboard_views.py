@@ -550,3 +550,24 @@ def test_keys_without_majority_load_and_then_say_so(make_cluster: Callable[..., 
         page.wait_for_text("cannot be read", ".tree")
         photograph(page, "no-majority", tmp_path)
         assert "Live" not in page.text(".detail")
+
+
+def test_legend_explains_messages_and_timeline(page: Page) -> None:
+    """The dots and the red bars have no text of their own."""
+    page.show("/raft")
+    for text in ("heartbeat", "reply", "down or paused"):
+        page.wait_for_text(text, ".legend")
+
+
+def test_chart_draws_a_value_without_neighbours_as_a_wide_dot(page: Page, tmp_path: Path) -> None:
+    """An idle cluster writes to its disk only in some intervals."""
+    page.show("/health")
+    page.evaluate("""import('/static/parts/chart.js').then(({Chart}) => {
+        const chart = new Chart({title: 'Test', format: String});
+        document.querySelector('.charts').prepend(chart.node);
+        chart.update([0, 50, 100, 150, 200, 250], [{name: 'n1', values: [1, 2, null, 3, null, 4]}]);
+    })""")
+    photograph(page, "dots", tmp_path)
+    dots = "document.querySelector('.chart .dots')"
+    assert page.evaluate(f"{dots}.getAttribute('d')").count("M") == 2
+    assert page.evaluate(f"parseFloat(getComputedStyle({dots}).strokeWidth)") >= 5

@@ -76,7 +76,10 @@ export class Chart {
     const minutes = [1, 0.8, 0.6, 0.4, 0.2].map((share) =>
       svg("text", { x: x(this.end - share * this.seconds), y: HEIGHT - 4, "text-anchor": share === 1 ? "start" : "middle" }, `−${duration(share * this.seconds)}`),
     );
-    const lines = this.series.map((one, number) => svg("path", { class: `line line${number}`, d: path(this.times, one.values, x, y) }));
+    const lines = this.series.map((one, number) => [
+      svg("path", { class: `line line${number}`, d: path(this.times, one.values, x, y) }),
+      svg("path", { class: `line dots line${number}`, d: path(this.times, isolated(one.values), x, y) }),
+    ]);
     const cursor = this.at === null ? [] : [svg("line", { class: "cursor", x1: x(this.times[this.at]), x2: x(this.times[this.at]), y1: TOP, y2: HEIGHT - BOTTOM })];
     this.drawing.setAttribute("viewBox", `0 0 ${this.width} ${HEIGHT}`);
     const hint = !this.series.length && svg("text", { x: (LEFT + this.width) / 2, y: HEIGHT / 2 - 24, "text-anchor": "middle" }, this.empty);
@@ -100,6 +103,9 @@ function roundedUp(value, unit) {
   const found = size * [1, 2, 5, 10].find((factor) => factor * size >= value);
   return found === 1000 * whole ? unit * whole : found;
 }
+
+/** Return only the values without neighbours. A dot as thin as a line is nearly invisible. */
+const isolated = (values) => values.map((value, at) => ((values[at - 1] ?? values[at + 1] ?? null) === null ? value : null));
 
 /** Return the lines through the values. A value without neighbours is a dot. */
 function path(times, values, x, y) {
