@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from clusters import STABLE_LEADER, START_S, Cluster, put_until_acknowledged, running, wait_until
+from clusters import STABLE_LEADER, START_S, Cluster, free_ports, put_until_acknowledged, running, wait_until
 from dashboard_process import OBSERVE_RAFT_VIEW, Dashboard, running_dashboard
 from loads import Load
 
@@ -100,6 +100,18 @@ def test_history_of_a_key_leads_back_to_an_earlier_value(page: Page, cluster: Cl
     page.wait_for("document.querySelectorAll('.versions button').length === 13")
     with cluster.client() as client:
         assert json.loads(client.get("/shop/config/checkout").text)["features"]["rollout_percent"] == 50
+
+
+def test_heading_describes_the_selected_version(page: Page, cluster: Cluster) -> None:
+    """Each number has its name."""
+    with cluster.client() as client:
+        first = client.put("/versions", "old").revision
+        client.put("/versions", "longer")
+    page.show("/keys?key=/versions")
+    page.click(".versions button", "created")
+    page.wait_for_text("old", ".value")
+    expected = f"version 1 · written at revision {first:,} · key created at revision {first:,} · value size 3 B"
+    assert page.text(".facts").startswith(expected)
 
 
 def test_keys_can_be_used_by_keyboard(page: Page) -> None:
@@ -494,3 +506,68 @@ def test_each_view_works_with_a_million_keys(make_cluster: Callable[..., Cluster
             page.wait_for_text(text)
         assert page.errors() == []
         assert dashboard.resident_bytes < 80_000_000
+
+
+def test_member_without_zmq_endpoint_is_shown_as_running(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """It sends no reports. It has no contact only when its client port does not answer either."""
+    cluster = make_cluster(raft=STABLE_LEADER)
+    cluster.start_separately()
+    silent = next(name for name in cluster.names if name != cluster.await_leader())
+    endpoints = [cluster.zmq(name) for name in cluster.names if name != silent]
+    cluster.kill_node(silent)
+    address = cluster.zmq(silent).removeprefix("tcp://")
+    cluster.file.write_text(cluster.file.read_text().replace(f'zmq = "{address}"', 'zmq = ""'))
+    cluster.launch(silent)
+    with running_dashboard(endpoints) as dashboard, running_browser(tmp_path) as browser:
+        page = browser.open(f"{dashboard.url}/raft")
+        role = f"tr:has([data-member={silent}]) .role"
+        page.wait_for_text("running, no reports", role)
+        photograph(page, "no-reports", tmp_path)
+        cluster.kill_node(silent)
+        page.wait_for_text("no contact", role)
+
+
+def test_raft_view_says_that_no_endpoint_answers(tmp_path: Path) -> None:
+    """Members that were started without a ZeroMQ port look like this."""
+    (port,) = free_ports(1)
+    with running_dashboard([f"tcp://127.0.0.1:{port}"]) as dashboard, running_browser(tmp_path) as browser:
+        browser.open(f"{dashboard.url}/raft").wait_for_text("--listen-zmq-urls", ".sentence")
+
+
+def test_keys_without_majority_load_and_then_say_so(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """The page looks neither empty nor live."""
+    cluster = make_cluster()
+    cluster.start_separately()
+    for name in cluster.names:
+        cluster.await_serving(name)
+    with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
+        cluster.kill_node("n2")
+        cluster.kill_node("n3")
+        wait_until(lambda: cluster.leader() is None, START_S, "no member leads")
+        page = browser.open(f"{dashboard.url}/keys")
+        page.wait_for("/Loading|cannot be read/.test(document.querySelector('.tree').innerText)")
+        page.wait_for_text("No majority: n2 and n3 did not answer.", ".detail")
+        page.wait_for_text("cannot be read", ".tree")
+        photograph(page, "no-majority", tmp_path)
+        assert "Live" not in page.text(".detail")
+
+
+def test_legend_explains_messages_and_timeline(page: Page) -> None:
+    """The dots and the red bars have no text of their own."""
+    page.show("/raft")
+    for text in ("heartbeat", "reply", "down or paused"):
+        page.wait_for_text(text, ".legend")
+
+
+def test_chart_draws_a_value_without_neighbours_as_a_wide_dot(page: Page, tmp_path: Path) -> None:
+    """An idle cluster writes to its disk only in some intervals."""
+    page.show("/health")
+    page.evaluate("""import('/static/parts/chart.js').then(({Chart}) => {
+        const chart = new Chart({title: 'Test', format: String});
+        document.querySelector('.charts').prepend(chart.node);
+        chart.update([0, 50, 100, 150, 200, 250], [{name: 'n1', values: [1, 2, null, 3, null, 4]}]);
+    })""")
+    photograph(page, "dots", tmp_path)
+    dots = "document.querySelector('.chart .dots')"
+    assert page.evaluate(f"{dots}.getAttribute('d')").count("M") == 2
+    assert page.evaluate(f"parseFloat(getComputedStyle({dots}).strokeWidth)") >= 5

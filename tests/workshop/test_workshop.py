@@ -1,5 +1,6 @@
 """The commands in `docs/workshop/` print what the pages show."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -8,6 +9,8 @@ import pytest
 from clusters import ROOT
 from run_pages import namespaces
 from workshop_pages import File, ReadersValues, Step, steps_of
+
+from config.read_cluster_file import load_config
 
 PAGES = sorted((ROOT / "docs" / "workshop").glob("[01]*.md"))
 QUICK = {"introduction", "how-it-works", "connecting", "data", "http-api"}
@@ -104,3 +107,29 @@ def test_quick_chapters_show_what_their_commands_print() -> None:
 def test_whole_workshop_shows_what_its_commands_print() -> None:
     """A reader goes through all chapters without a break. `test_container_chapter.py` has the one with podman."""
     follow([page for page in PAGES if page.name != "05-in-a-container.md"])
+
+
+def text_of(chapter: str) -> str:
+    """Return the page whose name begins with this number."""
+    return next(page for page in PAGES if page.name.startswith(chapter)).read_text()
+
+
+def test_decimal_lease_id_equals_the_granted_one() -> None:
+    """The comparison with the real output treats the two as independent ids."""
+    (granted,) = re.findall(r"lease (\w+) granted", text_of("07"))
+    assert f'"Lease" : {int(granted, 16)}\n' in text_of("07")
+
+
+@pytest.mark.parametrize("compiled", ["", "actd_server-0.1.0-cp311-cp311-linux_x86_64.whl\n"])
+def test_list_of_packages_fits_with_and_without_compiled_modules(compiled: str) -> None:
+    """A reader's checkout has compiled modules if the machine has a C compiler. The copy for the tests has none."""
+    (step,) = [step for step in steps_of(text_of("04")) if isinstance(step, Step) and step.command == "ls dist"]
+    output = f"actd-0.1.0-py3-none-any.whl\n{compiled}actd_server-0.1.0-py3-none-any.whl\n"
+    assert ReadersValues().matched(step.output, output) is not None
+
+
+def test_repaired_members_listen_on_the_endpoints_of_the_dashboard() -> None:
+    """A node with other `--listen-...` flags has no ZeroMQ port by default."""
+    commands = {step.terminal: step.command for step in steps_of(text_of("16")) if isinstance(step, Step)}
+    for node in load_config(ROOT / "cluster.toml").nodes:
+        assert f"--listen-zmq-urls http://{node.zmq}" in commands[node.name]

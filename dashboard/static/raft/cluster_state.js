@@ -2,10 +2,14 @@
 
 const SPANS_MAX = 5000;
 
-/** Return what a member is now: leader, follower, candidate, stopped, paused or silent. */
+/** The label of each status. "stopped" includes crashes, so its label differs from the button for a clean shutdown. */
+export const STATUS_TEXT = { leader: "leader", follower: "follower", candidate: "candidate", stopped: "down", paused: "paused", silent: "no contact", running: "running" };
+
+/** Return what a member is now: leader, follower, candidate, stopped, paused, silent, or running if it runs but has sent no report. */
 export function statusOf(member) {
   if (member.process === "stopped" || member.process === "paused") return member.process;
   if (member.is_running === false) return "stopped";
+  if (!member.role && (member.answers || member.process === "external")) return "running";
   if (!member.role || member.isSilent) return "silent";
   return member.role === "pre_candidate" ? "candidate" : member.role;
 }
@@ -57,9 +61,19 @@ export class Cluster {
     if (member.spans.length > SPANS_MAX) member.spans.shift();
   }
 
+  /** Add members that only the demo's launcher names. The first report with their ids replaces them. */
+  addPlaceholders(names) {
+    for (const name of names) this.member(name).isPlaceholder = true;
+  }
+
   #applyState({ type, at, member: id, members, ...fields }) {
     if (members) {
       for (const one of members) Object.assign(this.member(one.id), { name: one.name || one.id, votes: one.votes });
+      for (const placeholder of [...this.members.values()].filter((one) => one.isPlaceholder)) {
+        this.members.delete(placeholder.id);
+        const named = members.find((one) => one.name === placeholder.name);
+        if (named) Object.assign(this.member(named.id), { process: placeholder.process, spans: placeholder.spans });
+      }
       const known = new Set(members.map((one) => one.id));
       if (fields.role === "leader") for (const other of [...this.members.keys()]) if (!known.has(other)) this.members.delete(other);
     }

@@ -4,7 +4,7 @@ import { element, replace, setText } from "../parts/element.js";
 import { count } from "../parts/format.js";
 import { reporting } from "../parts/notice.js";
 import { get, post, repeat } from "../parts/server.js";
-import { statusOf } from "./cluster_state.js";
+import { STATUS_TEXT, statusOf } from "./cluster_state.js";
 
 const INTERVAL_MS = 1000;
 const LOSSES = { kill: "was killed", stop: "was stopped", pause: "was paused" };
@@ -21,6 +21,7 @@ const ACTIONS = {
   stopped: [["Start", "start", "Start it again with its data"]],
 };
 const HELP = "Kill is a crash. Stop is a clean shutdown: a leader hands over first. Pause freezes a member. Click a line between two members to cut their link.";
+const NO_REPORTS = "running, no reports over ZeroMQ";
 const COLUMNS = [["Member"], ["Role"], ["Term", "term"], ["Last", "last"], ["On disk", "durable"], ["Committed", "committed"], ["Applied", "applied"]];
 
 /** The controls that the demo's launcher offers. */
@@ -67,7 +68,7 @@ export class MembersTable {
   /** Only a live cluster gets controls: the members of a recording have the same names. */
   draw(cluster, isLive) {
     const processes = isLive ? this.controls.state.members : null;
-    const layout = cluster.list.map((member) => `${member.name} ${processes?.[member.name]} ${statusOf(member) === "leader"}`).join();
+    const layout = cluster.list.map((member) => `${member.id} ${member.name} ${processes?.[member.name]} ${statusOf(member) === "leader"}`).join();
     if (layout !== this.layout) {
       this.layout = layout;
       this.help.hidden = !processes;
@@ -80,7 +81,7 @@ export class MembersTable {
     }
     for (const member of cluster.list) {
       const row = this.rows.get(member.id);
-      setText(row.role, statusOf(member) === "silent" ? "no contact" : statusOf(member));
+      setText(row.role, statusOf(member) === "running" ? NO_REPORTS : STATUS_TEXT[statusOf(member)]);
       row.role.className = `role ${statusOf(member)}`;
       for (const [field, cell] of row.numbers) setText(cell, member[field] === undefined ? "" : count(member[field]));
     }
