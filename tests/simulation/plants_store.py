@@ -103,11 +103,10 @@ class _RepeatingApplier(ApplierActor):
         self._behind = message.mark.index
         return super()._on_open_store(message)
 
-    def _open(self) -> MvccStore:
-        store = super()._open()
+    def _use(self, store: MvccStore) -> None:
         store.applied = max(Index(store.applied - 3), min(store.applied, getattr(self, "_behind", store.applied)))
         store._windows = AppliedBatches()
-        return store
+        super()._use(store)
 
 
 class _AppliesTwice(ProductionActorFactory):
@@ -125,11 +124,10 @@ def applies_twice(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFacto
 class _RevisionReusingApplier(ApplierActor):
     """Reduces the revision by one when it opens its store."""
 
-    def _open(self) -> MvccStore:
-        store = super()._open()
+    def _use(self, store: MvccStore) -> None:
         if store.revision > max(store.compacted, 1):
             store.revision -= 1
-        return store
+        super()._use(store)
 
 
 class _ReusesRevisions(ProductionActorFactory):
@@ -203,10 +201,9 @@ class _TombstoneLosingStore(MvccStore):
 
 
 class _TombstoneLosingApplier(ApplierActor):
-    def _open(self) -> MvccStore:
-        store = super()._open()
+    def _use(self, store: MvccStore) -> None:
         store.__class__ = _TombstoneLosingStore
-        return store
+        super()._use(store)
 
 
 class _LosesTombstones(ProductionActorFactory):
