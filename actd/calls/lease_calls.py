@@ -20,8 +20,11 @@ def _read_leases(body: bytes) -> tuple[int, ...]:
 
 
 def lease_grant(ttl_s: int, lease: int = 0) -> Call[LeaseResult]:
-    """Grant a lease. The server chooses the id if `lease` is 0."""
-    return Call(9, protobuf.integer(1, ttl_s) + protobuf.integer(2, lease), _read_lease, repeatable=False)
+    """Grant a lease. The server chooses the id if `lease` is 0.
+
+    Such a grant is repeated after an unknown outcome: at worst, a lease without keys remains until it expires.
+    """
+    return Call(9, protobuf.integer(1, ttl_s) + protobuf.integer(2, lease), _read_lease, repeatable=not lease)
 
 
 def lease_revoke(lease: int) -> Call[int]:

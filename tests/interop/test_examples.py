@@ -18,7 +18,7 @@ from threading import Thread
 
 import psycopg
 import pytest
-from clusters import ROOT, Cluster, free_ports, running, wait_until
+from clusters import ROOT, Cluster, free_ports, put_until_acknowledged, running, wait_until
 from zmq_node import SingleNode
 
 from actd import Client
@@ -46,6 +46,9 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
         return
     with running(Cluster(tmp_path / "cluster")) as cluster:
         cluster.start_separately()
+        # The worst case: the failure of n1 also causes an election.
+        with cluster.client("n1") as first, cluster.client(cluster.await_leader()) as leader:
+            leader.move_leader(first.status().member_id)
         yield Store([cluster.zmq(name) for name in cluster.names], lambda: cluster.kill_node("n1"))
 
 
@@ -144,7 +147,7 @@ def test_cached_pages_are_fetched_again_after_settings_change(
     start("cache_settings.py", f"http://127.0.0.1:{server.server_port}", "--port", port)
     wait_until(lambda: get(port) == (200, "1"), START_S, "the proxy answers")
     store.fail()
-    client.put("cache/settings", '{"ttl_s": "long"}')
+    put_until_acknowledged(client, "cache/settings", '{"ttl_s": "long"}')
     assert [get(port), get(port, "/other"), get(port)] == [(200, "1"), (200, "2"), (200, "1")]
     client.put("cache/settings", '{"ttl_s": 3600, "max_pages": 1}')
     wait_until(lambda: get(port) == (200, "3"), START_S, "the cache is empty")
@@ -160,7 +163,7 @@ def test_feature_is_enabled_for_percentage_of_users(start: StartExample, store: 
     wait_until(lambda: get(port) == (200, "{}"), START_S, "the application answers")
 
     def users_with_feature(percent: int) -> set[int]:
-        client.put("flags/new-checkout", json.dumps({"percent": percent, "users": ["1000"]}))
+        put_until_acknowledged(client, "flags/new-checkout", json.dumps({"percent": percent, "users": ["1000"]}))
         client.put(f"flags/{percent}", "{}")
         wait_until(lambda: f'"{percent}"' in get(port)[1], START_S, "the application has the new flags")
         pages = {user: json.loads(get(port, f"/?user={user}")[1]) for user in range(100)}

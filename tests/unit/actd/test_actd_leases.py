@@ -86,3 +86,9 @@ def test_lease_calls_use_etcds_messages(lease: int) -> None:
     assert (left.ttl_s, left.granted_ttl_s, left.keys) == (-1, 4, (b"a", b"b"))
     listed = rpc.LeaseLeasesResponse(leases=[rpc.LeaseStatus(ID=lease), rpc.LeaseStatus(ID=2)])
     assert calls.leases().read(listed.SerializeToString()) == (lease, 2)
+
+
+def test_only_grant_without_id_is_repeatable() -> None:
+    """A lock begins with such a grant, and must survive an election. With an id, the repetition would be refused."""
+    assert calls.lease_grant(10).repeatable
+    assert not calls.lease_grant(10, 7).repeatable
