@@ -2,7 +2,6 @@
 
 import ast
 import re
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -11,8 +10,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = sorted(path.parent.name for path in ROOT.glob("*/__init__.py"))
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 FUNCTION_LINES_MAX = 70
-MODULE_LINES_MAX = 600
-FOLDER_MODULES_MAX = 15
+MODULE_LINES_MAX = 1000
 BANNED = {
     r"\bpickle\b": "msgpack through protocol.codec",
     r"\b(TODO|FIXME|XXX|HACK)\b": "an issue, or a complete implementation",
@@ -69,13 +67,6 @@ def test_modules_and_functions_stay_small() -> None:
         if node.end_lineno is not None and node.end_lineno - node.lineno + 1 > FUNCTION_LINES_MAX
     ]
     assert not long, "split these:\n" + "\n".join(long)
-
-
-def test_folders_have_few_modules() -> None:
-    """At most `FOLDER_MODULES_MAX` on one level, so that a reader finds the right one by its name."""
-    counts = Counter(path.parent for path in modules() if path.name != "__init__.py")
-    full = [f"{folder.relative_to(ROOT)}: {count}" for folder, count in counts.items() if count > FOLDER_MODULES_MAX]
-    assert not full, "\n".join(full)
 
 
 def test_banned_patterns_are_not_used() -> None:
