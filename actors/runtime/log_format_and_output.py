@@ -98,7 +98,7 @@ def configure_logs(style: str, level: str, outputs: Sequence[TextIO] = ()) -> No
     file = outputs[0] if len(outputs) == 1 else cast("TextIO", Tee(outputs)) if outputs else sys.stderr
     renderer: structlog.typing.Processor
     if style in ("json", "zap"):
-        renderer = structlog.processors.JSONRenderer(default=str)
+        renderer = structlog.processors.JSONRenderer(default=str, separators=(",", ":"))  # as scripts grep etcd's
     else:
         renderer = structlog.dev.ConsoleRenderer(
             colors=file.isatty() if len(outputs) < 2 else False,

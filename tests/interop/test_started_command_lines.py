@@ -46,7 +46,7 @@ def test_node_with_socket_files_shared_port_and_other_log_directory(tmp_path: Pa
         node.await_end()
         node.start()
         node.await_ready()
-        chosen = re.search(r'"listening_on_free_port".*"address": "([0-9.:]+)"', node.log)
+        chosen = re.search(r'"listening_on_free_port".*"address":"([0-9.:]+)"', node.log)
         assert chosen is not None
         for endpoint in (f"127.0.0.1:{port}", chosen[1]):
             assert etcdctl(endpoint, "get", "greeting") == "greeting\nhello\n"

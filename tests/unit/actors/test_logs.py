@@ -68,3 +68,16 @@ def test_log_on_a_full_disk_loses_lines(tmp_path: Path) -> None:
     full.close()
     other.close()
     assert len((tmp_path / "log").read_text().splitlines()) == 100
+
+
+@pytest.mark.parametrize("style", ["json", "zap"])
+def test_json_lines_are_compact(style: str) -> None:
+    """Scripts search etcd's log for `"level":"info"`."""
+    output = io.StringIO()
+    try:
+        configure_logs(style, "info", [output])
+        structlog.get_logger().info("event", members=[1, 2])
+    finally:
+        structlog.reset_defaults()
+    assert '"level":"info"' in output.getvalue()
+    assert " " not in output.getvalue()
