@@ -3,6 +3,7 @@
 * `ClientError`: the client gets etcd's text and code. `WireError.retryable` tells it whether to retry.
 * `PeerFault`: invalid data from outside: drop it, count it, log it.
 * `InvariantViolation`, `Corruption`, `DiskFailed`: a bug or a disk error: the actor halts and logs its last events.
+* A bug in something that changes nothing fails only that request, with `INTERNAL` (`actors.runtime.internal_errors`).
 
 Invariant: `ErrorCode` values travel between actors and to ZeroMQ clients; a value is never reused.
 """
@@ -73,6 +74,7 @@ class ErrorCode(IntEnum):
     """Not an error, and never sent to a client: the response to this command follows in `CommandAnswered`."""
     LEASE_EXISTS = 34
     LEASE_TTL_TOO_LARGE = 35
+    INTERNAL = 40
     MEMBER_EXISTS = 50
     PEER_URL_EXISTS = 51
     NOT_ENOUGH_STARTED_MEMBERS = 52
@@ -194,6 +196,7 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
         _G.RESOURCE_EXHAUSTED, "actd: response is over the byte budget, use limit to page"
     ),
     ErrorCode.MALFORMED: WireError(_G.INTERNAL, "actd: request message could not be parsed"),
+    ErrorCode.INTERNAL: WireError(_G.INTERNAL, "actd: internal error, see the member's log", outcome_unknown=True),
     ErrorCode.DEADLINE_EXCEEDED: WireError(
         _G.DEADLINE_EXCEEDED, "context deadline exceeded", retryable=True, outcome_unknown=True
     ),

@@ -25,6 +25,7 @@ from actors.applier.v2_wait_matching import V2_WAIT_KINDS
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send
+from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
@@ -98,16 +99,17 @@ class ApplierActor:
         self._config = config
         self._on_progress = on_progress
         self._commit = Index(0)
-        self._leases = LeaseRequests(config)
-        self._reads = ReadQueue()
+        self._errors = InternalErrors(self.metrics, self._classify)
+        self._leases = LeaseRequests(config, self._errors)
+        self._reads = ReadQueue(self._errors)
         self._held_for_job: deque[tuple[Message, Source]] = deque()
         self._reports = AppliedReports(config.raft, identity.gateways)
         self._stopped = False
         self._held_until_applied: deque[tuple[Message, Source]] = deque()
         """Gateway messages that follow an early reply whose entry is not applied yet."""
-        self._event_publishers = EventPublishers(identity.gateways)
-        self._v2_waits = AllV2Waits()
-        self._hash_checks = HashChecks()
+        self._event_publishers = EventPublishers(identity.gateways, self._errors)
+        self._v2_waits = AllV2Waits(self._errors)
+        self._hash_checks = HashChecks(self._errors)
         self._defragmentation = Defragmentation()
         self._checkpoints = Checkpoints(disk)
         self._auth_known_to = [Incarnation(0) for _ in identity.gateways]
@@ -214,9 +216,11 @@ class ApplierActor:
         if self._event_publishers.active:
             try:
                 effects += self._event_publishers.publish(store)
-            except Corruption as error:
+            except (Corruption, DiskFailed) as error:
                 return self._halt_node(error)
         self._reports.end_turn(store, now, effects)
+        if self._errors.logs:
+            effects += self._errors.take()
         return effects
 
     def check_invariants(self) -> None:
@@ -502,10 +506,12 @@ class ApplierActor:
         if self.store is not None:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
 
+    def _classify(self, error: Exception) -> Exception:
+        return error if self.store is None else self.store.engine.classify_error(error)
+
     def _fatal_or_raise(self, error: Exception) -> Exception:
         """Return the error that ends the node. Raise any other: a restart may help."""
-        if self.store is not None:
-            error = self.store.engine.classify_error(error)
+        error = self._classify(error)
         if not isinstance(error, Corruption | DiskFailed | InvariantViolation):
             raise error
         return error

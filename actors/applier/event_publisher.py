@@ -94,6 +94,12 @@ class EventPublisher:
         self._discard_records()
         return messages
 
+    def skip(self, store: MvccStore) -> list[LocalMessage]:
+        """Confirm the session anew after a bug, so that the gateway reads what it has missed from the history."""
+        self._is_session_confirmed = False
+        self._unacknowledged_bytes = 0
+        return self.publish(store)
+
     def _messages(self, store: MvccStore) -> list[LocalMessage]:
         """Return the collected events in messages that end between two revisions."""
         records = self._records
@@ -151,8 +157,10 @@ class EventPublisher:
     def follow(self, message: SubscribeEvents, store: MvccStore | None) -> list[LocalMessage]:
         """Start a session, or change whether its events include previous pairs."""
         if self.active and (message.incarnation, message.session) == (self._incarnation, self._session):
-            messages = self.publish(store) if store is not None else []
-            self._wants_previous = message.previous
+            try:
+                messages = self.publish(store) if store is not None else []
+            finally:
+                self._wants_previous = message.previous
             return [*messages, self._subscribed()] if self._is_session_confirmed else messages
         self.active = True
         self._incarnation = message.incarnation

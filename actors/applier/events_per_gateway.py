@@ -8,7 +8,9 @@ from collections.abc import Mapping
 from actors.applier.event_publisher import EventPublisher
 from actors.applier.v2_wait_matching import V2Waits
 from actors.runtime.effects import Effect, Send
-from protocol.message import Message
+from actors.runtime.internal_errors import InternalErrors
+from protocol.message import LocalMessage, Message
+from protocol.messages.event_subscription import EventsUnreadable, ReadEvents
 from protocol.types import Incarnation
 from storage.mvcc.mvcc_store import MvccStore
 
@@ -16,7 +18,8 @@ from storage.mvcc.mvcc_store import MvccStore
 class EventPublishers:
     """One `EventPublisher` for each gateway."""
 
-    def __init__(self, gateways: tuple[str, ...]) -> None:
+    def __init__(self, gateways: tuple[str, ...], errors: InternalErrors) -> None:
+        self._errors = errors
         self.active: list[tuple[str, EventPublisher]] = []
         """The publishers with a session, and the names of their gateways."""
         self._publishers = {name: EventPublisher() for name in gateways}
@@ -29,11 +32,30 @@ class EventPublishers:
 
     def publish(self, store: MvccStore) -> list[Effect]:
         """Return the messages to the gateways at the end of a turn."""
-        return [Send(name, message) for name, publisher in self.active for message in publisher.publish(store)]
+        effects: list[Effect] = []
+        for name, publisher in self.active:
+            try:
+                messages = publisher.publish(store)
+            except Exception as error:  # noqa: BLE001 - each watcher then meets the bug on its own, or does not
+                self._errors.report(error, "watch")
+                messages = publisher.skip(store)
+            effects += [Send(name, message) for message in messages]
+        return effects
 
     def handle(self, gateway: str, message: Message, store: MvccStore | None) -> list[Effect]:
         """Return the answers to a message of a gateway."""
-        answers = self._publishers[gateway].handle(message, store)
+        publisher = self._publishers[gateway]
+        answers: list[LocalMessage]
+        try:
+            answers = publisher.handle(message, store)
+        except Exception as error:
+            if store is None:
+                raise
+            self._errors.report(error, "watch")
+            if isinstance(message, ReadEvents):
+                answers = [EventsUnreadable(read_number=message.read_number)]
+            else:
+                answers = publisher.skip(store)
         self._connect(store)
         return [Send(gateway, answer) for answer in answers]
 
@@ -56,13 +78,14 @@ class EventPublishers:
 class AllV2Waits:
     """One `V2Waits` for each gateway that has sent a wait."""
 
-    def __init__(self) -> None:
+    def __init__(self, errors: InternalErrors) -> None:
+        self._errors = errors
         self._waits: dict[str, V2Waits] = {}
 
     def handle(self, gateway: str, message: Message, store: MvccStore | None) -> list[Effect]:
         """Begin or end a wait of a gateway."""
         if gateway not in self._waits:
-            self._waits[gateway] = V2Waits()
+            self._waits[gateway] = V2Waits(self._errors)
         return _addressed_to(gateway, self._waits[gateway].handle(message, store))
 
     def gateway_started(self, gateway: str) -> None:

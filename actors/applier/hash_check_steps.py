@@ -7,6 +7,7 @@ Invariants: only the newest check runs; compaction pauses while it runs.
 from collections.abc import Generator
 
 from actors.runtime.effects import Effect, Send
+from actors.runtime.internal_errors import InternalErrors
 from protocol.messages.maintenance import HashComputed, MemberHashLogged
 from storage.cluster_state.hash_check_crc import HashCheck, hash_check_slices
 from storage.mvcc.mvcc_store import MvccStore
@@ -15,7 +16,8 @@ from storage.mvcc.mvcc_store import MvccStore
 class HashChecks:
     """The hash check in progress."""
 
-    def __init__(self) -> None:
+    def __init__(self, errors: InternalErrors) -> None:
+        self._errors = errors
         self._check: HashCheck | None = None
         self._slices: Generator[None, None, int] | None = None
 
@@ -53,4 +55,7 @@ class HashChecks:
             computed = HashComputed(number=self._check.number, crc=stop.value)
             self._slices = None
             return [Send("gateway", computed)]
+        except Exception as error:  # noqa: BLE001 - this member takes no part in this check
+            self._errors.report(error, "hash check")
+            self._slices = None
         return []

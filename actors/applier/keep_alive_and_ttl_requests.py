@@ -8,6 +8,7 @@ from google.protobuf.message import DecodeError
 
 from actors.applier.lease_expiry_and_checkpoints import Lessor
 from actors.runtime.effects import Effect, Log, Send
+from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import NO_IDENTITY, decode_with_identity
@@ -38,7 +39,8 @@ _RETRY: Result = (int(ErrorCode.NOT_LEADER), b"")
 class LeaseRequests:
     """Passes lease changes to the lessor, and its proposals and answers to raft."""
 
-    def __init__(self, config: ClusterConfig) -> None:
+    def __init__(self, config: ClusterConfig, errors: InternalErrors) -> None:
+        self._errors = errors
         self.lessor = Lessor(config.leases, config.raft.election_timeout_ms)
 
     @property
@@ -96,6 +98,9 @@ class LeaseRequests:
                 results.append((int(error.code), b""))
             except DecodeError:
                 results.append((int(ErrorCode.MALFORMED), b""))
+            except Exception as error:  # noqa: BLE001 - only this request fails
+                self._errors.report(error, "lease request")
+                results.append((int(ErrorCode.INTERNAL), b""))
         served = LeaseRequestsServed(requester=message.requester, context=message.context, results=tuple(results))
         return Send("raft", served)
 

@@ -6,10 +6,11 @@ while the gateways have not acknowledged `UNACKNOWLEDGED_BYTES_MAX` bytes; every
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from actors.runtime.effects import Effect, Send
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.gateway_numbers import sender_of
 from protocol.messages.applier_gateway import AnswerPiece, ReadsServed
@@ -32,6 +33,7 @@ SMALL_BYTES_MAX: Final = 64 * 1024
 DISCARDED_READS_MAX: Final = 16
 """When `JOBS_MAX` reads are in progress, `serve` still starts each read to find the short ones. It stops after this
 many long reads of a batch."""
+_FAILED: Final[Result] = (int(ErrorCode.INTERNAL), b"")
 
 Batch = tuple[Incarnation, int]
 """The gateway's incarnation and the number of a batch of reads."""
@@ -54,7 +56,8 @@ class _Job(NamedTuple):
 class ReadQueue:
     """The reads of one open store."""
 
-    def __init__(self) -> None:
+    def __init__(self, errors: InternalErrors) -> None:
+        self._errors = errors
         self._jobs: deque[_Job] = deque()
         self._waiting: deque[_Waiting] = deque()
         self._unacknowledged_bytes = 0
@@ -92,7 +95,7 @@ class ReadQueue:
             if size > MESSAGE_ANSWERS_BYTES_MAX or (full and discarded >= DISCARDED_READS_MAX and not plain_key(body)):
                 self._waiting.append(_Waiting(batch, position, kind, body))
                 continue
-            result = begin(store, kind, body, header, status)
+            result = self._first_slice(begin, store, kind, body, header, status)
             if not isinstance(result, ReadJob):
                 size += len(result[1])
                 results.append((position, *result))
@@ -123,7 +126,7 @@ class ReadQueue:
         if self._waiting and len(self._jobs) < JOBS_MAX:
             batch, position, kind, body = self._waiting.popleft()
             begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
-            result = begin(store, kind, body, store.header(store.revision), status)
+            result = self._first_slice(begin, store, kind, body, store.header(store.revision), status)
             if isinstance(result, ReadJob) and result.deferred:
                 self.deferred.append((batch, position))
             elif isinstance(result, ReadJob):
@@ -132,7 +135,7 @@ class ReadQueue:
                 self._answer(effects, store, batch, position, result)
         if self._jobs:
             job = self._jobs.popleft()
-            step = advance_read(job.read)
+            step = self._next_slice(job.read)
             if isinstance(step, tuple):
                 timings.note(RANGE_REFUSED if step[0] else RANGE, timings.clock() - job.began)
                 self._answer(effects, store, job.batch, job.position, step)
@@ -180,6 +183,28 @@ class ReadQueue:
     def gateway_started(self, gateway: str = "gateway") -> None:
         """Reset the flow control of a gateway: its previous process acknowledges nothing any more."""
         self._unacknowledged_bytes -= self._unacknowledged_by_gateway.pop(gateway, 0)
+
+    def _first_slice(
+        self,
+        begin: Callable[..., Result | ReadJob],
+        store: MvccStore,
+        kind: int,
+        body: bytes,
+        header: bytes,
+        status: StatusFields,
+    ) -> Result | ReadJob:
+        try:
+            return begin(store, kind, body, header, status)
+        except Exception as error:  # noqa: BLE001 - only this read fails
+            self._errors.report(error, "read")
+            return _FAILED
+
+    def _next_slice(self, read: ReadJob) -> Result | bytes | None:
+        try:
+            return advance_read(read)
+        except Exception as error:  # noqa: BLE001 - only this read fails
+            self._errors.report(error, "read")
+            return _FAILED
 
     def _begin(self, effects: list[Effect], batch: Batch, position: int, read: ReadJob, began: float) -> None:
         self._jobs.append(_Job(batch, position, read, began))

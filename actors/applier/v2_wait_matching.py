@@ -13,7 +13,9 @@ from bisect import bisect_left, insort
 from typing import Final, NamedTuple
 
 from actors.runtime.effects import Effect, Send
+from actors.runtime.internal_errors import InternalErrors
 from protocol.codec import MESSAGE_BYTES_MAX
+from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.v2.v2_command import V2_REMOVALS
@@ -48,7 +50,8 @@ _Group = tuple[bytes, bool]
 class V2Waits:
     """The waits of the running gateway."""
 
-    def __init__(self) -> None:
+    def __init__(self, errors: InternalErrors) -> None:
+        self._errors = errors
         self._searching: dict[int, _Wait] = {}
         self._later: dict[int, _Wait] = {}
         """The waits whose first index is after the store's revision."""
@@ -70,7 +73,10 @@ class V2Waits:
             if later is not None:
                 del self._later_order[bisect_left(self._later_order, (later.main, later.sub, number))]
         elif isinstance(message, BeginV2Wait) and store is not None:
-            return [self._begin(message, store)]
+            try:
+                return [self._begin(message, store)]
+            except Exception as error:  # noqa: BLE001 - only this wait fails
+                return [self._failed(message.wait_number, error)]
         return []
 
     def _begin(self, message: BeginV2Wait, store: MvccStore) -> Effect:
@@ -102,24 +108,40 @@ class V2Waits:
         """Read one slice of the new events, and one for the first wait that reads older ones."""
         effects: list[Effect] = []
         if self._parked and self._next_main <= store.revision:
-            self._read_new_events(store, effects)
+            try:
+                self._read_new_events(store, effects)
+            except Exception as error:  # noqa: BLE001 - each wait then meets the bug on its own, or does not
+                self._errors.report(error, "v2 wait")
+                for number, (path, recursive) in list(self._parked_groups.items()):
+                    self._unpark(number)
+                    self._searching[number] = _Wait(path, recursive, self._next_main, 0)
         if self._later_order:
             self._begin_later_waits(store, effects)
         if self._searching:
             number = next(iter(self._searching))
-            self._search(number, self._searching.pop(number), store, effects)
+            try:
+                self._search(number, self._searching.pop(number), store, effects)
+            except Exception as error:  # noqa: BLE001 - only this wait fails
+                effects.append(self._failed(number, error))
         return effects
+
+    def _failed(self, number: int, cause: Exception) -> Effect:
+        self._errors.report(cause, "v2 wait")
+        error = V2Error(V2ErrorCode.RAFT_INTERNAL_ERROR, WIRE_ERRORS[ErrorCode.INTERNAL].text.encode())
+        return _answer((number,), V2Response(error.http_status, 0, 0, 0, error_json(error, 0)))
 
     def _begin_later_waits(self, store: MvccStore, effects: list[Effect]) -> None:
         """Begin the waits whose first index the store has reached; end those whose index is of another server."""
         reached = bisect_left(self._later_order, (store.revision + 1,))
-        raised = raised_index(store.engine) if reached else 0
         for main, sub, number in self._later_order[:reached]:
             wait = self._later.pop(number)
-            if main * INDEXES_PER_REVISION + sub <= raised:
-                effects.append(self._cleared(number, main, store))
-            else:
-                self._searching[number] = wait
+            try:
+                if main * INDEXES_PER_REVISION + sub <= raised_index(store.engine):
+                    effects.append(self._cleared(number, main, store))
+                else:
+                    self._searching[number] = wait
+            except Exception as error:  # noqa: BLE001 - only this wait fails
+                effects.append(self._failed(number, error))
         del self._later_order[:reached]
 
     def _search(self, number: int, wait: _Wait, store: MvccStore, effects: list[Effect]) -> None:
@@ -152,8 +174,8 @@ class V2Waits:
         """Answer the parked waits that new events concern. The events of one revision are not split."""
         if self._next_main < store.compacted:
             for number in list(self._parked_groups):
-                self._unpark(number)
                 effects.append(self._cleared(number, self._next_main, store))
+                self._unpark(number)
             return
         last_main = self._next_main
         ordered: list[_Group] = []
@@ -161,7 +183,7 @@ class V2Waits:
             if rows >= SLICE_ROWS and main != last_main:
                 self._next_main = main
                 return
-            last_main = main
+            last_main = self._next_main = main
             if event is not None:
                 self._publish(event, ordered, store, effects)
         self._next_main = store.revision + 1
@@ -185,10 +207,10 @@ class V2Waits:
         for group in groups:
             if group in self._parked and concerns(event, group[0], recursive=group[1]):
                 ended += self._parked[group]
-        for number in ended:
-            self._unpark(number)
         if ended:
             effects.append(_event_answer(tuple(ended), event, store))
+        for number in ended:
+            self._unpark(number)
 
     def _unpark(self, number: int) -> None:
         group = self._parked_groups.pop(number, None)

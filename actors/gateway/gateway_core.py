@@ -61,6 +61,7 @@ from actors.gateway.watch.watch_service import FRAGMENT_OVERHEAD_BYTES, WatchSer
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Send
+from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, number_base
@@ -95,6 +96,7 @@ class GatewayCore:
         self.identity = identity
         self.config = config
         self.metrics = ActorMetrics()
+        self.errors = InternalErrors(self.metrics)
         self.answers: list[tuple[int, int, Body]] = []
         self.now = Millis(0)
         self.term = Term(0)
@@ -195,6 +197,7 @@ class GatewayCore:
             "V2WaitAnswered": lambda message, _now: self._v2_waits.on_answered(message),
             "EventsApplied": lambda message, _now: self.watches.on_applied(message),
             "EventsRead": lambda message, _now: self.watches.on_read(message),
+            "EventsUnreadable": lambda message, _now: self.watches.on_unreadable(message),
             "EventsSubscribed": lambda message, _now: self.watches.on_subscribed(message),
         }
 

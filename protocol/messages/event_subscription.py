@@ -68,6 +68,12 @@ class ReadEvents(LocalMessage):
     previous: bool
 
 
+class EventsUnreadable(LocalMessage):
+    """Response to `ReadEvents` if reading failed because of a bug."""
+
+    read_number: int
+
+
 class EventsRead(LocalMessage):
     """Response to `ReadEvents`: matching records before revision (next_main, next_sub).
 

@@ -64,7 +64,7 @@ class AnsweringCore(GatewayCore):
             disk = SimDisk(Random(1))
             self._store = MvccStore(SimEngine(disk, "store"), CLUSTER, IDENTITY.member, max_response_bytes=1 << 20)
             self.applied, self.revision = Index(0), Revision(0)
-            self._applier_waits = V2Waits()
+            self._applier_waits = V2Waits(self.errors)
             self.v2_get_cache.clear()
 
     def _answer(self, message: Message, now: Millis) -> None:

@@ -56,7 +56,9 @@ COMPILED_MODULES: Final = {
         "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling "
         "forwarded_batch_checks log_replay peer_addresses stop_after_removal"
     ),
-    "actors/runtime": "actor_interface actor_loop actor_metrics base_actor_loop effects memory_trimming",
+    "actors/runtime": (
+        "actor_interface actor_loop actor_metrics base_actor_loop effects internal_errors memory_trimming"
+    ),
     "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
     "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",

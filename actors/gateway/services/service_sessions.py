@@ -251,6 +251,11 @@ class ServiceSession:
         self._stop_watching()
         self._run_next_step(Refused(ErrorCode.COMPACTED))
 
+    def cancel_failed(self, watcher: Watcher) -> None:
+        """Fail the wait with `INTERNAL`."""
+        self._stop_watching()
+        self._run_next_step(Refused(ErrorCode.INTERNAL))
+
     def _stop_watching(self) -> bool:
         """Stop a wait; return whether there was one."""
         waited = self._awaited is not None or self._watcher is not None

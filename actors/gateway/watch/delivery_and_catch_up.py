@@ -25,6 +25,7 @@ from protocol.messages.event_subscription import (
     EventsConsumed,
     EventsRead,
     EventsSubscribed,
+    EventsUnreadable,
     ReadEvents,
     SubscribeEvents,
     UnsubscribeEvents,
@@ -71,6 +72,10 @@ class Owner(Protocol):
 
     def cancel_compacted(self, watcher: "Watcher", compacted: int) -> None:
         """Cancel a watcher whose next events are compacted."""
+        ...
+
+    def cancel_failed(self, watcher: "Watcher") -> None:
+        """Cancel a watcher whose next events cannot be read because of a bug."""
         ...
 
     def resume(self) -> None:
@@ -153,6 +158,8 @@ class WatchHub:
         self._slow: set[Watcher] = set()
         """The watchers that are not synced, so that a request for metrics does not look at all watchers."""
         self._queue: deque[Watcher] = deque()
+        self._suspects: deque[Watcher] = deque()
+        """The watchers of a job that failed. Each reads its next slice alone, so that a bug ends only those it hits."""
         self._job: _Job | None = None
         self._last_read_number = 0
         self._stalled = False
@@ -246,7 +253,7 @@ class WatchHub:
             self._end_session()
         elif self._requested_previous and self._confirmed_previous and not self._with_previous and not self._waiting:
             self._subscribe(previous=False)
-        if self._queue and self._job is None and not self._stalled:
+        if (self._queue or self._suspects) and self._job is None and not self._stalled:
             self._begin_job()
         outbox, self.outbox = self.outbox, []
         return outbox
@@ -313,6 +320,20 @@ class WatchHub:
         for owner in list(self._pending):
             owner.on_progress()
 
+    def on_unreadable(self, message: EventsUnreadable) -> None:
+        """Cancel the watcher of the current job; if it has several, try each of them alone."""
+        job = self._job
+        if job is None or message.read_number != job.read_number:
+            return
+        self._job = None
+        watchers = [watcher for watcher in job.watchers if watcher.state is WatcherState.READING]
+        for watcher in watchers:
+            if len(job.watchers) == 1:
+                watcher.owner.cancel_failed(watcher)
+            else:
+                watcher.state = WatcherState.QUEUED
+                self._suspects.append(watcher)
+
     # --- the session -------------------------------------------------------------------------------
 
     def _subscribe(self, *, previous: bool) -> None:
@@ -329,6 +350,7 @@ class WatchHub:
         self._requested_previous = self._confirmed_previous = None
         self._stalled = False
         self._queue.clear()
+        self._suspects.clear()
         self._job = None
 
     def _skip(self, revision: int) -> None:
@@ -415,6 +437,12 @@ class WatchHub:
 
     def _begin_job(self) -> None:
         """Start a job for the first watcher in the queue, and others with the same or a later cursor."""
+        while self._suspects:
+            suspect = self._suspects.popleft()
+            if suspect.state is WatcherState.QUEUED:
+                suspect.state = WatcherState.READING
+                self._read([suspect], suspect.next, 0, [])
+                return
         queue = self._queue
         batch: list[Watcher] = []
         skipped: list[Watcher] = []
@@ -503,7 +531,7 @@ class WatchHub:
                 assert waits == (watcher.state is WatcherState.BEHIND), "a stream lists its watchers that are behind"
         assert sum(counts.values()) == self.watchers, "the number of watchers is wrong"
         assert self.slow == self.watchers - counts[WatcherState.SYNCED], "the number of slow watchers is wrong"
-        queued = sum(watcher.state is WatcherState.QUEUED for watcher in self._queue)
+        queued = sum(watcher.state is WatcherState.QUEUED for watcher in (*self._queue, *self._suspects))
         assert queued == counts[WatcherState.QUEUED], "a queued watcher is in the queue once"
         reading = len(self._job.watchers) if self._job else 0
         assert counts[WatcherState.READING] <= reading, "a reading watcher belongs to the current job"

@@ -46,11 +46,16 @@ COPIED_EVENTS_BYTES_MAX: Final = 2048
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _PENDING: Final = -1
-_REPORTED_UNCHANGED: Final = (ErrorCode.INVALID_AUTH_TOKEN, ErrorCode.AUTH_OLD_REVISION, ErrorCode.USER_EMPTY)
+_REPORTED_UNCHANGED: Final = (
+    ErrorCode.INVALID_AUTH_TOKEN,
+    ErrorCode.AUTH_OLD_REVISION,
+    ErrorCode.USER_EMPTY,
+    ErrorCode.INTERNAL,
+)
 
 
-def _permission_error(code: ErrorCode) -> str:
-    """Return the reason for a watcher that is refused by authorization: etcd's text, which clients compare."""
+def _cancel_reason(code: ErrorCode) -> str:
+    """Return the reason for a watcher that is refused by authorization or fails: etcd's text, which clients compare."""
     error = WIRE_ERRORS[code if code in _REPORTED_UNCHANGED else ErrorCode.PERMISSION_DENIED]
     return f"rpc error: code = {error.grpc_code.name.title().replace('_', '')} desc = {error.text}"
 
@@ -237,7 +242,7 @@ class WatchStream:
                 self._close()
                 self.stream.end(permitted)
                 return True
-            reason = _permission_error(permitted) if permitted else self._refusal(request, key, end)
+            reason = _cancel_reason(permitted) if permitted else self._refusal(request, key, end)
         if reason:
             refused = canceled_response(self._header(), INVALID_WATCH_ID, created=True, reason=reason)
             self.stream.send(refused)
@@ -328,6 +333,11 @@ class WatchStream:
     def cancel_compacted(self, watcher: Watcher, compacted: int) -> None:
         """Cancel a watcher whose next events are compacted."""
         self._end(watcher, canceled_response(self._service.header(0), watcher.watch_id, compacted=compacted))
+
+    def cancel_failed(self, watcher: Watcher) -> None:
+        """Cancel a watcher with `Internal`. The stream stays, because Go's client would open it again without end."""
+        reason = _cancel_reason(ErrorCode.INTERNAL)
+        self._end(watcher, canceled_response(self._header(), watcher.watch_id, reason=reason))
 
     # --- progress ----------------------------------------------------------------------------------
 

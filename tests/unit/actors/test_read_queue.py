@@ -12,7 +12,9 @@ from actors.applier.read_queue import (
     UNACKNOWLEDGED_BYTES_MAX,
     ReadQueue,
 )
+from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind
 from protocol.message import Message
@@ -41,7 +43,7 @@ class Reader:
         self.driver = StoreDriver(lambda: SimEngine(disk, "store"))
         for number, key in enumerate(KEYS):
             self.driver.put(key, bytes([number]) * LARGE_BYTES)
-        self.queue = ReadQueue()
+        self.queue = ReadQueue(InternalErrors(ActorMetrics()))
         self.answers: dict[int, tuple[int, bytes]] = {}
         self.sent: list[Message] = []
         self.unacknowledged_bytes = 0

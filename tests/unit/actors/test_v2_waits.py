@@ -7,6 +7,8 @@ import pytest
 
 from actors.applier import v2_wait_matching
 from actors.applier.v2_wait_matching import V2Waits
+from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.protobuf.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from protocol.v2.v2_command import V2Action, V2Command
@@ -24,7 +26,7 @@ class WaitingClients:
     def __init__(self) -> None:
         disk = SimDisk(Random(1))
         self.driver = StoreDriver(lambda: SimEngine(disk, "store"))
-        self.waits = V2Waits()
+        self.waits = V2Waits(InternalErrors(ActorMetrics()))
 
     def begin(self, number: int, path: str, first_index: int = 0, *, recursive: bool = False) -> V2Response:
         """Begin a wait; return its first response."""

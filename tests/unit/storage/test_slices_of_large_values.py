@@ -7,6 +7,8 @@ from random import Random
 import pytest
 
 from actors.applier.v2_wait_matching import V2Waits
+from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
 from actors.snapshots.snapshot_exporter import SnapshotExporter
 from protocol.log_entries.command_batch import ReadKind
 from protocol.messages.v2_waits import BeginV2Wait
@@ -77,7 +79,7 @@ def hash_check(driver: StoreDriver) -> Iterator[object]:
 
 def v2_wait(driver: StoreDriver) -> Iterator[object]:
     """Search the history for a key that it does not have."""
-    waits = V2Waits()
+    waits = V2Waits(InternalErrors(ActorMetrics()))
     yield waits.handle(BeginV2Wait(wait_number=1, path=b"/none", recursive=False, first_index=2000), driver.store)
     while waits.has_work(driver.store):
         yield waits.advance(driver.store)

@@ -1,0 +1,59 @@
+"""What changes nothing cannot end a process: a bug in a read, a page or a connection costs only that one.
+
+Code that serves one request or connection catches `Exception`, calls `InternalErrors.report`, and fails what it serves
+with `ErrorCode.INTERNAL`. Code that changes the store or the log never does: the state after its bug is unknown.
+Invariant: corruption and disk errors pass through and halt the actor.
+"""
+
+from collections.abc import Callable
+from traceback import format_exception, walk_tb
+from typing import Final
+
+from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.effects import Effect, Log
+from protocol.errors import Corruption, DiskFailed
+
+INTERNAL_ERRORS: Final = "actd_internal_errors_total"
+LOGGED_FIRST: Final = 10
+LOGGED_EVERY: Final = 1000
+"""A client can repeat a failing request without end, so only these errors of one line of code are logged."""
+
+
+def _unchanged(error: Exception) -> Exception:
+    return error
+
+
+class InternalErrors:
+    """Counts and logs the unexpected exceptions that one actor survives."""
+
+    def __init__(self, metrics: ActorMetrics, classify: Callable[[Exception], Exception] = _unchanged) -> None:
+        """`classify` turns the database's own exceptions into `Corruption` or `DiskFailed`."""
+        self.logs: list[Effect] = []
+        """Log lines that the actor returns at the end of its turn."""
+        self._metrics = metrics
+        self._classify = classify
+        self._counts: dict[tuple[str, str, int], int] = {}
+
+    def report(self, error: Exception, during: str) -> None:
+        """Count `error` and log its traceback; `during` names what fails, such as "read".
+
+        Raises:
+            Corruption, DiskFailed: `error` is one, so the actor must halt.
+        """
+        error = self._classify(error)
+        if isinstance(error, Corruption | DiskFailed):
+            raise error
+        self._metrics.count(INTERNAL_ERRORS)
+        origin = (during, "", 0)
+        for frame, line in walk_tb(error.__traceback__):
+            origin = (during, frame.f_code.co_filename, line)
+        count = self._counts[origin] = self._counts.get(origin, 0) + 1
+        if count <= LOGGED_FIRST or count % LOGGED_EVERY == 0:
+            traceback = "".join(format_exception(error))
+            fields = {"during": during, "error": type(error).__name__, "count": count, "traceback": traceback}
+            self.logs.append(Log("error", "internal_error", fields))
+
+    def take(self) -> list[Effect]:
+        """Return `logs` and forget them."""
+        logs, self.logs = self.logs, []
+        return logs
