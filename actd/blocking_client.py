@@ -173,15 +173,18 @@ class Client:
     """A blocking client.
 
     Args:
-        endpoints: client endpoints of the cluster, `tcp://host:port`. The first one that answers names the others.
-            Without them, the client uses the environment variable `ACTD_ENDPOINTS` (separated by commas), or the
-            cluster of `cluster.toml` on this machine.
+        endpoints: client endpoints of the cluster, each `host:port` or `tcp://host:port`, as a list or separated by
+            commas. The first one that answers names the others. Without them, the client uses the environment
+            variable `ACTD_ENDPOINTS`, or the cluster of `cluster.toml` on this machine.
         timeout_s: default time limit of a call in seconds.
         cluster: the expected cluster id, or 0 for any.
         name: the name of this client in the server's log.
         curve: keys, if the servers require CURVE.
         user, password: credentials, if the cluster has authentication enabled. The client renews its token.
         discover: whether to use the other members' endpoints, too. Without it, the client stays at `endpoints`.
+
+    Raises:
+        ValueError: an endpoint has another form.
     """
 
     def __init__(

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
 
+from actd.connection.initial_endpoints import parse_endpoint
 from protocol.curve_key_format import is_key, read_key_file
 from protocol.errors import ConfigError
 
@@ -30,6 +31,8 @@ class CurveKeys:
         servers = [self.servers] if isinstance(self.servers, bytes) else list(self.servers.values())
         if not servers or not all(is_key(key) for key in (self.public, self.secret, *servers)):
             raise ValueError("CURVE keys are 40 characters of Z85 each")
+        if not isinstance(self.servers, bytes):
+            object.__setattr__(self, "servers", {parse_endpoint(name): key for name, key in self.servers.items()})
 
     def __repr__(self) -> str:
         return f"CurveKeys(public={self.public.decode()!r})"

@@ -143,10 +143,16 @@ class DeleteResult(Result):
 
 
 class TxnResult(Result):
-    """Whether the conditions were true, and one result for each operation of the branch that ran."""
+    """Whether the conditions were true, and one result for each operation of the branch that ran.
+
+    Its truth value is `succeeded`: `if txn.commit(): ...`.
+    """
 
     succeeded: bool = False
     results: "tuple[PutResult | RangeResult | DeleteResult | TxnResult, ...]" = ()
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 class CompactResult(Result):

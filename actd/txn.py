@@ -4,7 +4,7 @@
 """
 
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 
 from actd import calls
 from actd.calls import Call, Key, as_bytes, protobuf
@@ -16,15 +16,28 @@ _EQUAL, _GREATER, _LESS, _NOT_EQUAL = range(4)
 _TARGETS = {"version": (0, 4), "create_revision": (1, 5), "mod_revision": (2, 6), "value": (3, 7), "lease": (4, 8)}
 
 
+class _Unevaluated:
+    """Something that only the server can evaluate.
+
+    Its truth raises `TypeError`. Otherwise `a and b` would be `b`, and a transaction would run without `a`.
+    """
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(
+            f"a {type(self).__name__} has no truth value: pass conditions as in if_(a, b), and test the result of "
+            "commit()"
+        )
+
+
 @dataclass(frozen=True)
-class Condition:
-    """One encoded comparison."""
+class Condition(_Unevaluated):
+    """One encoded comparison, for `Txn.if_`. It cannot be used with `and`, `or`, `not` or `if`."""
 
     body: bytes
 
 
 @dataclass(frozen=True, eq=False)
-class Subject:
+class Subject(_Unevaluated):
     """A property of a key, or of all keys in a range. The operators ==, !=, > and < make a `Condition`."""
 
     target: str
@@ -116,7 +129,7 @@ class Nested(Operation):
         super().__init__(4, txn.body())
 
 
-class TxnParts:
+class TxnParts(_Unevaluated):
     """The conditions and the two branches of a transaction."""
 
     def __init__(self) -> None:

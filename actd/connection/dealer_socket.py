@@ -5,6 +5,7 @@ Not thread-safe. No other module of this package uses ZeroMQ.
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import zmq
@@ -32,7 +33,8 @@ class DealerSocket:
         """Close the current connection, if any, and connect to `endpoint`."""
         if self._socket is not None:
             self._socket.close(linger=0)
-        socket = self._context.socket(zmq.DEALER)
+        socket = self._socket = self._context.socket(zmq.DEALER)
+        socket.setsockopt(zmq.IPV6, "[" in endpoint)  # with it, a name is resolved to its IPv6 address only
         socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.SNDHWM, SEND_QUEUE_MESSAGES_MAX)
         socket.setsockopt(zmq.RCVHWM, SEND_QUEUE_MESSAGES_MAX)
@@ -45,8 +47,9 @@ class DealerSocket:
             socket.setsockopt(zmq.CURVE_SERVERKEY, self._curve.server_key(endpoint))
             socket.setsockopt(zmq.CURVE_PUBLICKEY, self._curve.public)
             socket.setsockopt(zmq.CURVE_SECRETKEY, self._curve.secret)
-        socket.connect(endpoint)
-        self._socket = socket
+        # An invalid endpoint that a server has named is like one that does not answer: the client tries the next.
+        with suppress(zmq.ZMQError):
+            socket.connect(endpoint)
 
     @property
     def connected(self) -> bool:

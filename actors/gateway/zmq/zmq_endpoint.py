@@ -127,6 +127,7 @@ class ZmqEndpoint:
         """
         socket = self._context.socket(zmq.ROUTER)
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+        socket.setsockopt(zmq.IPV6, "[" in self._address)
         socket.setsockopt(zmq.LINGER, LINGER_ON_STOP_MS)
         socket.setsockopt(zmq.SNDHWM, SEND_QUEUE_MESSAGES_MAX)
         socket.setsockopt(zmq.RCVHWM, RECEIVE_QUEUE_MESSAGES_MAX)

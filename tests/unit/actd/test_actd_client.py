@@ -34,6 +34,7 @@ from actd import (
     version,
 )
 from actd.connection import connection_state
+from actd.connection.dealer_socket import DealerSocket
 from actd.txn import TxnParts
 from actors.gateway.listener import graceful_shutdown
 from config.read_cluster_file import load_config
@@ -568,3 +569,52 @@ def test_asyncio_client_refuses_calls_after_fork(node: SingleNode) -> None:
     assert b"one per process" in os.read(read, 200)
     os.close(read)
     os.close(write)
+
+
+# --- mistakes of the caller ----------------------------------------------------------------------
+
+
+def test_conditions_have_no_truth_value(client: Client) -> None:
+    """Python would drop one of two conditions that `and` or `or` joins, and nobody would notice."""
+    for mistake in (
+        lambda: version("fence") == 1 and version("z") == 0,
+        lambda: version("fence") == 1 or version("z") == 0,
+        lambda: 0 < version("k") < 5,
+        lambda: version("k") in (1, 2),
+        lambda: not version("k"),
+        lambda: bool(client.txn().then(Put("never", "committed"))),
+    ):
+        with pytest.raises(TypeError, match=r"no truth value: pass conditions as in if_\(a, b\)"):
+            mistake()
+
+
+def test_both_clients_take_host_and_port_and_return_txn_results_that_are_true_if_succeeded(node: SingleNode) -> None:
+    """The second creation of a key fails."""
+    address = node.endpoint.removeprefix("tcp://")
+    with Client(address, timeout_s=TIMEOUT_S) as client:
+        created = [bool(client.txn().if_(version("a") == 0).then(Put("a")).commit()) for _ in range(2)]
+        assert (created, client.endpoints[0]) == ([True, False], node.endpoint)
+
+    async def create_twice() -> list[bool]:
+        async with AsyncClient(f"{address}, localhost:1", timeout_s=TIMEOUT_S) as client:
+            return [bool(await client.txn().if_(version("b") == 0).then(Put("b")).commit()) for _ in range(2)]
+
+    assert asyncio.run(create_twice()) == [True, False]
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_invalid_endpoint_raises_at_once_and_names_the_forms(kind: Any) -> None:
+    """Also if it is not the first one."""
+    without_port = ("localhost", "tcp://localhost", "localhost:", "localhost:http", "localhost:0", "localhost:65536")
+    for wrong in (*without_port, "http://localhost:2379", ":2381", "::1:2381", "tcp://*:2381", "a b:1", "a:1/", 2381):
+        with pytest.raises(ValueError, match=r"is not an endpoint: write host:port, .* or tcp://host:port"):
+            kind(["localhost:2381", wrong])
+
+
+def test_invalid_endpoint_that_a_server_has_named_is_like_one_that_does_not_answer() -> None:
+    """The socket can be used and closed."""
+    transport = DealerSocket()
+    transport.connect("tcp://no port")
+    transport.send(b"hello")
+    assert transport.receive() == []
+    transport.close()
