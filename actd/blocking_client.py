@@ -3,6 +3,9 @@
 `with Client() as client: client.put("k", "v")`
 
 Calls that several threads start at the same time are sent in one batch.
+
+After its first call a client has a thread, so since Python 3.12 `os.fork` gives a `DeprecationWarning`. The child makes
+a thread, a socket and locks of its own, and uses none of the parent's.
 """
 
 import contextlib

@@ -5,9 +5,10 @@ or through other modules. The nearest come first, and `TESTS_TIME_LIMIT_S` ends 
 A change is everything that differs from the branch `main`, also if it is not committed. The first run takes half a
 minute longer, because mypy checks all modules.
 
-`--full` runs all tests and then all chaos scenarios, long tests, thousands of simulator seeds, fuzzing, random
-requests, slow client builds and a short benchmark. This takes hours and needs an idle machine. To run some parts only,
-give the beginnings of their names: `python -m tools.check kubernetes "random requests"`.
+`--full` runs all tests, also on the newest Python, and then all chaos scenarios, long tests, thousands of simulator
+seeds, fuzzing, random requests, slow client builds and a short benchmark. This takes hours and needs an idle machine.
+To run some parts only, give the beginnings of their names:
+`python -m tools.check kubernetes "random requests"`.
 """
 
 import json
@@ -38,6 +39,7 @@ WITH_PROCESSES: Final = "processes and not chaos and not long"
 FULL: Final[tuple[Part, ...]] = (
     ("compile", ["tools.compile"]),
     ("tests", ["pytest", "-n", "auto", "-q"]),
+    ("newest Python", ["tools.newest_python"]),
     ("pyzmq's sockets", ["pytest", "-n", "auto", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"]),
     ("chaos, every scenario", ["pytest", "-n", "auto", "-q", "-m", "chaos"]),
     ("long tests", ["pytest", "-m", "long", "-q", f"--ignore={KUBERNETES}", f"--ignore={INTEGRATIONS}"]),

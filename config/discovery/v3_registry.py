@@ -93,7 +93,8 @@ class JsonClient:
                     headers = {"Authorization": str(granted.get("token", ""))}
                 return self._post(f"{endpoint}{path}", body, headers)
             except urllib.error.HTTPError as refused:
-                error = OSError(f"{endpoint}: {refused.read(1000).decode(errors='replace').strip()}")
+                with refused:
+                    error = OSError(f"{endpoint}: {refused.read(1000).decode(errors='replace').strip()}")
             except (OSError, ValueError, http.client.HTTPException) as failed:
                 error = OSError(f"{endpoint}: {failed}")
         raise error

@@ -96,7 +96,8 @@ def get(port: int, path: str = "/") -> tuple[int, str]:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=START_S) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, ""
+        with error:
+            return error.code, ""
     except OSError:
         return 0, ""
 

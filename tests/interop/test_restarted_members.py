@@ -93,7 +93,8 @@ def test_restarted_member_without_quorum_is_alive_but_answers_no_reads(
             with urllib.request.urlopen(f"http://{address}{path}", timeout=START_S) as answer:
                 return int(answer.status)
         except urllib.error.HTTPError as error:
-            return error.code
+            with error:
+                return error.code
         except OSError:
             return 0
 

@@ -11,6 +11,7 @@ import re
 import typing
 from collections.abc import Iterator
 from pathlib import Path
+from types import UnionType
 from typing import Annotated, Any, Final
 
 import annotated_types
@@ -74,7 +75,7 @@ def type_name(annotation: Any) -> str:
         return type_name(arguments[0])
     if origin is not None and arguments:
         names = ["..." if argument is Ellipsis else type_name(argument) for argument in arguments]
-        if not isinstance(origin, type) or origin.__name__ == "UnionType":
+        if origin is UnionType or not isinstance(origin, type):
             return " | ".join(names)
         return f"{origin.__name__}[{', '.join(names)}]"
     return str(getattr(annotation, "__name__", annotation))

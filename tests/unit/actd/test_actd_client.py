@@ -346,8 +346,10 @@ def test_program_exits_without_closing_its_client(node: SingleNode) -> None:
 def test_client_works_in_parent_and_child_after_fork(node: SingleNode) -> None:
     """The child gets its own socket and thread. Calls of the parent are not affected."""
     program = f"""
-import os
+import os, warnings
 from actd import Client, calls
+# Since 3.12 Python warns of every fork beside a thread, whether or not the child uses the thread's locks.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 client = Client({node.endpoint!r}, timeout_s=10)
 client.put("before", "x")
 open_call = client.submit(calls.get_prefix(""))

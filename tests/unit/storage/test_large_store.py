@@ -1,15 +1,30 @@
 """RocksDB's options for stores of many gigabytes."""
 
 import re
+import resource
+from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 import pytest
+from clusters import START_S, wait_until
 
 from config.cluster_settings import StorageConfig
 from storage.engine.rocksdb_engine import RocksEngine
 
+LEVEL_0_FILES = "rocksdb.num-files-at-level0"
 
+
+@pytest.fixture
+def descriptors_of_a_node() -> Iterator[None]:
+    """As many file descriptors as a node allows itself. With the usual 1,024, RocksDB closes some of 260 files."""
+    _, most = limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.usefixtures("descriptors_of_a_node")
 def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> None:
     """With a limit of 256 files, or 16 GB, most reads opened a file and loaded its index."""
     engine = RocksEngine(tmp_path, "store", StorageConfig())
@@ -17,6 +32,8 @@ def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> N
     for key in keys:  # files that do not overlap are moved to the last level, and not merged
         engine.write([(key, b"v")])
         engine.flush()
+        # But RocksDB merges files within level 0 if they pile up there, because its thread is late.
+        wait_until(lambda: int(engine._db.property_value(LEVEL_0_FILES)) < 4, START_S, "the files are moved")
     engine.close()
     engine = RocksEngine(tmp_path, "store", StorageConfig(), read_only=True)
     assert [engine.get(key) for key in keys] == [b"v"] * len(keys)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import typer
 
-from tools import check
+from tools import check, newest_python
 
 
 @pytest.fixture(scope="module")
@@ -106,3 +106,17 @@ def test_parts_of_full_run_are_selected_by_beginning_of_name() -> None:
     assert check.parts_named([""]) == [*check.STATIC, *check.FULL]
     with pytest.raises(typer.BadParameter, match="no part begins with 'chaso'; there are: lint, format, types, "):
         check.parts_named(["lint", "chaso"])
+
+
+def test_full_run_takes_the_newest_python_or_says_what_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An older one is not taken in its place."""
+    assert check.parts_named(["newest"]) == [("newest Python", [newest_python.__name__])]
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "python3.13").touch(0o755)
+    with pytest.raises(FileNotFoundError, match=r"put python3\.14 or newer on the PATH, or micromamba"):
+        newest_python.find_or_install(tmp_path)
+    for name in ("python3.14", "python3.15"):
+        (tmp_path / name).touch(0o755)
+    assert newest_python.find_or_install(tmp_path) == tmp_path / "python3.15"
