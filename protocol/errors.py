@@ -75,6 +75,7 @@ class ErrorCode(IntEnum):
     LEASE_EXISTS = 34
     LEASE_TTL_TOO_LARGE = 35
     INTERNAL = 40
+    LOST_TWICE = 41
     MEMBER_EXISTS = 50
     PEER_URL_EXISTS = 51
     NOT_ENOUGH_STARTED_MEMBERS = 52
@@ -197,6 +198,7 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
     ),
     ErrorCode.MALFORMED: WireError(_G.INTERNAL, "actd: request message could not be parsed"),
     ErrorCode.INTERNAL: WireError(_G.INTERNAL, "actd: internal error, see the member's log", outcome_unknown=True),
+    ErrorCode.LOST_TWICE: WireError(_G.INTERNAL, "actd: a process of the member ended twice during this request"),
     ErrorCode.DEADLINE_EXCEEDED: WireError(
         _G.DEADLINE_EXCEEDED, "context deadline exceeded", retryable=True, outcome_unknown=True
     ),

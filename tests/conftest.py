@@ -1,5 +1,6 @@
 """Fixtures for all test suites."""
 
+import json
 import os
 import random
 import sys
@@ -23,6 +24,9 @@ if COMPILED:
     assert import_compiled.use(), "python -m tools.compile first"
 
 from clusters import DEFAULT_LINKS, RUNNING_CLUSTERS, STABLE_LEADER, Cluster, running
+
+from actors.runtime.internal_errors import FILE_VARIABLE
+from testing.injected_error import InjectedError
 
 # No deadline per example, because the time depends on the machine's load. Each test has a time limit.
 hypothesis.settings.register_profile("actd", deadline=None)
@@ -125,6 +129,25 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster
 def _temporary_files(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Let nodes make the directories of their sockets where pytest removes what killed nodes leave."""
     os.environ["TMPDIR"] = str(tmp_path_factory.mktemp("t"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def internal_errors(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The file to which this process and all that it starts append their internal errors."""
+    path = tmp_path_factory.mktemp("errors") / "internal.json"
+    path.touch()
+    os.environ[FILE_VARIABLE] = str(path)
+    return path
+
+
+@pytest.fixture(autouse=True)
+def _no_internal_errors(internal_errors: Path) -> Iterator[None]:
+    """Fail a test during which actd survived a bug, whatever the test asserts and however it has started actd."""
+    yield
+    errors = [json.loads(line) for line in internal_errors.read_text().splitlines()]
+    internal_errors.write_text("")
+    tracebacks = [error["traceback"] for error in errors if error["error"] != InjectedError.__name__]
+    assert not tracebacks, f"{len(tracebacks)} internal errors, the first:\n{tracebacks[0]}"
 
 
 @pytest.fixture(autouse=True)

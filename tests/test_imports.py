@@ -17,8 +17,9 @@ ALLOWED = {
     "dashboard": ("protocol", "actd"),
     "testing.browser": (),
     "testing.checker": ("protocol",),
-    "testing.simulator": (*BASE, "raft", "actors", "actors.gateway", "testing.checker"),
-    "testing.chaos": (*BASE, "actors", "actors.gateway", "actd", "testing.checker"),
+    "testing.injected_error": (),
+    "testing.simulator": (*BASE, "raft", "actors", "actors.gateway", "testing.checker", "testing.injected_error"),
+    "testing.chaos": (*BASE, "actors", "actors.gateway", "actd", "testing.checker", "testing.injected_error"),
     "testing.fuzz": (*BASE, "actors", "actors.gateway", "actd", "testing.simulator"),
     "tools": (*BASE, "raft", "actors", "actors.gateway", "actd", "dashboard", "testing.checker", "testing.simulator",
               "testing.chaos", "testing.fuzz", "testing.browser"),
@@ -30,6 +31,7 @@ AT_THE_EDGE = {
     "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/actor_loop.py",
     "actors/runtime/process_entry_points.py", "actors/runtime/log_format_and_output.py",
     "actors/runtime/joining_node.py", "actors/runtime/listening_sockets.py",
+    "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
     "storage/engine/posix_disk.py", "storage/engine/rocksdb_engine.py",
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""

@@ -22,7 +22,7 @@ from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.rpc_table import Method
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.runtime.actor_interface import Source
-from actors.runtime.effects import Effect, Send
+from actors.runtime.effects import Effect, Log, Send
 from config.cluster_settings import ClusterConfig, LimitsConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol import codec
@@ -91,8 +91,9 @@ class SingleNodeCore(GatewayCore):
         """Carry out the messages of the turn, and those that follow from them."""
         while effects := super().end_turn(now):
             for effect in effects:
-                assert isinstance(effect, Send)
-                self.held.append(effect.message)
+                if not isinstance(effect, Log):
+                    assert isinstance(effect, Send)
+                    self.held.append(effect.message)
             if self.holding:
                 break
             self.carry_out(now)

@@ -111,7 +111,7 @@ class ApplierActor:
         self._v2_waits = AllV2Waits(self._errors)
         self._hash_checks = HashChecks(self._errors)
         self._defragmentation = Defragmentation()
-        self._checkpoints = Checkpoints(disk)
+        self._checkpoints = Checkpoints(disk, self._errors)
         self._auth_known_to = [Incarnation(0) for _ in identity.gateways]
         """For each gateway, the incarnation that has received the authentication state."""
         self._now = Millis(0)

@@ -5,6 +5,7 @@ Invariant: an index that is reported as durable was applied before the flush beg
 
 from actors.applier.snapshot_export_jobs import SnapshotExports, is_export
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import DiskFailed
 from protocol.message import Message
 from protocol.messages.raft_applier import StoreFlushed
@@ -18,10 +19,10 @@ from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, snapshot_path
 class Checkpoints:
     """The flushes in progress. Each checkpoint begins with a flush."""
 
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: Disk, errors: InternalErrors) -> None:
         self.flushing = 0
         """The number of flushes in progress."""
-        self.exports = SnapshotExports(disk, self._begin)
+        self.exports = SnapshotExports(disk, self._begin, errors)
         self._disk = disk
         self._store: MvccStore | None = None
         self._names: dict[int, str] = {}

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.runtime.effects import Effect, Send, SpawnHelper
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import DiskFailed
 from protocol.gateway_numbers import sender_of
 from protocol.messages.actor_lifecycle import HelperEnded
@@ -32,9 +33,10 @@ PREFIX: Final = "export-"
 class SnapshotExports:
     """The exports of the running gateways. A name contains a gateway's incarnation and the export's number."""
 
-    def __init__(self, disk: Disk, checkpoint: Callable[[str], list[Effect]]) -> None:
+    def __init__(self, disk: Disk, checkpoint: Callable[[str], list[Effect]], errors: InternalErrors) -> None:
         """`checkpoint` starts a checkpoint with a name; its end is reported to `checkpointed`."""
         self._disk = disk
+        self._errors = errors
         self._checkpoint = checkpoint
         self._waiting: deque[tuple[str, int]] = deque()
         self._current_export: tuple[str, int] | None = None
@@ -56,7 +58,9 @@ class SnapshotExports:
             and self._current_export is not None
             and message.name == self._current_export[0]
         ):
-            return self._end(message.size, message.failure)
+            if message.is_bug:
+                self._errors.count()  # a helper has no metrics
+            return self._end(message.size, message.failure, is_bug=message.is_bug)
         if (
             isinstance(message, HelperEnded)
             and message.helper == HELPER
@@ -87,7 +91,7 @@ class SnapshotExports:
         self._is_current_dropped = False
         return self._checkpoint(self._current_export[0])
 
-    def _end(self, size: int, failure: str) -> list[Effect]:
+    def _end(self, size: int, failure: str, *, is_bug: bool = False) -> list[Effect]:
         assert self._current_export is not None, "an export is in progress"
         name, export_number = self._current_export
         self._current_export = None
@@ -98,7 +102,7 @@ class SnapshotExports:
         else:
             self._finished_exports[export_number] = name
         if not self._is_current_dropped:
-            exported = SnapshotExported(export_number=export_number, size=size, failure=failure)
+            exported = SnapshotExported(export_number=export_number, size=size, failure=failure, is_bug=is_bug)
             effects.append(Send(sender_of(export_number), exported))
         return effects + self._begin()
 
@@ -113,6 +117,10 @@ class SnapshotExports:
             file.close()
         except DiskFailed as error:
             return [Send(gateway, SnapshotExported(export_number=message.export_number, size=0, failure=str(error)))]
+        except Exception as error:  # noqa: BLE001 - only this export fails
+            self._errors.report(error, "export")
+            failed = SnapshotExported(export_number=message.export_number, size=0, failure=repr(error), is_bug=True)
+            return [Send(gateway, failed)]
         return [Send(gateway, ExportPiece(export_number=message.export_number, offset=message.offset, data=data))]
 
     def _drop(self, export_number: int) -> list[Effect]:

@@ -8,6 +8,7 @@ from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import Method
 from actors.runtime.actor_interface import Actor
+from actors.runtime.internal_errors import InternalErrors
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity
 from protocol.types import Millis
 
@@ -40,6 +41,8 @@ class RequestHandler(Protocol):
 
 class CallHandler(RequestHandler, Protocol):
     """Continues and answers calls: the part of `GatewayCore` that its own parts use."""
+
+    errors: InternalErrors
 
     def ask(self, batcher: RequestBatcher | None, call: PendingCall, kind: int, body: bytes) -> bool:
         """Open a call again for its next step, and queue that in `batcher` if there is one; False if refused."""

@@ -72,7 +72,7 @@ from protocol.message import LocalMessage, Message
 from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, membership, raft_applier
 from protocol.messages.gateway_raft import RequestReads, SendLeaseRequests
 from protocol.node_identity import NodeIdentity
-from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision, Term
+from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis, Revision, Term
 from storage.mvcc.reads.status_response import complete_status
 from storage.mvcc.response_encoding import header_bytes
 
@@ -118,6 +118,8 @@ class GatewayCore:
         self._proposed = ProposedBatches(self, identity, self._commands, self._calls.is_open)
         self._response_steps: dict[int, ResponseStep] = {}
         self._last_batch_number = number_base(identity.gateway)
+        self._restart = Incarnation(0)
+        self._open_at_restart: set[int] = set()
         self._consumed_bytes = 0
         self._stopped = False
         self._restricted = False
@@ -128,7 +130,7 @@ class GatewayCore:
         self._shared_tokens = SharedTokens(authenticator.tokens, identity)
         self.access = Authorization(self._shared_tokens.tokens)
         self._authentication = Authentication(self, authenticator, self._internal_requests, self._commands, self._reads)
-        self.streams = StreamTable(config.limits.max_open_streams, config.raft.election_timeout_ms)
+        self.streams = StreamTable(config.limits.max_open_streams, config.raft.election_timeout_ms, self.errors)
         self.watches = WatchHub(identity.incarnation, lambda: self.revision, config.watch.max_watchers)
         self._watch_service = WatchService(
             self.watches,
@@ -195,10 +197,10 @@ class GatewayCore:
             "MemberHashLogged": lambda message, now: self._periodic_tasks.on_local(message, now, self.members.views),
             "V2ReadsOutdated": lambda _message, _now: self.v2_get_cache.clear(),
             "V2WaitAnswered": lambda message, _now: self._v2_waits.on_answered(message),
-            "EventsApplied": lambda message, _now: self.watches.on_applied(message),
-            "EventsRead": lambda message, _now: self.watches.on_read(message),
-            "EventsUnreadable": lambda message, _now: self.watches.on_unreadable(message),
-            "EventsSubscribed": lambda message, _now: self.watches.on_subscribed(message),
+            "EventsApplied": partial(self._serve_watchers, self.watches.on_applied),
+            "EventsRead": partial(self._serve_watchers, self.watches.on_read),
+            "EventsUnreadable": partial(self._serve_watchers, self.watches.on_unreadable),
+            "EventsSubscribed": partial(self._serve_watchers, self.watches.on_subscribed),
         }
 
     def submit(
@@ -211,6 +213,22 @@ class GatewayCore:
         credentials: Credentials = NO_CREDENTIALS,
     ) -> None:
         """Take a request; its answer appears in `answers`, possibly within this call."""
+        try:
+            self._submit(call_id, method, body, now, deadline, credentials)
+        except Exception as error:  # noqa: BLE001 - only this call fails
+            self._fail(call_id, error)
+
+    def _fail(self, call_id: int, error: Exception) -> None:
+        self.errors.report(error, "request")
+        self._calls.close(call_id)
+        if call_id >= 0 or self._internal_requests.is_open(call_id):
+            self._refuse(call_id, ErrorCode.INTERNAL)
+        else:
+            raise error  # from the callback of a periodic task, which only a restart begins again
+
+    def _submit(
+        self, call_id: int, method: Method, body: bytes, now: Millis, deadline: Millis | None, credentials: Credentials
+    ) -> None:
         identity = NO_IDENTITY
         if self.access.must_authorize or credentials.token:
             refusal, identity = self.access.authorize(method.required_access, credentials, self.applied, now)
@@ -415,6 +433,8 @@ class GatewayCore:
             self._consumed_bytes = 0
         if self.streams.dirty_unary:
             self.answers += self._multi_step_calls.collect()
+        if self.errors.logs:
+            effects += self.errors.take()
         if self._barriers.are_needed:
             return self._barriers.end_turn(effects, is_caught_up=self.catch_up.done)
         return self._early_replies.wait_for_replied_entry(effects) if effects else effects
@@ -467,9 +487,14 @@ class GatewayCore:
         step = self._response_steps.pop(call_id, None) if self._response_steps else None
         if step is ResponseStep.LIST_MEMBERS and not code:
             self.members.batcher.queue.append((call_id, int(RaftRequestKind.LIST), b""))
-        elif self._calls.close(call_id) and not (
-            self._authentication.steps and self._authentication.continue_call(call_id, code, body)
-        ):
+        elif self._calls.close(call_id):
+            try:
+                self._complete(call_id, step, code, body)
+            except Exception as error:  # noqa: BLE001 - only this call fails
+                self._fail(call_id, error)
+
+    def _complete(self, call_id: int, step: ResponseStep | None, code: int, body: Body) -> None:
+        if not (self._authentication.steps and self._authentication.continue_call(call_id, code, body)):
             if step is ResponseStep.ADD_HEADER and not code:
                 body = self._header(self.revision) + join_body(body)
             elif step is ResponseStep.COMPLETE_STATUS and not code:
@@ -505,6 +530,16 @@ class GatewayCore:
                 batcher.progressed(batch, now)
                 if self._calls.is_open(batch.ids[message.position]):
                     batch.pieces.setdefault(message.position, []).append(message.piece)
+
+    def _serve_watchers(self, step: Callable[[Any], None], message: Message, _now: Millis) -> None:
+        """After a bug nobody knows which watchers have got the events, so all streams that it concerns end."""
+        reading = self.watches.reading if message.kind == "EventsRead" else None
+        try:
+            step(message)
+        except Exception as error:  # noqa: BLE001 - their clients continue after the last event that they have
+            self.errors.report(error, "watch")
+            for stream in self.watches.streams_of(reading):
+                self.streams.abort(stream, ErrorCode.INTERNAL)
 
     def _publish(self, applied: Index, revision: Revision) -> None:
         """Make this the state that clients see, unless they have seen a newer one; early replies build on it."""
@@ -552,6 +587,7 @@ class GatewayCore:
     def _on_actor_started(self, message: actor_lifecycle.ActorStarted, now: Millis) -> None:
         if message.actor in GATEWAY_BY_NAME:
             return
+        self._answer_twice_lost_reads(message.incarnation)
         self.catch_up.restart()
         self.v2_get_cache.clear()
         self._barriers.actor_started(message.actor)
@@ -569,6 +605,23 @@ class GatewayCore:
             self._local_reads.requeue_all(self._calls.is_open)
             self._reads.queue += self._local_reads.queue
             self._local_reads.queue.clear()
+
+    def _answer_twice_lost_reads(self, incarnation: Incarnation) -> None:
+        """Answer the reads and lease requests that were open at the last restart too: one may be its cause."""
+        if incarnation == self._restart:
+            return  # raft, wal and applier start together, and each is announced
+        codes: dict[int, ErrorCode] = {}
+        for batcher in (self._reads, self._local_reads, self._lease_requests):
+            codes.update([(call_id, ErrorCode.UNHEALTHY) for call_id, _, _ in batcher.queue])
+            for batch in batcher.inflight.values():
+                for call_id in batch.ids:
+                    # Clients repeat a read after `Unavailable`, at the next member. A keep-alive must be repeated.
+                    is_suspect = call_id >= 0 and batcher is not self._lease_requests
+                    codes[call_id] = ErrorCode.LOST_TWICE if is_suspect else ErrorCode.UNHEALTHY
+        twice = [call_id for call_id in codes if call_id in self._open_at_restart]
+        self._restart, self._open_at_restart = incarnation, set(codes)
+        for call_id in twice:
+            self.answer(call_id, codes[call_id], b"")
 
     def _stop(self) -> list[Effect]:
         self._stopped = self._restricted = True

@@ -6,6 +6,7 @@ the callbacks of answered calls, flushes the links, and lets each connection wri
 
 Invariants:
 * the callback of a call runs exactly once, unless the call is cancelled before, and never within `submit`;
+* an exception in the core's turn ends the gateway, and any other only its call or connection;
 * a step that takes longer than `SLICE_MS_MAX` continues in the next iteration, after other sockets.
 """
 
@@ -14,6 +15,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
@@ -26,6 +28,7 @@ from actors.links.local_links import LocalLinks
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import METRICS_INTERVAL_MS
 from actors.runtime.base_actor_loop import BaseActorLoop
+from actors.runtime.connection_errors import DURING, Abortable
 from actors.runtime.effects import Effect, Halt, RunInBackground, Send
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from protocol import codec
@@ -48,7 +51,7 @@ OnStream = Callable[[list[tuple[bytes, ...]], ErrorCode | None], int]
 for this stream."""
 
 
-class Flushable(Protocol):
+class Flushable(Abortable, Protocol):
     """A connection that collects output during a turn."""
 
     def flush(self) -> None:
@@ -56,7 +59,7 @@ class Flushable(Protocol):
         ...
 
 
-class Receiver(Protocol):
+class Receiver(Abortable, Protocol):
     """A connection that handles a large input in pieces."""
 
     def receive_piece(self) -> bool:
@@ -95,6 +98,7 @@ class GatewayLoop(BaseActorLoop):
         self._slice_ends = 0.0
         """End of this turn's time slice on the clock `time.monotonic`; 0 before the first use of `overdue`."""
         self._turn_planned = False
+        self._has_core_failed = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = Millis(0)
         self._shutdown = GracefulShutdown(loop, self.listeners, self._plan_turn)
@@ -124,7 +128,7 @@ class GatewayLoop(BaseActorLoop):
             method: an entry of `METHODS`.
             body: the protobuf request as the client sent it.
             deadline_ms: the client's deadline on the clock of `now_ms`, or None.
-            on_answer: must not raise.
+            on_answer: if it raises, it is called once more, with `INTERNAL`.
             credentials: the token or certificate name of the request.
 
         Returns:
@@ -148,6 +152,8 @@ class GatewayLoop(BaseActorLoop):
 
     def open_stream(self, method: StreamMethod, head: StreamHead, on_stream: OnStream) -> int:
         """Open a streaming call; `on_stream` is called at the end of turns, never from within this call.
+
+        If `on_stream` raises, the stream is cancelled, and `on_stream` is called once more, with `INTERNAL`.
 
         Returns:
             The call id, for `stream_message`, `stream_half_closed`, `stream_held` and `cancel`.
@@ -219,8 +225,12 @@ class GatewayLoop(BaseActorLoop):
         overdue = self.overdue  # even then, handle one piece
         while receivers:
             connection = receivers.popleft()
-            if connection.receive_piece():
-                receivers.append(connection)
+            try:
+                if connection.receive_piece():
+                    receivers.append(connection)
+            except Exception as error:  # noqa: BLE001 - only this connection fails
+                self._contain(error, "connection")
+                connection.abort()
             if overdue or self.overdue:
                 break
         if receivers:
@@ -233,12 +243,12 @@ class GatewayLoop(BaseActorLoop):
         loop = self.loop
         loop.set_exception_handler(self._on_loop_exception)
         if self._supervisor_link is not None:
-            loop.add_signal_handler(signal.SIGTERM, self.stop)
+            loop.add_signal_handler(signal.SIGTERM, self._run_core, self.stop)
             # A terminal sends SIGINT to the whole process group; the supervisor alone reacts to it.
             loop.add_signal_handler(signal.SIGINT, lambda: None)
-            loop.add_reader(self._supervisor_link.fileno(), self._on_supervisor_link)
+            loop.add_reader(self._supervisor_link.fileno(), self._run_core, self._on_supervisor_link)
         if self._links is not None:
-            loop.add_reader(self._links.sockets.fileno(), self._on_links)
+            loop.add_reader(self._links.sockets.fileno(), self._run_core, self._on_links)
         try:
             self._perform(self.core.start(self.now_ms()))
             for listener in self.listeners:
@@ -291,18 +301,28 @@ class GatewayLoop(BaseActorLoop):
 
     def _on_loop_exception(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        if isinstance(error, OSError) or error is None:
+        if self._has_core_failed and error is not None:
+            self._fail(error)
+        elif not isinstance(error, Exception) or (isinstance(error, OSError) and DURING not in context):
             # asyncio reports a failed client socket here; it is already closing the connection.
             self._log.warning("loop_warning", message=str(context.get("message")), error=repr(error))
-            return
-        self._fail(error)
+        else:
+            self._contain(error, context.get(DURING, "connection" if "transport" in context else "task"))
+
+    def _run_core(self, step: Callable[[], None]) -> None:
+        """Run a step that changes what all clients share, so that its exception must end the gateway."""
+        try:
+            step()
+        except Exception:
+            self._has_core_failed = True
+            raise
 
     # --- turns --------------------------------------------------------------------------------------
 
     def _plan_turn(self) -> None:
         if not self._turn_planned:
             self._turn_planned = True
-            self.loop.call_soon(self._end_turn)
+            self.loop.call_soon(self._run_core, self._end_turn)
 
     def _end_turn(self) -> None:
         self._turn_planned = False
@@ -341,7 +361,10 @@ class GatewayLoop(BaseActorLoop):
                 call_id, code, body = waiting.popleft()
                 on_answer = calls.pop(call_id, None)
                 if on_answer is not None:
-                    on_answer(code, body)
+                    try:
+                        on_answer(code, body)
+                    except Exception as error:  # noqa: BLE001 - only this call fails
+                        self._fail_call(error, partial(on_answer, ErrorCode.INTERNAL, b""))
             if time.monotonic() > until:
                 break
         if waiting:
@@ -360,16 +383,23 @@ class GatewayLoop(BaseActorLoop):
                 break
             messages, outcome = table.take(stream)
             call_id = stream.call_id
-            if outcome is not None:
-                on_stream = self._streams.pop(call_id, None)
-                if on_stream is not None:
-                    on_stream(messages, outcome)
+            on_stream = self._streams.get(call_id) if outcome is None else self._streams.pop(call_id, None)
+            if on_stream is None:
                 continue
-            on_stream = self._streams.get(call_id)
-            if on_stream is not None:
-                table.held(call_id, on_stream(messages, None), now)
+            try:
+                table.held(call_id, on_stream(messages, outcome), now)
+            except Exception as error:  # noqa: BLE001 - only this stream fails
+                self.cancel(call_id)
+                self._fail_call(error, partial(on_stream, [], ErrorCode.INTERNAL))
         if table.dirty:
             self._plan_turn()
+
+    def _fail_call(self, error: Exception, tell_client: Callable[[], object]) -> None:
+        self._contain(error, "response")
+        try:
+            tell_client()
+        except Exception as second:  # noqa: BLE001 - the client's deadline ends the call
+            self._contain(second, "response")
 
     def _deliver_all(self) -> None:
         self._answers += self.core.answers
@@ -382,7 +412,11 @@ class GatewayLoop(BaseActorLoop):
     def _flush_connections(self) -> None:
         dirty, self._dirty = self._dirty, []
         for connection in dirty:
-            connection.flush()
+            try:
+                connection.flush()
+            except Exception as error:  # noqa: BLE001 - only this connection fails
+                self._contain(error, "connection")
+                connection.abort()
 
     def _arm_timer(self, due: Millis) -> None:
         """Schedule a turn at `due`; an earlier timer is enough, because each turn arms the next."""
@@ -422,7 +456,7 @@ class GatewayLoop(BaseActorLoop):
             self._handle_message(message, source, now)
             if received and self.overdue:
                 self._received_planned = True
-                self.loop.call_soon(self._handle_received)
+                self.loop.call_soon(self._run_core, self._handle_received)
                 break
         self._plan_turn()
 
@@ -456,12 +490,8 @@ class GatewayLoop(BaseActorLoop):
             return
         future = self.loop.run_in_executor(None, effect.job)
 
-        def done(finished: asyncio.Future[Message]) -> None:
-            error = finished.exception()
-            if error is not None:
-                self._fail(error)
-                return
-            self._handle_message(finished.result(), Source("gateway"), self.now_ms())
+        def done() -> None:
+            self._handle_message(future.result(), Source("gateway"), self.now_ms())
             self._plan_turn()
 
-        future.add_done_callback(done)
+        future.add_done_callback(lambda _future: self._run_core(done))

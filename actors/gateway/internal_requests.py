@@ -51,6 +51,10 @@ class InternalRequests:
         self.commands.pop(call_id, None)
         self._callbacks.pop(call_id)(code, body)
 
+    def is_open(self, call_id: int) -> bool:
+        """Return whether the callback of a call has not run yet."""
+        return call_id in self._callbacks
+
     def check(self, open_calls: list[int]) -> None:
         """Assert that exactly the open internal calls have a callback."""
         assert sorted(call_id for call_id in open_calls if call_id < 0) == sorted(self._callbacks), (

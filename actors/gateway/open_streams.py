@@ -7,6 +7,7 @@ False means that `HIGH_WATER_BYTES` are unsent; `on_writable` follows when there
 
 Invariants:
 * no method of a handler is called after `on_cancel` or after the service has ended the stream;
+* an exception in a service ends only its stream;
 * a stream ends once, after all messages sent before;
 * over `ALL_UNSENT_BYTES_MAX` of all streams, only a stream without unsent bytes is writable.
 """
@@ -17,6 +18,7 @@ from typing import Final, NamedTuple, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.validation.require_leader import RequireLeader
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.types import Millis
 
@@ -88,7 +90,8 @@ class Stream:
     def __init__(self, table: "StreamTable", call_id: int, head: StreamHead) -> None:
         self.call_id = call_id
         self.head = head
-        self.handler: StreamHandler
+        self.handler: StreamHandler | None = None
+        """None until the opener has returned."""
         self.outbox: list[tuple[bytes, ...]] = []
         """Messages that the connection has not taken yet, each in pieces: streams share large pieces without a copy."""
         self.outbox_bytes = 0
@@ -117,6 +120,18 @@ class Stream:
         """End the stream with a status; do nothing if it has ended."""
         if self.outcome is None:
             self._table.end(self, code)
+
+    def run(self, step: Callable[..., object], *arguments: object) -> None:
+        """Call a function of the service that no `StreamHandler` method calls, and `fail` if it raises."""
+        try:
+            step(*arguments)
+        except Exception as error:  # noqa: BLE001 - only this stream fails
+            self.fail(error)
+
+    def fail(self, error: Exception) -> None:
+        """Report an unexpected exception of the service, and abort the stream with `INTERNAL`."""
+        self._table.errors.report(error, "stream")
+        self._table.abort(self, ErrorCode.INTERNAL)
 
     @property
     def unsent_bytes(self) -> int:
@@ -156,7 +171,8 @@ class StreamTable:
     call ids of streams whose service waits for `on_writable`.
     """
 
-    def __init__(self, streams_max: int, election_timeout_ms: int) -> None:
+    def __init__(self, streams_max: int, election_timeout_ms: int, errors: InternalErrors) -> None:
+        self.errors = errors
         self.dirty: list[Stream] = []
         self.dirty_unary: list[Stream] = []
         self.paused: dict[int, None] = {}
@@ -206,23 +222,26 @@ class StreamTable:
             self._add_deadline(head.deadline, call_id)
         if head.require_leader:
             self.require_leader.streams[call_id] = None
-        stream.handler = opener(stream, now)
+        try:
+            stream.handler = opener(stream, now)
+        except Exception as error:  # noqa: BLE001 - only this stream fails
+            stream.fail(error)
 
     def message(self, call_id: int, body: bytes, now: Millis) -> None:
         """Pass a client's message to the service."""
         stream = self._streams.get(call_id)
-        if stream is None or stream.outcome is not None:
+        if stream is None or stream.outcome is not None or stream.handler is None:
             return
         if stream.unsent_bytes > STREAM_UNSENT_BYTES_MAX:
-            self._abort(stream, ErrorCode.TOO_MANY_REQUESTS)
+            self.abort(stream, ErrorCode.TOO_MANY_REQUESTS)
             return
-        stream.handler.on_message(body, now)
+        stream.run(stream.handler.on_message, body, now)
 
     def half_close(self, call_id: int, now: Millis) -> None:
         """Note that the client sends no more messages."""
         stream = self._streams.get(call_id)
-        if stream is not None and stream.outcome is None:
-            stream.handler.on_half_close(now)
+        if stream is not None and stream.outcome is None and stream.handler is not None:
+            stream.run(stream.handler.on_half_close, now)
 
     def cancel(self, call_id: int) -> bool:
         """Forget a stream whose client is gone; return False if there is no such stream."""
@@ -232,8 +251,8 @@ class StreamTable:
         ended = stream.outcome is not None
         stream.outcome = stream.outcome or ErrorCode.CANCELED
         self._forget(stream)
-        if not ended:
-            stream.handler.on_cancel()
+        if not ended and stream.handler is not None:
+            stream.run(stream.handler.on_cancel)
         return True
 
     def held(self, call_id: int, buffered_bytes: int, now: Millis) -> None:
@@ -243,9 +262,9 @@ class StreamTable:
             return
         self.unsent_bytes += buffered_bytes - stream.buffered_bytes
         stream.buffered_bytes = buffered_bytes
-        if call_id in self.paused and stream.is_writable:
+        if call_id in self.paused and stream.is_writable and stream.handler is not None:
             del self.paused[call_id]
-            stream.handler.on_writable(now)
+            stream.run(stream.handler.on_writable, now)
 
     def take(self, stream: Stream) -> tuple[list[tuple[bytes, ...]], ErrorCode | None]:
         """Return a stream's messages, and its status if it has ended; forget an ended stream."""
@@ -277,7 +296,7 @@ class StreamTable:
     def end_all(self, code: ErrorCode) -> None:
         """Abort every stream with this status."""
         for stream in list(self._streams.values()):
-            self._abort(stream, code)
+            self.abort(stream, code)
 
     def end(self, stream: Stream, code: ErrorCode) -> None:
         """End a stream at its service's request, without a call of its handler."""
@@ -306,13 +325,14 @@ class StreamTable:
     def _abort_id(self, call_id: int, code: ErrorCode) -> None:
         stream = self._streams.get(call_id)
         if stream is not None:
-            self._abort(stream, code)
+            self.abort(stream, code)
 
-    def _abort(self, stream: Stream, code: ErrorCode) -> None:
+    def abort(self, stream: Stream, code: ErrorCode) -> None:
         """End a stream and tell its service with `on_cancel`."""
         if stream.outcome is None:
             self.end(stream, code)
-            stream.handler.on_cancel()
+            if stream.handler is not None:
+                stream.run(stream.handler.on_cancel)
 
     def _forget(self, stream: Stream) -> None:
         if self._streams.pop(stream.call_id, None) is not None:

@@ -61,7 +61,6 @@ class ActorLoop(BaseActorLoop):
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._metrics_due = self._now()
         self._reported: tuple[dict[str, float], dict[str, float]] = ({}, {})
-        self._measuring_failed = False
         self._warned_at: dict[tuple[str, MemberId], Millis] = {}
         self._peer_sources: dict[PeerHeader, Source] = {}
         self._sockets = links.sockets
@@ -281,11 +280,8 @@ class ActorLoop(BaseActorLoop):
         self._perform([Send(name, report) for name in self._gateways])
 
     def _measure(self) -> None:
-        """Update the actor's gauges. An error is logged once, and the actor continues."""
+        """Update the actor's gauges. After an error the actor continues."""
         try:
             self._actor.measure()
-        except Exception:  # noqa: BLE001 - the actor's work does not depend on its metrics
-            self._actor.metrics.count("actd_measuring_failures_total")
-            if not self._measuring_failed:
-                self._measuring_failed = True
-                self._log.exception("measuring_failed")
+        except Exception as error:  # noqa: BLE001 - the actor's work does not depend on its metrics
+            self._contain(error, "measuring")

@@ -12,6 +12,7 @@ import structlog
 from actors.links.local_links import LocalLinks
 from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, Send
+from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.memory_trimming import MemoryTrimmer
 from actors.supervisor.progress_counters import Progress
 from actors.supervisor.supervisor_link import SupervisorLink
@@ -38,6 +39,7 @@ class BaseActorLoop:
         self._progress = Progress() if supervisor_link is None else supervisor_link.progress
         self._handled = self._progress.handled
         self._log = structlog.get_logger().bind(actor=actor.name)
+        self._errors = InternalErrors(actor.metrics)
         self._halt: Halt | None = None
         self._recent_events: deque[tuple[object, ...]] = deque(maxlen=RECENT_EVENTS_MAX)
         self._sources: dict[str, Source] = {}
@@ -109,6 +111,13 @@ class BaseActorLoop:
     def _end(self, halt: Halt) -> None:
         """Halt, unless the actor has halted before."""
         self._halt = self._halt or halt
+
+    def _contain(self, error: Exception, during: str) -> None:
+        """Count and log an unexpected exception that the actor survives, or halt if it must not."""
+        try:
+            self._errors.report_now(error, during, self._log.error)
+        except (Corruption, DiskFailed) as fatal:
+            self._fail(fatal)
 
     def _fail(self, error: BaseException) -> None:
         """Halt because of an unexpected exception, and log the recent events."""

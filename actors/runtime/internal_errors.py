@@ -5,7 +5,10 @@ with `ErrorCode.INTERNAL`. Code that changes the store or the log never does: th
 Invariant: corruption and disk errors pass through and halt the actor.
 """
 
+import json
+import os
 from collections.abc import Callable
+from pathlib import Path
 from traceback import format_exception, walk_tb
 from typing import Final
 
@@ -17,6 +20,8 @@ INTERNAL_ERRORS: Final = "actd_internal_errors_total"
 LOGGED_FIRST: Final = 10
 LOGGED_EVERY: Final = 1000
 """A client can repeat a failing request without end, so only these errors of one line of code are logged."""
+FILE_VARIABLE: Final = "TESTED_ACTD_ERRORS_FILE"
+"""The tests name a file here that gets a copy of each log line, because a counter ends with its process."""
 
 
 def _unchanged(error: Exception) -> Exception:
@@ -43,7 +48,7 @@ class InternalErrors:
         error = self._classify(error)
         if isinstance(error, Corruption | DiskFailed):
             raise error
-        self._metrics.count(INTERNAL_ERRORS)
+        self.count()
         origin = (during, "", 0)
         for frame, line in walk_tb(error.__traceback__):
             origin = (during, frame.f_code.co_filename, line)
@@ -52,6 +57,20 @@ class InternalErrors:
             traceback = "".join(format_exception(error))
             fields = {"during": during, "error": type(error).__name__, "count": count, "traceback": traceback}
             self.logs.append(Log("error", "internal_error", fields))
+            if FILE_VARIABLE in os.environ:
+                with Path(os.environ[FILE_VARIABLE]).open("a") as file:
+                    file.write(json.dumps(fields) + "\n")
+
+    def count(self) -> None:
+        """Count an error that is logged elsewhere."""
+        self._metrics.count(INTERNAL_ERRORS)
+
+    def report_now(self, error: Exception, during: str, log: Callable[..., object]) -> None:
+        """As `report`, for a loop or a thread, which has no turn: `log` gets the event and its fields."""
+        self.report(error, during)
+        for line in self.take():
+            assert isinstance(line, Log), "`logs` has nothing else"
+            log(line.event, **line.fields)
 
     def take(self) -> list[Effect]:
         """Return `logs` and forget them."""

@@ -10,6 +10,7 @@ from typing import Final
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import Corruption, DiskFailed
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, maintenance
@@ -59,6 +60,10 @@ class SnapshotExporter:
             size = next(self._work)
         except (DiskFailed, Corruption) as error:
             return self._end(0, str(error))
+        except Exception as error:  # noqa: BLE001 - only this export fails
+            errors = InternalErrors(self.metrics)
+            errors.report(error, "export")
+            return errors.take() + self._end(0, repr(error), is_bug=True)
         return self._end(size, "") if size else []
 
     def end_turn(self, now: Millis) -> list[Effect]:
@@ -93,9 +98,9 @@ class SnapshotExporter:
             file.close()
         yield size
 
-    def _end(self, size: int, failure: str) -> list[Effect]:
+    def _end(self, size: int, failure: str, *, is_bug: bool = False) -> list[Effect]:
         self.deadline = None
-        written = maintenance.ExportWritten(name=self._name, size=size, failure=failure)
+        written = maintenance.ExportWritten(name=self._name, size=size, failure=failure, is_bug=is_bug)
         log = Log("info", "snapshot_exported", {"name": self._name, "size": size, "failure": failure})
         return [log, Send("applier", written), Halt("done")]
 

@@ -17,11 +17,13 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol, cast
 
 import structlog
 
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.connection_errors import run_for
 from actors.tls.certificate_names import CertificateRefused
 from actors.tls.handshake_failures import reason_of
 from actors.tls.ssl_contexts import ServerTls
@@ -158,7 +160,7 @@ class TlsConnection(asyncio.Protocol):
         elif data[0] == _HANDSHAKE_RECORD:
             self._incoming.write(data)
             self.raw.pause_reading()
-            self._handshakes.schedule(self._begin_handshake)
+            self._handshakes.schedule(partial(run_for, self, self._begin_handshake))
         elif (protocol := self._listener.protocol_without_tls()) is not None:
             self._listener.remove(self)
             self.raw.set_protocol(protocol)
@@ -324,7 +326,7 @@ class TlsConnection(asyncio.Protocol):
         if self._paused and not self.raw.is_closing():
             self._paused = False
             self.raw.resume_reading()
-            self._handshakes.loop.call_soon(self._read_rest)
+            self._handshakes.loop.call_soon(run_for, self, self._read_rest)
 
     def _read_rest(self) -> None:
         if self._app_protocol is not None and not self.raw.is_closing():

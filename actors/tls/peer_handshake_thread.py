@@ -22,6 +22,7 @@ import structlog
 
 from actors.links.connection_interface import Connection
 from actors.links.pull_socket import ACCEPT_PAUSE_S
+from actors.runtime.internal_errors import InternalErrors
 from actors.tls.peer_tls_socket import HANDSHAKE_READ_BYTES, TlsSocket
 
 HANDSHAKES_MAX: Final = 64
@@ -64,9 +65,13 @@ class HandshakeThread:
         listener: the listening socket; `close` closes it.
         members: how connections are encrypted and checked.
         take: called with each accepted connection, in this or another thread.
+        errors: only this thread uses it.
     """
 
-    def __init__(self, listener: socket.socket, members: MemberCheck, take: Callable[[Connection], None]) -> None:
+    def __init__(
+        self, listener: socket.socket, members: MemberCheck, take: Callable[[Connection], None], errors: InternalErrors
+    ) -> None:
+        self._errors = errors
         self._listener = listener
         self._members = members
         self._take = take
@@ -106,7 +111,11 @@ class HandshakeThread:
             if descriptor == self._listener.fileno():
                 self._accept()
             elif descriptor in self._handshakes:  # `_accept` can have closed it
-                self._continue(self._handshakes[descriptor])
+                handshake = self._handshakes[descriptor]
+                try:
+                    self._continue(handshake)
+                except Exception as error:  # noqa: BLE001 - only this connection fails
+                    self._drop(handshake.connection, error)
         now = time.monotonic()
         for handshake in [each for each in self._handshakes.values() if each.deadline <= now]:
             self._fail(handshake, TimeoutError("the handshake took too long"))
@@ -124,8 +133,12 @@ class HandshakeThread:
             return
         if len(self._handshakes) >= HANDSHAKES_MAX:
             self._make_room()
-        host = plain_host(address[0])
-        secured = self._members.begin(connection, host)
+        try:
+            host = plain_host(address[0])
+            secured = self._members.begin(connection, host)
+        except Exception as error:  # noqa: BLE001 - only this connection fails
+            self._drop(connection, error)
+            return
         self._handshakes[connection.fileno()] = _Handshake(connection, secured, host)
         self._poll.register(connection, select.POLLIN)
 
@@ -164,6 +177,12 @@ class HandshakeThread:
             handshake.connection.shutdown(socket.SHUT_WR)
         except OSError:
             self._close(handshake)
+
+    def _drop(self, connection: socket.socket, error: Exception) -> None:
+        self._errors.report_now(error, "connection", structlog.get_logger().error)
+        if self._handshakes.pop(connection.fileno(), None) is not None:
+            self._poll.unregister(connection)
+        connection.close()
 
     def _forget(self, handshake: _Handshake) -> None:
         self._poll.unregister(handshake.connection)

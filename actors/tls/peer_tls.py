@@ -22,6 +22,7 @@ import structlog
 from actors.links.connection_interface import Connection
 from actors.links.socket_options import connect
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
 from actors.tls.certificate_choice import certificate_files, client_certificate_files
 from actors.tls.certificate_names import Certificate, CertificateRefused, check_names
 from actors.tls.certificate_reload import ReloadedContext
@@ -107,7 +108,7 @@ class PeerTls:
         files = (*map(str, own), config.trusted_ca_file, config.crl_file)
         make = partial(make_context, config, *own)
         self._server_context = ReloadedContext(make, files, self._count, "peers")
-        return HandshakeThread(listener, self, take).close
+        return HandshakeThread(listener, self, take, InternalErrors(self._metrics)).close
 
     def begin(self, connection: socket.socket, host: str) -> TlsSocket:
         """Return the TLS side of an accepted connection."""

@@ -21,6 +21,7 @@ class ExportWritten(LocalMessage):
     name: str
     size: int
     failure: str
+    is_bug: bool = False
 
 
 class SnapshotExported(LocalMessage):
@@ -29,6 +30,7 @@ class SnapshotExported(LocalMessage):
     export_number: int
     size: int
     failure: str
+    is_bug: bool = False
 
 
 class ReadExport(LocalMessage):

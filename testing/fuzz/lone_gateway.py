@@ -1,7 +1,7 @@
 """A gateway without a cluster: the real event loop, core and store of a single leader, without consensus and disk.
 
-Invariants: each input begins with an empty store, so that every failure can be replayed with one input. An exception
-that would end the gateway's process is raised by `turn`, and the gateway can be used for further inputs.
+Invariants: each input begins with an empty store, so that every failure can be replayed with one input. Every
+unexpected exception makes `turn` raise, also one that the gateway survives. The gateway can be used for further inputs.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http.asgi_over_http2 import AsgiApp, Event
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Send
+from actors.runtime.internal_errors import INTERNAL_ERRORS
 from config.cluster_settings import ClusterConfig, LimitsConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ErrorCode
@@ -125,13 +126,15 @@ class LoneGateway:
         return sent
 
     def turn(self) -> None:
-        """Run `TURNS_PER_INPUT` turns of the event loop; raise exceptions that would have ended the gateway."""
+        """Run `TURNS_PER_INPUT` turns of the event loop; raise if there was an unexpected exception."""
         for _ in range(TURNS_PER_INPUT):
             self.loop.call_soon(self.loop.stop)
             self.loop.run_forever()
         failed, self._failed = self._failed, []
         for error in failed:
             raise error
+        if self.core.metrics.counters.pop(INTERNAL_ERRORS, 0):
+            raise CheckFailed("a request has failed with an internal error")
 
     def check(self) -> None:
         """Raise an exception if the gateway holds state of clients although none is connected."""

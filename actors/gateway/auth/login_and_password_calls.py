@@ -91,7 +91,7 @@ class Authentication:
         self._passwords = authenticator.passwords
         self._signer = authenticator.signer
         self._signs = authenticator.signs
-        self.workers = PasswordWorkers(self.steps)
+        self.workers = PasswordWorkers(self.steps, core.errors)
 
     # --- first steps -------------------------------------------------------------------------------
 

@@ -11,7 +11,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from actors.runtime.effects import Effect, RunInBackground
-from protocol.errors import ClientError
+from actors.runtime.internal_errors import InternalErrors
+from protocol.errors import ClientError, ErrorCode
 from protocol.messages.authentication import PasswordHashFinished
 
 PASSWORD_WORKERS_MAX: Final = 2
@@ -26,13 +27,15 @@ class _PasswordJob(NamedTuple):
 class PasswordWorkers:
     """Gives the jobs of open calls to threads."""
 
-    def __init__(self, open_calls: Container[int]) -> None:
+    def __init__(self, open_calls: Container[int], errors: InternalErrors) -> None:
         """`open_calls` has the calls that still need their result; jobs of other calls are not run."""
         self.waiting: dict[str, deque[_PasswordJob]] = {}
         """Jobs that wait for a thread, by user."""
         self._open_calls = open_calls
         self._waiting_count = 0
-        self._running: dict[int, None] = {}
+        self._errors = errors
+        self._running: dict[int, list[Exception]] = {}
+        """For each running job, where its thread leaves an unexpected exception."""
 
     @property
     def is_full(self) -> bool:
@@ -61,21 +64,25 @@ class PasswordWorkers:
         while self.waiting and len(self._running) < PASSWORD_WORKERS_MAX:
             job = self._next()
             if job.call_id in self._open_calls:
-                self._running[job.call_id] = None
-                effects.append(RunInBackground(partial(_run, job), "password"))
+                self._running[job.call_id] = []
+                effects.append(RunInBackground(partial(_run, job, self._running[job.call_id]), "password"))
         return effects
 
     def finished(self, call_id: int) -> None:
         """Note that the thread of a job is free."""
-        del self._running[call_id]
+        for error in self._running.pop(call_id):
+            self._errors.report(error, "password")
 
     def calls(self) -> list[int]:
         """Return the calls whose job is running or waits for a thread."""
         return [*self._running, *(job.call_id for queue in self.waiting.values() for job in queue)]
 
 
-def _run(job: _PasswordJob) -> PasswordHashFinished:
+def _run(job: _PasswordJob, unexpected: list[Exception]) -> PasswordHashFinished:
     try:
         return PasswordHashFinished(call_id=job.call_id, code=0, result=job.run())
     except ClientError as error:
         return PasswordHashFinished(call_id=job.call_id, code=int(error.code), result=b"")
+    except Exception as error:  # noqa: BLE001 - only this call fails
+        unexpected.append(error)
+        return PasswordHashFinished(call_id=job.call_id, code=int(ErrorCode.INTERNAL), result=b"")

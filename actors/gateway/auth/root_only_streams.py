@@ -3,6 +3,7 @@
 Invariant: the service gets no message of a refused stream, and all messages of an accepted one, in order.
 """
 
+from functools import partial
 from typing import Protocol
 
 from actors.gateway.auth.credentials_from_headers import Credentials
@@ -40,7 +41,7 @@ class _RootOnlyStream:
         self._queued: list[bytes] = []
         self._half_closed = False
         self._has_ended = False
-        if not permit(now, stream.head.credentials, self._on_permission):
+        if not permit(now, stream.head.credentials, partial(stream.run, self._on_permission)):
             self._service = opener(stream, now)
 
     def _on_permission(self, code: int, _body: bytes) -> None:

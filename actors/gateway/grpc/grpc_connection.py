@@ -315,7 +315,7 @@ class GrpcConnection:
         self._call_ids[stream_id] = self._calls.submit(entry.method, message, deadline, answer, grpc_head.credentials)
 
     def _answer(self, stream_id: int, entry: GrpcMethod, began: Millis, code: int, body: Body) -> None:
-        del self._call_ids[stream_id]
+        self._call_ids.pop(stream_id, None)
         entry.record_duration(code, self._calls.now_ms() - began)
         if code:
             entry.handled[_CODE_OF[code]] += 1

@@ -124,8 +124,8 @@ class GrpcStreams:
             grpc_stream.entry.sent += len(messages)
             self._send(responses, stream_id, messages)
         if outcome is not None:
-            self._forget(stream_id)
             self._end(responses, stream_id, grpc_stream, outcome)
+            self._forget(stream_id)
         self._on_output()
         if outcome is not None:
             return 0

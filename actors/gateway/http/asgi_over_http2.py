@@ -17,12 +17,11 @@ from collections.abc import Awaitable, Callable, Coroutine, MutableMapping
 from functools import partial
 from typing import Any, Final
 
-import structlog
-
 from actors.gateway.http2.frames import Http2ErrorCode
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.hpack import encode_fields
 from actors.gateway.http2.responses_and_goaway import Http2Responses
+from actors.runtime.connection_errors import report_error
 
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 ALL_BODIES_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -229,7 +228,7 @@ class AsgiBridge:
         except asyncio.CancelledError:
             raise
         except Exception as error:  # noqa: BLE001 - an error in one page must not end the gateway
-            structlog.get_logger().error("http_page_failed", path=str(exchange.head.path), exc_info=error)
+            report_error(error, "page")
             if stream_id in self._exchanges:
                 if exchange.headers_sent:
                     self._responses().reset(stream_id, Http2ErrorCode.INTERNAL_ERROR)

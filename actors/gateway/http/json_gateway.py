@@ -34,6 +34,7 @@ from actors.gateway.http.json_encoding import JsonError, JsonSplitter, message_s
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX, JsonRoute, json_routes
 from actors.gateway.open_calls import Body, join_body
 from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
+from actors.runtime.connection_errors import report_error
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
 
@@ -326,6 +327,9 @@ class _StreamExchange:
             self._fault = GrpcError(GrpcCode.INVALID_ARGUMENT, str(fault))
         except GrpcError as fault:
             self._fault = fault
+        except Exception as error:  # noqa: BLE001 - nobody awaits this task
+            report_error(error, "page")
+            self._fault = fault_of(ErrorCode.INTERNAL)
         self._changed.set()
 
     async def _receive_values(self) -> None:

@@ -6,10 +6,9 @@ Invariants: the application waits while its client does not read; an error in th
 import asyncio
 from collections.abc import Callable
 
-import structlog
-
 from actors.gateway.http.asgi_over_http2 import AsgiApp, Event, http_scope
 from actors.gateway.http1.http1_messages import Http1Request, encode_failure, encode_response
+from actors.runtime.connection_errors import report_error
 
 
 class AsgiExchange:
@@ -45,7 +44,7 @@ class AsgiExchange:
             scope = http_scope(request.version, request.method, scheme, request.target, request.fields)
             await app(scope, self._receive, self._send)
         except Exception as error:  # noqa: BLE001 - an error in one page must not end the gateway
-            structlog.get_logger().error("http_page_failed", path=str(request.target[:200]), exc_info=error)
+            report_error(error, "page")
         if not self._has_ended:
             if not self.has_sent_head:
                 self._transport.write(encode_failure(500))

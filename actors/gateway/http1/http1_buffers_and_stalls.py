@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
 from actors.gateway.gateway_loop import Flushable, Receiver
+from actors.runtime.connection_errors import run_for
 
 PIECE_BYTES: Final = 2 * 1024
 """Small pieces, because every six bytes can contain a chunk or a WebSocket message."""
@@ -210,7 +211,7 @@ class Http1Connection:
         if self._reading_paused:
             self._reading_paused = False
             if self._unread:
-                asyncio.get_running_loop().call_soon(self._deliver)
+                asyncio.get_running_loop().call_soon(run_for, self, self._deliver)
             else:
                 self._update_reading()
 

@@ -12,11 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-import structlog
-
 from actors.gateway.http.asgi_over_http2 import AsgiApp, AsgiBridge, PageQueue, with_common_name
 from actors.gateway.http1.http1_parser_and_keep_alive import DirectApi, Http1Protocol, Http1Server
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
+from actors.runtime.connection_errors import report_error
 
 if TYPE_CHECKING:
     from uvicorn.config import Config
@@ -53,7 +52,6 @@ class HttpStack:
         self._app: AsgiApp | None = None
         self.pending: dict[_PendingConnection, None] = {}
         self._pages = PageQueue(loop)
-        self._log = structlog.get_logger().bind(actor="gateway", listener="http")
 
     @property
     def connections(self) -> int:
@@ -90,7 +88,7 @@ class HttpStack:
             return
         transport.pause_reading()
         task = self._loop.create_task(self._serve_later(pending))
-        task.add_done_callback(self._on_served)
+        task.add_done_callback(partial(self._on_served, transport))
 
     async def _serve_later(self, pending: _PendingConnection) -> None:
         await self.app()
@@ -99,10 +97,11 @@ class HttpStack:
             self._serve(pending, *self._loaded)
             pending.transport.resume_reading()
 
-    def _on_served(self, task: "asyncio.Task[None]") -> None:
+    def _on_served(self, transport: asyncio.Transport, task: "asyncio.Task[None]") -> None:
         error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self._log.error("http_stack_failed", error=repr(error), exc_info=error)
+        if isinstance(error, Exception):
+            report_error(error, "connection")
+            transport.abort()
 
     def _serve(self, pending: _PendingConnection, config: "Config", state: "ServerState") -> None:
         from actors.gateway.http1.websockets import open_websocket

@@ -19,6 +19,7 @@ from uvicorn.server import ServerState
 from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, WEBSOCKET, AsgiApp, Event, Receive, Send
 from actors.gateway.http.json_paths import API_PREFIX, CLIENT_STREAMING_PATHS, OLD_API_PREFIX
 from actors.gateway.http.path_normalization import with_absolute_urls
+from actors.runtime.connection_errors import report_error
 
 BEARER: Final = "Bearer"
 """The first item of a subprotocol `Bearer, TOKEN`, the only place where a page can send a token."""
@@ -56,7 +57,12 @@ def with_websockets(app: AsgiApp) -> AsgiApp:
             return
         websocket = _WebSocketRequest(scope, receive, send)
         await receive()  # the handshake
-        await app(websocket.request(), websocket.receive, websocket.send)
+        try:
+            await app(websocket.request(), websocket.receive, websocket.send)
+        except OSError:
+            raise  # uvicorn's way to say that the client is gone
+        except Exception as error:  # noqa: BLE001 - uvicorn then closes the WebSocket
+            report_error(error, "page")
 
     return served
 
@@ -136,7 +142,7 @@ class WebSocketProtocol(WSProtocol):
         """Process `data`. wsproto raises errors that it does not declare, for example for a host that is not ASCII."""
         try:
             super().data_received(data)
-        except Exception as error:  # noqa: BLE001 - the loop would end the gateway
+        except Exception as error:  # noqa: BLE001 - the client's fault, so it is not counted
             structlog.get_logger().debug("websocket_failed", actor="gateway", error=repr(error))
             self.transport.abort()
 

@@ -57,8 +57,8 @@ class ClientMemory:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Check now and every `CHECK_S` seconds."""
-        self.close_largest_buffers()
         loop.call_later(CHECK_S, self.start, loop)
+        self.close_largest_buffers()
 
     def close_largest_buffers(self) -> None:
         """Close the connections with the largest buffers if all buffers together exceed the limit."""

@@ -11,6 +11,7 @@ Invariant: with TLS, plain-text requests are served only if the port also has an
 import asyncio
 import socket
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final, Protocol, cast
 
 from actors.gateway.gateway_loop import GatewayLoop
@@ -25,6 +26,7 @@ from actors.gateway.listener.http2_buffers_and_stalls import (
 from actors.gateway.listener.protocol_detection import ProtocolDetector
 from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection
+from actors.runtime.connection_errors import run_for
 from actors.runtime.listening_sockets import (
     BACKLOG_CONNECTIONS,
     SharedListener,
@@ -219,7 +221,7 @@ class ClientPort:
     def _sweep(self) -> None:
         now = self.loop.now_ms()
         for connection in list(self.connections):
-            connection.sweep(now)
+            run_for(connection, partial(connection.sweep, now))
         self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
 
 

@@ -12,6 +12,7 @@ from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
 from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.runtime.connection_errors import run_for
 
 RECEIVE_PIECE_BYTES: Final = 4 * 1024
 """Bytes processed of one connection before the next check of the time, unless a frame is longer: some 100 requests."""
@@ -78,7 +79,7 @@ class Http2Protocol:
         self._core.receive(data, self._loop.now_ms())
         if self._core.has_delayed_ping and not self._ping_timer_runs:
             self._ping_timer_runs = True
-            self._loop.loop.call_later(BANDWIDTH_PING_DELAY_S, self._answer_ping)
+            self._loop.loop.call_later(BANDWIDTH_PING_DELAY_S, run_for, self, self._answer_ping)
 
     def _answer_ping(self) -> None:
         self._ping_timer_runs = False

@@ -64,8 +64,8 @@ class ZmqConnectionLimiter:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Check now and every `CHECK_S` seconds."""
-        self.check()
         loop.call_later(CHECK_S, self.start, loop)
+        self.check()
 
     def check(self) -> int:
         """Close connections if few descriptors are left; return how many were closed."""

@@ -71,9 +71,9 @@ class SnapshotService:
             if stream is None:
                 return
             if isinstance(message, maintenance.ExportPiece):
-                stream.on_piece(message)
+                stream.stream.run(stream.on_piece, message)
             elif message.failure:
-                stream.fail()
+                stream.fail(ErrorCode.INTERNAL if message.is_bug else ErrorCode.STOPPED)
             else:
                 stream.on_exported(message.size)
 
@@ -88,7 +88,7 @@ class _SnapshotStream:
 
     def __init__(self, service: SnapshotService, stream: Stream) -> None:
         self._service = service
-        self._stream = stream
+        self.stream = stream
         self._export_number = 0
         self._size = 0
         self._sent = 0
@@ -101,7 +101,7 @@ class _SnapshotStream:
             return
         self._export_number = self._service.begin(self)
         if not self._export_number:
-            self._stream.end(ErrorCode.TOO_MANY_REQUESTS)
+            self.stream.end(ErrorCode.TOO_MANY_REQUESTS)
 
     def on_half_close(self, now: Millis) -> None:
         """Do nothing: the client has one message only."""
@@ -137,15 +137,15 @@ class _SnapshotStream:
             return
         self._send(self._digest.digest(), 0)
         self._service.end(self._export_number)
-        self._stream.end()
+        self.stream.end()
 
-    def fail(self) -> None:
+    def fail(self, code: ErrorCode = ErrorCode.STOPPED) -> None:
         """End the stream with an error, so that the client does not take the file for complete."""
         self._service.end(self._export_number)
-        self._stream.end(ErrorCode.STOPPED)
+        self.stream.end(code)
 
     def _request_piece(self) -> None:
-        if self._size and not self._piece_requested and self._stream.can_send():
+        if self._size and not self._piece_requested and self.stream.can_send():
             self._piece_requested = True
             wanted = min(PIECE_BYTES, self._size - self._sent)
             self._service.send(
@@ -154,4 +154,4 @@ class _SnapshotStream:
 
     def _send(self, blob: bytes, remaining: int) -> None:
         response = rpc.SnapshotResponse(remaining_bytes=remaining, blob=blob, version=STORAGE_VERSION)
-        self._stream.send(response.SerializeToString())
+        self.stream.send(response.SerializeToString())

@@ -60,7 +60,7 @@ class ClientListService:
     def open(self, stream: Stream, _now: Millis) -> StreamHandler:
         """Serve one stream."""
         listing = _ListStream(stream)
-        self.ask_other_gateways(lambda parts: listing.begin(chain(self.messages(), parts)))
+        self.ask_other_gateways(lambda parts: stream.run(listing.begin, chain(self.messages(), parts)))
         return listing
 
     def messages(self) -> Iterator[bytes]:

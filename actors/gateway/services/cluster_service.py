@@ -123,7 +123,11 @@ class MembershipCalls:
         if kind == RaftRequestKind.MOVE_LEADER:
             code = ErrorCode.TIMEOUT_LEADER_TRANSFER if code == ErrorCode.TIMEOUT else code
         elif not code:
-            body = self.calls.answer(batch_number, kind, members, self._core.term)
+            try:
+                body = self.calls.answer(batch_number, kind, members, self._core.term)
+            except Exception as error:  # noqa: BLE001 - only this call fails
+                self._core.errors.report(error, "response")
+                code = ErrorCode.INTERNAL
         else:
             self.calls.forget(batch_number)
         self._core.answer(batch.ids[0], code, body)

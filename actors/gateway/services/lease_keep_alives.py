@@ -45,7 +45,13 @@ class _KeepAliveStream:
             return
         answer_slot: list[tuple[int, bytes]] = []
         self._open.append(answer_slot)
-        self._ask(KEEP_ALIVE, body, now, self._stream.head.credentials, partial(self._on_answer, answer_slot))
+        self._ask(
+            KEEP_ALIVE,
+            body,
+            now,
+            self._stream.head.credentials,
+            partial(self._stream.run, self._on_answer, answer_slot),
+        )
 
     def on_half_close(self, now: Millis) -> None:
         """End the stream after the open requests are answered."""

@@ -6,13 +6,14 @@ Invariants: the pages have all pairs of the range once, in key order; with a sor
 last page has header, `more` and `count`, so that all pages merged are the response of `Range`.
 """
 
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from actors.gateway.internal_requests import SubmitRequest
+from actors.gateway.internal_requests import OnAnswer, SubmitRequest
 from actors.gateway.open_streams import Stream, StreamHandler
-from actors.gateway.rpc_table import METHODS, RANGE_PAGE
+from actors.gateway.rpc_table import METHODS, RANGE_PAGE, Method
 from actors.gateway.validation import request_validation
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
@@ -36,7 +37,7 @@ class _RangeStream:
     """One `RangeStream` call."""
 
     def __init__(self, ask: SubmitRequest, stream: Stream) -> None:
-        self._ask = ask
+        self._submit = ask
         self._stream = stream
         self._request: rpc.RangeRequest | None = None
         """The request for the rest of the range."""
@@ -61,7 +62,7 @@ class _RangeStream:
             return
         request.ClearField("sort_order")
         if request.count_only:
-            self._ask(_RANGE, request.SerializeToString(), now, self._stream.head.credentials, self._on_count)
+            self._ask(_RANGE, request.SerializeToString(), now, self._on_count)
         else:
             self._ask_page(now)
 
@@ -75,10 +76,13 @@ class _RangeStream:
     def on_cancel(self) -> None:
         """Do nothing: the stream ignores later answers."""
 
+    def _ask(self, method: Method, body: bytes, now: Millis, on_answer: OnAnswer) -> None:
+        self._submit(method, body, now, self._stream.head.credentials, partial(self._stream.run, on_answer))
+
     def _ask_page(self, now: Millis) -> None:
         assert self._request is not None, "there was a first message"
         self._now = now
-        self._ask(RANGE_PAGE, self._request.SerializeToString(), now, self._stream.head.credentials, self._on_page)
+        self._ask(RANGE_PAGE, self._request.SerializeToString(), now, self._on_page)
 
     def _on_page(self, code: int, body: bytes) -> None:
         stream, request = self._stream, self._request
@@ -131,7 +135,7 @@ class _RangeStream:
                 left = rpc.RangeResponse.FromString(body).count
                 self._end(page, more=True, count=self._sent + left)
 
-        self._ask(_RANGE, rest.SerializeToString(), self._now, self._stream.head.credentials, on_count)
+        self._ask(_RANGE, rest.SerializeToString(), self._now, on_count)
 
     def _on_count(self, code: int, body: bytes) -> None:
         if code:

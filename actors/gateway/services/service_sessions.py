@@ -198,6 +198,9 @@ class ServiceSession:
             self._end(refused.code)
         except CallEnded:
             self._end(ErrorCode.CANCELED)
+        except Exception as error:  # noqa: BLE001 - only this call fails
+            self.stream.fail(error)
+            self._end(ErrorCode.INTERNAL)
         else:
             if isinstance(step, StoreRequest):
                 now = self._now = max(self._now, self._shared.clock())

@@ -196,7 +196,7 @@ class _StreamBehindBarrier:
 
     def _continue(self, step: Continuation, now: Millis) -> None:
         if self._stream.outcome is None:
-            step(now)
+            self._stream.run(step, now)
 
     def on_writable(self, now: Millis) -> None:
         """Pass it on."""

@@ -77,6 +77,10 @@ class LargeTxns:
                 self._forget_first(queue)
                 self._submit_checked(txn, end.value, now)
                 continue
+            except Exception as error:  # noqa: BLE001 - only this txn fails
+                self._core.errors.report(error, "request")
+                self._core.answer(txn.call_id, ErrorCode.INTERNAL, b"")
+                continue
             if queue is self._new:
                 self._long.append(self._new.popleft())
             if self._long[0] is txn:

@@ -90,7 +90,7 @@ class Owner(Protocol):
 class Watcher:
     """The cursor of one watcher."""
 
-    __slots__ = ("end", "flags", "group", "id_field", "key", "next", "owner", "state", "watch_id")
+    __slots__ = ("end", "flags", "group", "id_field", "key", "lost_at", "next", "owner", "state", "watch_id")
 
     def __init__(self, owner: Owner, watch_id: int, key: bytes, end: bytes | None, flags: int) -> None:
         self.owner = owner
@@ -102,6 +102,8 @@ class Watcher:
         """b"" for a single key, None for all keys from `key` on."""
         self.flags = flags
         self.next = 0
+        self.lost_at: int | None = None
+        """The value of `next` when an applier ended while it read for this watcher."""
         self.state = WatcherState.SYNCED
         self.group: dict[Watcher, None]
         """All watchers of the same range."""
@@ -182,6 +184,18 @@ class WatchHub:
         for group in self._index.values():
             yield from group
 
+    @property
+    def reading(self) -> list[Watcher]:
+        """The watchers of the current job."""
+        return [] if self._job is None else self._job.watchers
+
+    def streams_of(self, watchers: list[Watcher] | None) -> list[Stream]:
+        """Return the streams of `watchers`; for None, all streams that watch or wait for this hub."""
+        if watchers is not None:
+            return [watcher.owner.stream for watcher in watchers]
+        owners = [watcher.owner for watcher in self.all_watchers()] + [*self._waiting, *self._pending]
+        return [owner.stream for owner in owners]
+
     def lag(self, watcher: Watcher) -> int:
         """Return the number of published revisions whose events the watcher has not received."""
         return 0 if watcher.state is WatcherState.SYNCED else max(0, self.live + 1 - watcher.next)
@@ -259,10 +273,11 @@ class WatchHub:
         return outbox
 
     def applier_started(self) -> None:
-        """Start a new session with a restarted applier, and queue the watchers of the current job again."""
-        if self._job is not None:
-            self._requeue(self._job.watchers)
-            self._job = None
+        """Start a new session with a restarted applier, and try each watcher of the current job once more, alone."""
+        job, self._job = self._job, None
+        for watcher in job.watchers if job is not None else ():
+            self._suspect(watcher, is_cause=watcher.lost_at == watcher.next)
+            watcher.lost_at = watcher.next
         if self._requested_previous is not None:
             previous = self._requested_previous
             self._requested_previous = self._confirmed_previous = None
@@ -326,13 +341,17 @@ class WatchHub:
         if job is None or message.read_number != job.read_number:
             return
         self._job = None
-        watchers = [watcher for watcher in job.watchers if watcher.state is WatcherState.READING]
-        for watcher in watchers:
-            if len(job.watchers) == 1:
-                watcher.owner.cancel_failed(watcher)
-            else:
-                watcher.state = WatcherState.QUEUED
-                self._suspects.append(watcher)
+        for watcher in job.watchers:
+            self._suspect(watcher, is_cause=len(job.watchers) == 1)
+
+    def _suspect(self, watcher: Watcher, *, is_cause: bool) -> None:
+        if watcher.state is not WatcherState.READING:
+            return
+        if is_cause:
+            watcher.owner.cancel_failed(watcher)
+        else:
+            watcher.state = WatcherState.QUEUED
+            self._suspects.append(watcher)
 
     # --- the session -------------------------------------------------------------------------------
 

@@ -307,6 +307,9 @@ class WatchStream:
 
     def resume(self) -> None:
         """Handle waiting requests."""
+        self.stream.run(self._take_waiting)
+
+    def _take_waiting(self) -> None:
         for _ in range(min(RESUMED_PER_TURN_MAX, len(self._waiting_requests))):
             if not self._waiting_requests or not self._take(self._waiting_requests[0]):
                 return

@@ -22,6 +22,7 @@ from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
 from config.tls_and_curve_settings import CurveConfig
 from protocol.curve_key_format import KeyFile, read_key_file
 from protocol.errors import ConfigError
@@ -155,7 +156,12 @@ class Curve:
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS_MAX)
         self._zap_handler = _ZapHandler(
-            self._context, socket, self._known, self._on_key_refused, self._on_handshake_failed
+            self._context,
+            socket,
+            self._known,
+            self._on_key_refused,
+            self._on_handshake_failed,
+            InternalErrors(self._metrics),
         )
 
     def close(self) -> None:
@@ -203,6 +209,7 @@ class _ZapHandler:
         known: the allowed keys; only this thread uses them.
         on_refused: called in the thread with the address and the key of a refused client.
         on_failed: called in the thread with the reason of a failed handshake.
+        errors: only this thread uses it.
     """
 
     def __init__(
@@ -212,8 +219,10 @@ class _ZapHandler:
         known: KnownKeys,
         on_refused: Callable[[str, bytes], None],
         on_failed: Callable[[str], None],
+        errors: InternalErrors,
     ) -> None:
         self._known = known
+        self._errors = errors
         self._on_refused = on_refused
         self._on_failed = on_failed
         self._zap = context.socket(zmq.REP)
@@ -253,10 +262,13 @@ class _ZapHandler:
     def _answer(self, frames: list[bytes]) -> None:
         """Answer a ZAP request: accept or refuse the key."""
         version, request, _, address, _, mechanism, *credentials = [*frames, *[b""] * 6]
-        key = z85.encode(credentials[0]) if mechanism == b"CURVE" and len(credentials[0]) == 32 else b""
-        name = self._known.name_of(key) if key else None
-        if name is None:
-            self._on_refused(address.decode(), key)
-            self._zap.send_multipart([version, request, b"400", b"key not known", b"", b""])
-        else:
-            self._zap.send_multipart([version, request, b"200", b"OK", name.encode(), b""])
+        try:
+            key = z85.encode(credentials[0]) if mechanism == b"CURVE" and len(credentials[0]) == 32 else b""
+            name = self._known.name_of(key) if key else None
+            if name is None:
+                self._on_refused(address.decode(), key)
+            verdict = [b"400", b"key not known", b""] if name is None else [b"200", b"OK", name.encode()]
+        except Exception as error:  # noqa: BLE001 - only this connection fails
+            self._errors.report_now(error, "connection", structlog.get_logger().error)
+            verdict = [b"500", b"internal error", b""]
+        self._zap.send_multipart([version, request, *verdict, b""])

@@ -26,6 +26,7 @@ from actors.gateway.zmq.zmq_limits_and_timeouts import (
 )
 from actors.gateway.zmq.zmq_streams import ClientStreams
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.connection_errors import report_error
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
@@ -33,6 +34,7 @@ from protocol.messages.zmq_client import (
     CALLS_PER_BATCH_MAX,
     TAKEN_STEP_BYTES,
     UNREAD_BYTES_MAX,
+    ClientRefused,
     ReplyBatch,
     ReplyPiece,
 )
@@ -204,10 +206,9 @@ class ZmqClients:
         """Return the function that sends the answer of a call."""
 
         def on_answer(code: int, body: Body) -> None:
-            packed = client.calls.pop(call_id, None)
-            if packed is not None:
-                client.bytes_open -= packed & SIZE_MASK
+            if call_id in client.calls:
                 self.reply(client, call_id, code, body)
+                client.bytes_open -= client.calls.pop(call_id, 0) & SIZE_MASK
 
         return on_answer
 
@@ -300,6 +301,12 @@ class ZmqClients:
         self._metrics.count("actd_slow_clients_disconnected_total")
         self.forget(routing_id)
 
+    def fail(self, routing_id: bytes, error: Exception) -> None:
+        """Remove a client after an unexpected exception, and tell it, because ZeroMQ cannot close its connection."""
+        report_error(error, "connection")
+        self.forget(routing_id)
+        self.send(routing_id, ClientRefused(code="internal", reason=WIRE_ERRORS[ErrorCode.INTERNAL].text, call_ids=()))
+
     def forget(self, routing_id: bytes) -> None:
         """Remove a client and cancel its calls."""
         client = self._by_id.pop(routing_id, None)
@@ -328,17 +335,21 @@ class ZmqClients:
         """Send each client its replies of this turn; call this at the end of the turn."""
         clients, self._to_flush = self._to_flush, []
         for client in clients:
-            replies, client.replies = client.replies, []
-            frames, client.frames = client.frames, []
-            for part in _frames(replies):
-                if not self._send_counted(client, codec.encode(ReplyBatch.make(replies=tuple(part)))):
-                    break
-            else:
-                for frame in frames:
-                    if not self._send_counted(client, frame):
-                        break
-                else:
-                    self._send_pieces(client)
+            try:
+                self._flush_client(client)
+            except Exception as error:  # noqa: BLE001 - only this client fails
+                self.fail(client.routing_id, error)
+
+    def _flush_client(self, client: ZmqClient) -> None:
+        replies, client.replies = client.replies, []
+        frames, client.frames = client.frames, []
+        for part in _frames(replies):
+            if not self._send_counted(client, codec.encode(ReplyBatch.make(replies=tuple(part)))):
+                return
+        for frame in frames:
+            if not self._send_counted(client, frame):
+                return
+        self._send_pieces(client)
 
 
 def _frames(replies: list[tuple[int, int, bytes]]) -> list[list[tuple[int, int, bytes]]]:

@@ -90,6 +90,8 @@ class ZmqEndpoint:
         self._receive_scheduled = False
         self._steps: Iterator[None] | None = None
         """The rest of a message that was too large for one turn; it is processed before the next message."""
+        self._sender = b""
+        """The routing id of the message that is being processed."""
         self._log = structlog.get_logger().bind(actor="gateway", listener="zmq")
         self._logged_at = 0.0
 
@@ -165,6 +167,11 @@ class ZmqEndpoint:
         self._clients.flush()
         self._schedule_receive_if_readable()
 
+    def abort(self) -> None:
+        """Remove all clients, because `flush` has failed for none of them in particular."""
+        for routing_id in self._clients.routing_ids():
+            self._clients.forget(routing_id)
+
     # --- receiving ---------------------------------------------------------------------------------
 
     def _schedule_receive(self) -> None:
@@ -182,6 +189,14 @@ class ZmqEndpoint:
         self._receive()
 
     def _receive(self) -> None:
+        try:
+            self._receive_slice()
+        except Exception as error:  # noqa: BLE001 - only the sender of this message fails
+            self._steps = None
+            self._schedule_receive()
+            self._clients.fail(self._sender, error)
+
+    def _receive_slice(self) -> None:
         """Process received messages for one time slice, but at least one."""
         socket = self._socket
         if socket is None:
@@ -195,7 +210,7 @@ class ZmqEndpoint:
                     frames = socket.recv_multipart(zmq.NOBLOCK)
                 except zmq.Again:
                     return
-                self._last_received_at = now
+                self._last_received_at, self._sender = now, frames[0]
                 steps = self._handle_message(frames, now)
             if steps is not None:
                 for _ in steps:
@@ -333,6 +348,6 @@ class ZmqEndpoint:
         self._clients.send(routing_id, ClientRefused(code=code, reason=reason, call_ids=call_ids))
 
     def _forget_idle(self) -> None:
-        self._clients.forget_idle(time.monotonic())
         if self._socket is not None:
             self._loop.loop.call_later(IDLE_CHECK_S, self._forget_idle)
+        self._clients.forget_idle(time.monotonic())

@@ -116,8 +116,8 @@ class ClientStreams:
         if part:
             self._queue_messages(call_id, part)
         if outcome is not None:
-            del self.open[call_id]
             self._queue_end(call_id, outcome)
+            del self.open[call_id]
         return stream.buffered_bytes
 
     def _queue_messages(self, call_id: int, messages: list[bytes]) -> None:

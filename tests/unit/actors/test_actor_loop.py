@@ -33,6 +33,7 @@ from protocol.messages.raft_wal import PeerReached
 from protocol.node_identity import NodeIdentity
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from testing.injected_error import InjectedError
 
 ONE = Incarnation(1)
 ME, PEER = MemberId(0x22), MemberId(0x11)
@@ -404,12 +405,12 @@ def test_requested_metrics_are_reported_immediately(make_harness: MakeHarness) -
     assert [number for number in requests if number] == [7, 8]
 
 
-def test_exception_in_measure_is_logged_once_and_the_actor_continues(make_harness: MakeHarness) -> None:
+def test_exception_in_measure_is_logged_and_the_actor_continues(make_harness: MakeHarness) -> None:
     """The other metrics are still reported."""
     actor = ScriptedActor()
 
     def fail() -> None:
-        raise KeyError(3)
+        raise InjectedError
 
     actor.measure = fail  # type: ignore[method-assign]
     harness = make_harness(actor)
@@ -418,10 +419,10 @@ def test_exception_in_measure_is_logged_once_and_the_actor_continues(make_harnes
     harness.stop_when(lambda: harness.supervisor.progress.turns >= 3)
     with capture_logs() as logs:
         assert harness.run() == Halt("stopped")
-    assert [line["event"] for line in logs if line["log_level"] == "error"] == ["measuring_failed"]
+    assert {line["event"] for line in logs if line["log_level"] == "error"} == {"internal_error"}
     reports = [message for messages in harness.received_packets(gateway) for message in messages]
     assert isinstance(reports[-1], actor_lifecycle.MetricsReported)
-    assert reports[-1].counters["actd_measuring_failures_total"] >= 2
+    assert reports[-1].counters["actd_internal_errors_total"] >= 2
 
 
 # --- peers -------------------------------------------------------------------------------------------

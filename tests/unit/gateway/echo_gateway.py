@@ -34,6 +34,7 @@ from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Meth
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt
+from actors.runtime.internal_errors import InternalErrors
 from actors.tls.ssl_contexts import ServerTls
 from config.cluster_settings import LimitsConfig
 from config.tls_and_curve_settings import TlsConfig
@@ -67,7 +68,7 @@ class EchoCore:
         self.answer_after_ms = 0
         """The delay of every response."""
         self._later: list[tuple[Millis, tuple[int, int, bytes]]] = []
-        self.streams = StreamTable(streams_max=100, election_timeout_ms=1000)
+        self.streams = StreamTable(streams_max=100, election_timeout_ms=1000, errors=InternalErrors(self.metrics))
         self.streams.require_leader.on_leader_changed(self.leader, Millis(0))
 
     @property
@@ -220,6 +221,9 @@ class EchoGateway:
 
     def flush(self) -> None:
         """Do nothing: `mark_dirty` only has to start a turn."""
+
+    def abort(self) -> None:
+        """Do nothing: `flush` cannot fail."""
 
     @property
     def address(self) -> str:

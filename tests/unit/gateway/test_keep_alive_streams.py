@@ -6,6 +6,8 @@ from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, Method
 from actors.gateway.services.lease_keep_alives import KeepAlives
+from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.types import Millis
 
@@ -27,7 +29,7 @@ class Lessor:
 def stream_of(*requests: bytes) -> tuple[StreamTable, Lessor]:
     """Open a stream, send requests, and half-close it."""
     lessor = Lessor()
-    table = StreamTable(10, 1000)
+    table = StreamTable(10, 1000, InternalErrors(ActorMetrics()))
     table.serve(KEEP_ALIVE_STREAM, KeepAlives(lessor.ask).open)
     table.open(1, KEEP_ALIVE_STREAM, StreamHead(), NOW)
     for request in requests:

@@ -184,13 +184,12 @@ def test_many_answers_do_not_block_other_events(node: Node) -> None:
 def test_exception_in_the_core_ends_the_loop(node: Node) -> None:
     """The halt has the exception as its reason."""
 
-    def ask() -> None:
-        node.loop.submit(PUT, b"\xff not a message", None, lambda _code, _body: None)
+    def fail(_now: Millis) -> list[Effect]:
+        raise ValueError("no such thing")
 
-    halt = node.run(ask)
+    node.core.end_turn = fail  # type: ignore[method-assign,assignment]
 
-    assert halt.failed
-    assert "DecodeError" in halt.reason
+    assert node.run(lambda: None) == Halt("ValueError: no such thing", failed=True)
 
 
 def test_exception_in_a_background_job_ends_the_loop(node: Node) -> None:
@@ -359,11 +358,12 @@ def test_failure_with_a_long_text_is_reported_to_the_supervisor() -> None:
     supervisor, own = SupervisorLink.pair()
     node = Node(supervisor_link=own)
 
-    def fail() -> None:
+    def fail(_now: Millis) -> list[Effect]:
         raise ValueError("x" * PACKET_BYTES_MAX)
 
+    node.core.end_turn = fail  # type: ignore[method-assign,assignment]
     with capture_logs():  # a rendered traceback of this size takes minutes
-        node.run(fail)
+        node.run(lambda: None)
 
     [halted] = supervisor.receive()
     assert isinstance(halted, actor_lifecycle.ActorHalted)
@@ -375,7 +375,9 @@ def test_failure_with_a_long_text_is_reported_to_the_supervisor() -> None:
 
 def test_effect_that_the_gateway_does_not_support_ends_the_loop(node: Node) -> None:
     """Otherwise the message to a peer would be lost without a trace."""
-    halt = node.run(lambda: node.loop._perform([SendPeer(MemberId(3), b"")]))
+    node.core.end_turn = lambda _now: [SendPeer(MemberId(3), b"")]  # type: ignore[method-assign,assignment]
+
+    halt = node.run(lambda: None)
 
     assert halt == Halt("InvariantViolation: the loop of gateway does not support SendPeer", failed=True)
 

@@ -13,6 +13,8 @@ from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import WATCH
 from actors.gateway.watch.delivery_and_catch_up import WatchHub
 from actors.gateway.watch.watch_service import WatchService
+from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
 from protocol import codec
 from protocol.message import LocalMessage
 from protocol.messages import event_subscription
@@ -188,7 +190,7 @@ class WatchWorld:
         self.to_applier: deque[bytes] = deque()
         self.to_gateway: deque[bytes] = deque()
         self.shown = 1
-        self.table = StreamTable(1000, 1000)
+        self.table = StreamTable(1000, 1000, InternalErrors(ActorMetrics()))
         self.table.require_leader.on_leader_changed(MemberId(1), Millis(0))
         self.hub = WatchHub(Incarnation(1), lambda: self.shown, 1000)
         self.now = Millis(0)
