@@ -45,7 +45,7 @@ class RaftConfig(BaseModel):
     max_log_bytes: int = Field(
         64 << 20, ge=1 << 20, description="log kept in memory; above it the log is compacted early"
     )
-    max_append_bytes: int = Field(1 << 20, ge=1, description="entries in one append message, unless one is larger")
+    max_append_bytes: int = Field(256 << 10, ge=1, description="entries in one append message, unless one is larger")
     max_append_entries: int = Field(128, ge=1, description="entries in one append message")
     max_inflight_appends: int = Field(64, ge=1, description="unacknowledged appends to one follower")
     max_inflight_bytes: int = Field(16 << 20, ge=1, description="bytes of unacknowledged entries to one follower")

@@ -85,6 +85,8 @@ class Raft(MemberState):
             "HeartbeatReply": self.replication.on_heartbeat_reply,
             "ForwardProposal": self.proposals.on_forward_proposal,
             "ForwardProposalReply": self.proposals.on_forward_proposal_reply,
+            "ProbeProposal": self.proposals.on_probe_proposal,
+            "ProposalMissing": self.proposals.on_proposal_missing,
             "ForwardLeaseRequests": self.lease_requests.on_forward_lease_requests,
             "ForwardLeaseRequestsReply": self.lease_requests.on_forward_lease_requests_reply,
             "ForwardMemberChange": self.changes.on_forward_member_change,

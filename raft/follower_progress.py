@@ -6,10 +6,16 @@ states none are.
 
 from collections import deque
 from enum import Enum
+from typing import Final
 
 from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.types import Index, MemberId, Millis
 from raft.log.raft_log import Log
+
+WINDOW_BYTES_MIN: Final = 512 * 1024
+"""The first and the smallest window of a follower."""
+WINDOW_GROWTH_MAX: Final = 4
+"""The factor by which the window grows in one round trip, at most."""
 
 
 class ProgressState(Enum):
@@ -31,8 +37,12 @@ class Progress:
         self.state = ProgressState.PROBE
         self.matched = Index(0)
         self.next_index = next_index
-        self.inflight: deque[tuple[Index, int]] = deque()
+        self.inflight: deque[tuple[Index, int, int, Millis]] = deque()
+        """For each append in flight: its last index, its bytes, all bytes in flight with it, and when it was sent."""
         self.inflight_bytes = 0
+        self.window_bytes = WINDOW_BYTES_MIN
+        """What the follower takes in an election timeout, at its last rate. No more is sent ahead: what is queued for
+        a slow link cannot be taken back, and it is useless after a loss or an election."""
         self.last_reply_at: Millis | None = None
         """When this leader got the last reply; None: never."""
         self.sent_at = now
@@ -61,14 +71,17 @@ class Progress:
             return
         assert self.state is ProgressState.REPLICATE, "a follower that waits for a snapshot gets no appends"
         if last >= self.next_index:
-            self.inflight.append((last, size_bytes))
             self.inflight_bytes += size_bytes
+            self.inflight.append((last, size_bytes, self.inflight_bytes, now))
             self.next_index = Index(last + 1)
 
-    def acknowledged(self, matched: Index, log_first: Index, now: Millis) -> bool:
+    def acknowledged(self, matched: Index, log_first: Index, now: Millis, election_timeout_ms: int) -> bool:
         """Note that the follower has all entries up to `matched` on disk; return whether `matched` advanced."""
         while self.inflight and self.inflight[0][0] <= matched:
-            self.inflight_bytes -= self.inflight.popleft()[1]
+            _, size_bytes, queued_bytes, sent_at = self.inflight.popleft()
+            self.inflight_bytes -= size_bytes
+            elapsed_ms = max(now - sent_at, election_timeout_ms // WINDOW_GROWTH_MAX)
+            self.window_bytes = max(WINDOW_BYTES_MIN, queued_bytes * election_timeout_ms // elapsed_ms)
         is_new = matched > self.matched
         if is_new:
             self.matched = matched
@@ -113,7 +126,7 @@ class Progress:
     def check(self) -> None:
         """Assert the invariants."""
         assert self.matched < self.next_index, f"matched {self.matched}, next {self.next_index}"
-        assert self.inflight_bytes == sum(size for _, size in self.inflight), (
+        assert self.inflight_bytes == sum(size for _, size, _, _ in self.inflight), (
             "inflight_bytes is the sum of the appends in flight"
         )
         if self.state is not ProgressState.REPLICATE:

@@ -1,7 +1,8 @@
 """How a leader replicates its log and commits entries (thesis, sections 3.5, 3.6, 10.2.1).
 
 Invariants: the leader never overwrites its own log; it commits only entries of its own term by counting; its own copy
-counts after its own fsync; the appends in flight to a follower are limited in number and bytes.
+counts after its own fsync; the appends in flight to a follower are limited in number and bytes. No timer repeats
+entries: they are sent again only when the follower has rejected a later append.
 """
 
 from collections.abc import Callable
@@ -44,7 +45,7 @@ class Replication:
     # --- heartbeats -------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Send heartbeats and retry lost appends; step down if the disk is stuck or no majority replies."""
+        """Send heartbeats and look for lost appends; step down if the disk is stuck or no majority replies."""
         state = self._state
         leading = state.leading
         assert leading is not None, "only a leader has this tick"
@@ -64,7 +65,7 @@ class Replication:
             return
         self._send_heartbeats(leading, to_lazy_followers=True)
         for progress in leading.progress.values():
-            self._retry_lost_appends(progress)
+            self._look_for_lost_appends(progress)
         lazy_followers.replace_silent_quorum_followers(state)
         self._transfer.send_timeout_now_when_caught_up()
         self._changes.tick()
@@ -87,24 +88,30 @@ class Replication:
                 progress.timed_round = (leading.round, state.now)
 
     def _append_timeout_ms(self) -> int:
-        """Return how long an append can stay unanswered before it counts as lost."""
+        """Return how long an append can stay unanswered before the leader asks for it."""
         state = self._state
         return max(2 * state.config.heartbeat_interval_ms, state.config.election_timeout_ms // 4)
 
-    def _retry_lost_appends(self, progress: Progress) -> None:
-        """Send unanswered appends again if the follower is active; an inactive one gets only heartbeats."""
+    def _look_for_lost_appends(self, progress: Progress) -> None:
+        """Send an empty append after unanswered ones; an inactive follower gets only heartbeats.
+
+        Silence does not tell a lost append from one on a slow link. The empty one arrives after them, so the follower
+        rejects it only if one is missing. In SNAPSHOT it recovers a lost report of the installation.
+        """
         state = self._state
         if state.now - progress.sent_at < self._append_timeout_ms() or not self._is_active(progress):
             return
-        if progress.state is ProgressState.REPLICATE and progress.inflight:
-            progress.probe_again()
-        elif progress.state is ProgressState.PROBE:
-            progress.probe_sent = False
-        elif progress.state is ProgressState.SNAPSHOT:
-            # The report of an installed snapshot may be lost: probe at the start of our log.
-            progress.sent_at = state.now
-            probe = self._append_after(state.log.mark.index, 0, commit_only=False)
-            state.send(progress.member, probe, bulk=True)
+        if progress.state is ProgressState.SNAPSHOT:
+            previous = state.log.mark.index
+        elif not progress.inflight and not progress.probe_sent:
+            return
+        elif progress.next_index <= state.log.mark.index:
+            progress.probe_again()  # the log was cut in the meantime
+            return
+        else:
+            previous = Index(progress.next_index - 1)
+        progress.sent_at = state.now
+        state.send(progress.member, self._append_after(previous, 0, commit_only=False), bulk=True)
 
     def _is_active(self, progress: Progress) -> bool:
         state = self._state
@@ -180,6 +187,7 @@ class Replication:
             progress.next_index <= state.log.last.index
             and len(progress.inflight) < config.max_inflight_appends
             and (not progress.inflight or progress.inflight_bytes < config.max_inflight_bytes)
+            and (len(progress.inflight) < 2 or progress.inflight_bytes < progress.window_bytes)
         )
 
     def _send_next_append(
@@ -275,7 +283,7 @@ class Replication:
             return
         if message.matched > state.log.last.index:
             raise PeerFault(f"{sender:x} acknowledges {message.matched}, our log ends at {state.log.last.index}")
-        if progress.acknowledged(message.matched, state.log.first_index, state.now):
+        if progress.acknowledged(message.matched, state.log.first_index, state.now, state.config.election_timeout_ms):
             committed = state.commit
             self.advance_commit()
             if progress.lazy and state.commit > committed and state.leading is not None:
@@ -303,7 +311,7 @@ class Replication:
             progress.round_acked = message.round
             if self._reads.round_acknowledged() and progress.lazy:
                 lazy_followers.choose_lazy_followers(state)  # a quorum follower was slower than this one
-        self._retry_lost_appends(progress)
+        self._look_for_lost_appends(progress)
 
     def advance_commit(self) -> None:
         """Commit the entries that a majority has on disk, if the last of them is of this term.

@@ -16,7 +16,13 @@ from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import MemberId
 
 PEER_QUEUE_MESSAGES_MAX: Final = 256
-"""Packets queued on one peer link: few, because raft repeats lost messages and old ones are useless."""
+"""Packets queued on a control link: few, because raft repeats lost messages and old ones are useless."""
+BULK_QUEUE_MESSAGES_MAX: Final = 1024
+"""Packets queued on a bulk link: a window of appends, and the small ones that collect behind it on a slow link."""
+QUEUE_BYTES_MAX: Final = 64 << 20
+"""A link with so many unsent bytes accepts no packet: clients can write faster than a slow link forwards."""
+PACKET_BYTES: Final = 256 * 1024
+"""A packet takes no further message above this size, because the receiver sees none before it has all of them."""
 FORMER_MEMBERS_MAX: Final = 16
 """Limit of removed members whose addresses are kept."""
 PEER_RETRY_MS: Final = (75, 3000)
@@ -31,6 +37,15 @@ def merge_addresses(before: dict[MemberId, str], members: dict[MemberId, str]) -
     taken = set(members.values())
     gone = {member: address for member, address in before.items() if member not in members and address not in taken}
     return {**dict(list(gone.items())[-FORMER_MEMBERS_MAX:]), **members}
+
+
+def _first_packet_count(bodies: list[bytes]) -> int:
+    """Return how many of these messages the first packet takes."""
+    count = size = 0
+    while count < len(bodies) and size < PACKET_BYTES:
+        size += len(bodies[count])
+        count += 1
+    return count
 
 
 class PeerLinks:
@@ -78,12 +93,15 @@ class PeerLinks:
             if link is None:
                 continue
             head, sent_key, failed_key = self._heads.get((to, actor)) or self._head(to, actor)
-            parts = packet_parts(head, bodies)
-            if link.send(parts):
-                self._metrics.count(sent_key, total_bytes(parts))
-            else:
-                self._metrics.count(failed_key)
-                self.unreachable.add(to)
+            while bodies:
+                count = _first_packet_count(bodies)
+                parts = packet_parts(head, bodies if count == len(bodies) else bodies[:count])
+                del bodies[:count]
+                if (not link.unsent or link.unsent_bytes < QUEUE_BYTES_MAX) and link.send(parts):
+                    self._metrics.count(sent_key, total_bytes(parts))
+                else:
+                    self._metrics.count(failed_key)
+                    self.unreachable.add(to)
 
     def _head(self, to: MemberId, actor: str) -> tuple[bytes, str, str]:
         identity = self._identity
@@ -102,8 +120,9 @@ class PeerLinks:
         if address is None:
             return None
         first_message = self._head(to, "raft")[0]
+        queued_max = BULK_QUEUE_MESSAGES_MAX if bulk else PEER_QUEUE_MESSAGES_MAX
         link = self._links[to, bulk] = PushSocket(
-            self._sockets, address, PEER_QUEUE_MESSAGES_MAX, PEER_RETRY_MS, first_message, self._connect_to
+            self._sockets, address, queued_max, PEER_RETRY_MS, first_message, self._connect_to, yielding=bulk
         )
         return link
 

@@ -13,12 +13,14 @@ import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from actors.links.connection_interface import Connect, Connection
 from actors.links.packets import total_bytes
 from actors.links.pull_socket import try_send
+from actors.links.send_window import SendWindow, unacknowledged_bytes
 from actors.links.socket_options import connect
 from actors.links.socket_poller import SocketPoller
 from actors.links.zmtp import ZmtpParser, frame_head, handshake
@@ -44,6 +46,7 @@ class PushSocket:
             than the longest pause, or until `dial_now` is called.
         first_message: sent first on each connection.
         connect_to: called in another thread to connect to an address other than `ipc://`; None: `connect`.
+        yielding: whether a TCP connection keeps the network's queues short for others; see `SendWindow`.
     """
 
     def __init__(
@@ -54,6 +57,8 @@ class PushSocket:
         retry_ms: tuple[int, int],
         first_message: bytes | None = None,
         connect_to: Connect | None = None,
+        *,
+        yielding: bool = False,
     ) -> None:
         self._sockets = sockets
         self._address = address
@@ -72,6 +77,9 @@ class PushSocket:
         self._parser = ZmtpParser(COMMAND_BYTES_MAX)
         self._queue: deque[memoryview] = deque()
         self._waits_to_write = False
+        self._yielding = yielding
+        self._window: SendWindow | None = None
+        self._on_poll: Callable[[], None] = partial(self._on_ready, _OUT)
         self._closing = False
         """Whether `close` was called: no more messages are accepted."""
         self._dial = _Dial(sockets)
@@ -96,6 +104,11 @@ class PushSocket:
             return True
         connection = self._connection
         assert connection is not None, "after the handshake there is a connection"
+        window = self._window
+        if window is not None and window.room < len(data):
+            self._queue.append(memoryview(data))
+            self._write()
+            return self._connection is not None
         try:
             sent = connection.send(data)
         except BlockingIOError:
@@ -103,6 +116,8 @@ class PushSocket:
         except OSError:
             self._on_connection_lost()
             return False
+        if window is not None:
+            window.wrote(sent)
         if sent < len(data):
             self._queue.append(memoryview(data)[sent:])
             self._watch_writable(wanted=True)
@@ -137,6 +152,7 @@ class PushSocket:
         self._connection = connection
         self._parser = ZmtpParser(COMMAND_BYTES_MAX)
         self._waits_to_write = False
+        self._window = SendWindow() if self._yielding and not self._address.startswith("ipc://") else None
         self._sockets.register(connection, _IN, self._on_ready)
         if not try_send(connection, handshake("PUSH")):
             self._on_connection_lost()
@@ -176,10 +192,15 @@ class PushSocket:
     def _write(self) -> None:
         connection = self._connection
         assert connection is not None, "writing needs a connection"
+        window = self._window
         try:
-            while self._queue:
+            if window is not None:
+                window.update(time.monotonic(), unacknowledged_bytes(connection.fileno()))
+            while self._queue and (window is None or window.room > 0):
                 data = self._queue[0]
-                sent = connection.send(data)
+                sent = connection.send(data if window is None else data[: window.room])
+                if window is not None:
+                    window.wrote(sent)
                 if sent < len(data):
                     self._queue[0] = data[sent:]
                     break
@@ -189,10 +210,15 @@ class PushSocket:
         except OSError:
             self._on_connection_lost()
             return
+        is_window_full = window is not None and window.room <= 0
+        if self._queue and is_window_full:
+            self._sockets.poll(self._on_poll)  # the kernel has no event for an acknowledgement
+        elif window is not None and not self._queue:
+            window.pause()
         if self._closing and not self._queue:
             self._end()
         else:
-            self._watch_writable(wanted=bool(self._queue))
+            self._watch_writable(wanted=bool(self._queue) and not is_window_full)
 
     def _watch_writable(self, *, wanted: bool) -> None:
         if wanted != self._waits_to_write and self._connection is not None:

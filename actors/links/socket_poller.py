@@ -16,6 +16,7 @@ EVENTS_PER_WAIT_MAX: Final = 32
 """Limit of sockets served in one call of `wait`; the next call serves the others."""
 RECEIVE_BYTES: Final = 1 << 20
 """Limit of bytes read from one connection in one turn."""
+POLL_MS: Final = 1
 _NONE: Final[list[int]] = []
 
 
@@ -33,6 +34,7 @@ class SocketPoller:
         self.dialling: set[threading.Event] = set()
         """The events that end the threads that connect."""
         self._again: list[Callable[[int], None]] = []
+        self._polled: list[Callable[[], None]] = []
         self._handed_over: deque[tuple[Callable[[Connection], None], Connection]] = deque()
         self._closed = False
         self._lock = threading.Lock()
@@ -77,6 +79,8 @@ class SocketPoller:
         """
         ready = _NONE
         handlers = self._handlers
+        if self._polled:
+            timeout_ms = min(timeout_ms, POLL_MS)
         for descriptor, events in self._poll(timeout_ms / 1000, EVENTS_PER_WAIT_MAX):
             handler = handlers.get(descriptor)
             if handler is not None:
@@ -85,6 +89,10 @@ class SocketPoller:
                 ready = [descriptor]
             else:
                 ready.append(descriptor)
+        if self._polled:
+            polled, self._polled = self._polled, []
+            for look in polled:
+                look()
         return ready
 
     def receive(self, connection: Connection) -> bytes:
@@ -95,6 +103,11 @@ class SocketPoller:
         """Call `handler` in the next `wait`, even if its descriptor is not ready."""
         self._again.append(handler)
         self._wake()
+
+    def poll(self, look: Callable[[], None]) -> None:
+        """End the next `wait` within `POLL_MS`, and call `look` then: it waits for something that has no event."""
+        if look not in self._polled:
+            self._polled.append(look)
 
     def hand_over(self, what: Connection, take: Callable[[Connection], None]) -> None:
         """Call `take` with a socket in the next `wait`. This is the only method for other threads."""

@@ -275,6 +275,8 @@ class RaftActor(ActorEffects):
                 core.step(source.member, message, now)
             elif isinstance(message, peer.OfferSnapshot):
                 self.snapshots.on_offer(core, source.member, message)
+            elif isinstance(message, peer.ProbeSnapshot):
+                self.snapshots.on_probe(source.member, message)
             elif isinstance(message, peer.ClusterDescription):
                 self.addresses.on_described(core, source.member, message)
             elif isinstance(message, peer.PeerRefused):

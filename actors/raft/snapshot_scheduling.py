@@ -16,7 +16,7 @@ from protocol.errors import PeerFault
 from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, raft_applier, raft_wal, snapshot_transfer
-from protocol.types import MemberId, Millis
+from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.core import Raft
 from raft.follower_progress import ProgressState
 from raft.log import log_cuts, snapshot_install
@@ -24,6 +24,8 @@ from raft.membership.configuration import Configuration
 
 RETRY_ELECTION_TIMEOUTS: Final = 2
 """Election timeouts until the next snapshot for a follower after a failed transfer."""
+SILENT_ELECTION_TIMEOUTS: Final = 10
+"""Election timeouts after which the transfer to a silent follower gives way to that for another one."""
 INSTALLING_METRIC: Final = "etcd_server_snapshot_apply_in_progress_total"
 INSTALL_ELECTION_TIMEOUTS: Final = 10
 """Election timeouts until the next snapshot after a successful transfer: the follower needs time to install it."""
@@ -81,6 +83,9 @@ class SnapshotScheduler:
             return
         if self._delivered:
             self._forget_installed(core)
+        if self._outgoing is not None and self._outgoing.spawned and _is_in_the_way(core, self._outgoing.to):
+            self._actor.emit(Send("snapshot_sender", actor_lifecycle.StopActor()))
+            self._end_sending(core, now, delivered=False)
         if self._outgoing is None and not self._sender_runs and core.leading is not None:
             for member in _followers_needing_snapshot(core):
                 if member not in self._retry_at:
@@ -243,6 +248,11 @@ class SnapshotScheduler:
             arguments = {**offer.__dict__, "sender": sender} | self._addresses.address_of(core, sender)
             self._actor.emit(SpawnHelper("snapshot_receiver", arguments))
 
+    def on_probe(self, sender: MemberId, probe: peer.ProbeSnapshot) -> None:
+        """Pass a probe on to the receiver of its transfer."""
+        if self._receiving == (sender, probe.transfer):
+            self._actor.emit(Send("snapshot_receiver", probe))
+
     def _on_staged(self, core: Raft, message: snapshot_transfer.SnapshotStaged) -> None:
         self._end_receiving(core.now, succeeded=True)
         if self.installing:
@@ -276,6 +286,20 @@ def _followers_needing_snapshot(core: Raft) -> list[MemberId]:
     waiting = [progress for progress in core.leading.progress.values() if progress.state is ProgressState.SNAPSHOT]
     since = Millis(core.now - core.config.election_timeout_ms)
     return sorted(progress.member for progress in waiting if progress.replied_since(since))
+
+
+def _is_in_the_way(core: Raft, to: MemberId) -> bool:
+    """Whether the transfer to `to` must end now: another leader needs the link, or another follower the sender.
+
+    Otherwise it outlasts an outage, also one in which this member loses its leadership and is elected again.
+    """
+    if core.leading is None:
+        return core.leader != NO_MEMBER
+    progress = core.leading.progress.get(to)
+    if progress is None:
+        return True
+    since = Millis(core.now - SILENT_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+    return not progress.replied_since(since) and bool(_followers_needing_snapshot(core))
 
 
 def _needs_snapshot(core: Raft, member: MemberId) -> bool:

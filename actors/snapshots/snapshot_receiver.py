@@ -20,10 +20,10 @@ from protocol.types import Index, MemberId, Millis, Term
 from storage.engine.disk_interface import Disk, DiskFile
 from storage.snapshots.snapshot_directories import STAGE_DIR, partial_path, safe_name, stage_path
 
-SENDER_TIMEOUT_MS: Final = 15_000
+SENDER_TIMEOUT_MS: Final = 60_000
 LINGER_MS: Final = 2_000
 EARLY_CHUNKS_MAX: Final = 32
-"""Chunks that are kept if they arrive before the next one; the sender's window is smaller."""
+"""Chunks that are kept if they arrive before the next one; the sender's window is no larger."""
 CHUNK_BYTES_MAX: Final = 1 << 20
 """Limit of the data in one chunk: four times the sender's `CHUNK_BYTES`."""
 
@@ -67,11 +67,14 @@ class SnapshotReceiver:
         return [self._progress("receiving")]
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Process a chunk or a repeated offer; reply with the progress."""
+        """Process a chunk, a probe or a repeated offer; reply with the progress."""
         if isinstance(message, actor_lifecycle.StopActor):
             return [Halt("stopped")]
         if isinstance(message, peer.OfferSnapshot) and message.transfer == self._transfer:
             return [self._progress("staged" if self._staged else "receiving")]
+        if isinstance(message, peer.ProbeSnapshot) and message.transfer == self._transfer:
+            reply = peer.ProbeSnapshotReply(transfer=self._transfer, number=message.number, next_chunk=self._next_chunk)
+            return [SendPeer(self._sender, codec.encode(reply), actor="snapshot_sender")]
         if not isinstance(message, peer.SnapshotChunk) or message.transfer != self._transfer:
             return []
         if self._staged:

@@ -1,7 +1,8 @@
 """Sends one snapshot to one follower: hashes the files, offers them, streams chunks and repeats lost ones.
 
 This is a process of its own, so that raft and the applier do not wait for files. Invariants: at most `WINDOW_CHUNKS`
-chunks are unacknowledged; the sender gives up after `PROGRESS_TIMEOUT_MS` without progress.
+chunks are unacknowledged; a chunk is sent again only when a probe has shown that it is lost, never because it is late;
+the sender gives up after `PROGRESS_TIMEOUT_MS` without progress.
 """
 
 from bisect import bisect_right
@@ -22,11 +23,11 @@ from storage.engine.disk_interface import Disk
 from storage.snapshots.snapshot_directories import snapshot_path
 
 CHUNK_BYTES: Final = 256 * 1024
-WINDOW_CHUNKS: Final = 16
-RESEND_MS: Final = 500
-REOFFER_MS: Final = 1_500
-"""Time without a reply after which the receiver may be gone, and the follower gets the offer again."""
-PROGRESS_TIMEOUT_MS: Final = 15_000
+WINDOW_CHUNKS: Final = 32
+PROBE_MS: Final = 500
+"""Time without progress after which the follower gets a probe, and the offer again: its receiver may be gone."""
+PROGRESS_TIMEOUT_MS: Final = 60_000
+"""A transfer continues after a shorter outage of the link."""
 
 
 class SnapshotSender:
@@ -52,7 +53,9 @@ class SnapshotSender:
         self._sent = 0
         self._accepted = False
         self._progress_at = Millis(0)
-        self._last_reply_at = Millis(0)
+        self._probes = 0
+        self._sent_before_probe: dict[int, int] = {}
+        """The number of chunks that were sent before each unanswered probe."""
         self._ended = False
 
     def start(self, now: Millis) -> list[Effect]:
@@ -66,28 +69,34 @@ class SnapshotSender:
         """Process the receiver's progress and send the next chunks."""
         if isinstance(message, actor_lifecycle.StopActor):
             return [Halt("stopped")]
+        if isinstance(message, peer.ProbeSnapshotReply) and message.transfer == self._transfer:
+            return self._on_probe_reply(message)
         if not isinstance(message, peer.SnapshotProgress) or message.transfer != self._transfer:
             return []
         if message.state == "staged":
             return self._end(delivered=True, reason="staged")
         if message.state == "refused":
             return self._end(delivered=False, reason="refused")
-        self._last_reply_at = now
         received = min(message.next_chunk, self._chunk_count)
-        if not self._accepted:
-            # The first reply of this receiver process, which may have restarted without any chunks.
-            self._accepted = True
-            self._progress_at = now
-            self._acknowledged = self._sent = received
-        elif received > self._acknowledged:
-            self._progress_at = now
-            self._acknowledged = received
-            self._sent = max(self._sent, received)
-        self.deadline = Millis(now + RESEND_MS)
+        if self._accepted and received <= self._acknowledged:
+            return []
+        self._accepted = True
+        self._progress_at = now
+        self._acknowledged = received
+        self._sent = max(self._sent, received)
+        self.deadline = Millis(now + PROBE_MS)
+        return self._stream_or_end()
+
+    def _on_probe_reply(self, reply: peer.ProbeSnapshotReply) -> list[Effect]:
+        """Go back to the first missing chunk. That is the very first one if the receiver was started again."""
+        if reply.next_chunk >= self._sent_before_probe.pop(reply.number, 0):
+            return []
+        self._sent_before_probe.clear()  # the other probes would report the same loss
+        self._acknowledged = self._sent = reply.next_chunk
         return self._stream_or_end()
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Hash the next file, send the offer, or repeat unacknowledged chunks."""
+        """Hash the next file, or send the offer; once that is accepted, with a probe."""
         if self._ended or self.deadline is None or now < self.deadline:
             return []
         if self._to_hash:
@@ -100,13 +109,13 @@ class SnapshotSender:
             return []
         if now - self._progress_at >= PROGRESS_TIMEOUT_MS:
             return self._end(delivered=False, reason="no progress")
-        self.deadline = Millis(now + RESEND_MS)
-        if now - self._last_reply_at >= REOFFER_MS:
-            self._accepted = False
+        self.deadline = Millis(now + PROBE_MS)
         if not self._accepted:
             return [self._offer()]
-        self._sent = self._acknowledged
-        return self._stream_or_end()
+        self._probes += 1
+        self._sent_before_probe[self._probes] = self._sent
+        probe = peer.ProbeSnapshot(transfer=self._transfer, number=self._probes)
+        return [self._offer(), SendPeer(self._to, codec.encode(probe), bulk=True)]
 
     def end_turn(self, now: Millis) -> list[Effect]:
         """Do nothing: `handle` and `wake` have returned all effects."""

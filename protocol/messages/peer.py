@@ -110,6 +110,20 @@ class ForwardProposalReply(PeerMessage):
     code: Code
 
 
+class ProbeProposal(PeerMessage):
+    """Ask the leader of `term` whether the batch `context` is lost; `copies` of it went before on the same link."""
+
+    context: Count
+    copies: Count
+
+
+class ProposalMissing(PeerMessage):
+    """The leader has got the `ProbeProposal` with these values, but not its batch."""
+
+    context: Count
+    copies: Count
+
+
 class RequestReadIndex(PeerMessage):
     """A follower requests a read index. The member never reuses `context`."""
 
@@ -243,10 +257,25 @@ class SnapshotProgress(Message):
     state: str
 
 
+class ProbeSnapshot(Message):
+    """Ask the receiver which chunks it has. The probe follows them on the same link, so the others are lost."""
+
+    transfer: Count
+    number: Count
+
+
+class ProbeSnapshotReply(Message):
+    """The receiver had all chunks before `next_chunk` when the probe `number` arrived."""
+
+    transfer: Count
+    number: Count
+    next_chunk: Count
+
+
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused"}
-    | {"SnapshotChunk", "SnapshotProgress"}
+    | {"SnapshotChunk", "SnapshotProgress", "ProbeSnapshot", "ProbeSnapshotReply"}
 )
 """The kinds that a node accepts from other members."""
 JOINING_NODE_KINDS: Final = frozenset({"JoinRequest"})

@@ -3,7 +3,8 @@
 Invariants: a refused batch is in no log, and never will be unless the gateway submits it again. A follower sends a
 forwarded batch to the same leader again until the batch is in the follower's log, because links lose messages. So the
 leader may receive copies: it decides once per context, and only in the term for which the batch was sent. A leader that
-cannot know whether it has decided does not reply.
+cannot know whether it has decided does not reply. A large batch is sent again only if the leader says that it is
+missing: on a slow link it is probably still on its way.
 """
 
 from collections.abc import Iterable
@@ -13,7 +14,7 @@ from typing import Final
 from protocol.errors import ErrorCode
 from protocol.gateway_numbers import gateway_of
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
-from protocol.messages.peer import ForwardProposal, ForwardProposalReply, PeerMessage
+from protocol.messages.peer import ForwardProposal, ForwardProposalReply, PeerMessage, ProbeProposal, ProposalMissing
 from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.client_requests.read_index import GIVE_UP_ELECTION_TIMEOUTS
 from raft.leadership_transfer import LeadershipTransfer
@@ -26,6 +27,8 @@ FORWARDS_REMEMBERED_MAX: Final = 10_000
 
 FIRST_RETRY_HEARTBEATS: Final = 2
 """Heartbeat intervals until a forwarded batch is sent again; the delay doubles with each retry."""
+REPEATED_BYTES_MAX: Final = 1024
+"""A batch up to this size is sent again without a probe, which would take a packet as well."""
 ORIGIN_BYTES: Final = 32
 """The first bytes of a batch contain its gateway and number, so they identify the batch."""
 
@@ -40,6 +43,8 @@ class ForwardedBatch:
     retry_delay_ms: int
     retry_at: Millis
     give_up_at: Millis
+    copies: int = 0
+    """How often it was sent."""
 
 
 class SeenWindow:
@@ -49,17 +54,21 @@ class SeenWindow:
         self._highest = -1
         self._bits = 0
 
+    def is_new(self, context: int) -> bool:
+        """Return False if `context` was noted or is too old to tell."""
+        behind = self._highest - context
+        return behind < 0 or (behind < SEEN_CONTEXTS and not self._bits & (1 << behind))
+
     def first_time(self, context: int) -> bool:
-        """Note `context`; return False if it was noted before or is too old to tell."""
+        """Note `context`; return whether it was new."""
+        if not self.is_new(context):
+            return False
         ahead = context - self._highest
         if ahead > 0:
             self._bits = ((self._bits << ahead) | 1) & ((1 << SEEN_CONTEXTS) - 1) if ahead < SEEN_CONTEXTS else 1
             self._highest = context
-            return True
-        bit = 1 << -ahead if -ahead < SEEN_CONTEXTS else 0
-        if not bit or self._bits & bit:
-            return False
-        self._bits |= bit
+        else:
+            self._bits |= 1 << -ahead
         return True
 
 
@@ -143,11 +152,12 @@ class ProposalQueue:
         return self._context
 
     def _forward(self, batch: ForwardedBatch) -> None:
+        batch.copies += 1
         message = ForwardProposal(term=batch.term, context=batch.context, data=batch.data)
         self._state.send(self._state.leader, message, bulk=True)
 
     def retry(self) -> None:
-        """Forward unconfirmed batches again; drop those of an ended term, whose clients already have an error."""
+        """Repeat or probe unconfirmed batches; drop those of an ended term, whose clients already have an error."""
         state = self._state
         for origin, batch in list(self.awaiting_append.items()):
             if batch.term != state.term or state.leader == NO_MEMBER or state.now >= batch.give_up_at:
@@ -155,7 +165,19 @@ class ProposalQueue:
             elif state.now >= batch.retry_at:
                 batch.retry_delay_ms *= 2
                 batch.retry_at = Millis(state.now + batch.retry_delay_ms)
-                self._forward(batch)
+                if len(batch.data) <= REPEATED_BYTES_MAX:
+                    self._forward(batch)
+                else:
+                    probe = ProbeProposal(term=batch.term, context=batch.context, copies=batch.copies)
+                    state.send(state.leader, probe, bulk=True)
+
+    def on_proposal_missing(self, sender: MemberId, message: PeerMessage) -> None:
+        """Forward a lost batch again, unless that was done since the probe."""
+        assert isinstance(message, ProposalMissing), f"{message.kind} reached on_proposal_missing"
+        if sender == self._state.leader and message.term == self._state.term:
+            for batch in self.awaiting_append.values():
+                if batch.context == message.context and batch.copies == message.copies:
+                    self._forward(batch)
 
     def on_forward_proposal_reply(self, _sender: MemberId, message: PeerMessage) -> None:
         """Pass the leader's refusal on to this node's gateway; ignored if the gateway has restarted."""
@@ -194,6 +216,12 @@ class ProposalQueue:
             return ErrorCode.TOO_MANY_REQUESTS
         state.append(kind, data)
         return ErrorCode.OK
+
+    def on_probe_proposal(self, sender: MemberId, message: PeerMessage) -> None:
+        """Tell a follower that its batch has not arrived; do not reply if it has."""
+        assert isinstance(message, ProbeProposal), f"{message.kind} reached on_probe_proposal"
+        if message.term == self._led_term and self._decided.setdefault(sender, SeenWindow()).is_new(message.context):
+            self._state.send(sender, ProposalMissing(term=message.term, context=message.context, copies=message.copies))
 
     def on_forward_proposal(self, sender: MemberId, message: PeerMessage) -> None:
         """Propose a follower's batch; reply only to refuse it. Copies get no reply."""

@@ -139,11 +139,11 @@ class PendingWrites:
         if not held:
             return Ready(writes, outbox)
         if not writes and self.idle:
-            return Ready([], _newest_acknowledgements(outbox))
+            return Ready([], _furthest_acknowledgements(outbox))
         if not writes:
             # An empty write keeps the held messages in order after the writes in flight.
             writes.append(self._write(None, (), log.last, now, answer_within_ms))
-        writes[-1].held = _newest_acknowledgements(held)
+        writes[-1].held = _furthest_acknowledgements(held)
         return Ready(writes, [outbound for outbound in outbox if not outbound.after_sync])
 
     def _write(
@@ -159,18 +159,20 @@ class PendingWrites:
         return PersistBatch(self.ticket, state, entries, last, answer_within_ms)
 
 
-def _newest_acknowledgements(outbox: list[OutboundMessage]) -> list[OutboundMessage]:
-    """Drop append acknowledgements that a later one to the same member covers."""
+def _furthest_acknowledgements(outbox: list[OutboundMessage]) -> list[OutboundMessage]:
+    """Keep only the furthest append acknowledgement to each member. The last may be that of an empty, earlier probe."""
     if len(outbox) == 1:
         return outbox
-    newest: dict[MemberId, int] = {}
+    furthest: dict[MemberId, tuple[Term, Index, int]] = {}
     for position, outbound in enumerate(outbox):
-        if isinstance(outbound.message, AppendEntriesReply) and not outbound.message.rejected:
-            newest[outbound.to] = position
+        message = outbound.message
+        if isinstance(message, AppendEntriesReply) and not message.rejected:
+            reach = (message.term, message.matched, position)
+            furthest[outbound.to] = max(reach, furthest.get(outbound.to, reach))
     return [
         outbound
         for position, outbound in enumerate(outbox)
         if not isinstance(outbound.message, AppendEntriesReply)
         or outbound.message.rejected
-        or newest[outbound.to] == position
+        or furthest[outbound.to][2] == position
     ]

@@ -4,8 +4,9 @@ import random
 
 import pytest
 
+from actors.links.peer_links import PEER_QUEUE_MESSAGES_MAX
 from protocol.errors import DiskFailed
-from testing.simulator.cluster.network import INFLIGHT_FRAMES_MAX, NO_NETWORK_FAULTS, NetworkFaults, PeerNetwork
+from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults, PeerNetwork
 from testing.simulator.runs.run_digest import Trace
 from testing.simulator.runs.run_failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
@@ -53,8 +54,8 @@ def test_cut_affects_one_direction_and_kind_and_nests() -> None:
 def test_full_link_drops_frames() -> None:
     """Frames above the limit are dropped and counted."""
     network = _network(NO_NETWORK_FAULTS)
-    sent = sum(len(network.arrivals(0, 1, 2, bulk=False)) for _ in range(INFLIGHT_FRAMES_MAX + 50))
-    assert sent == INFLIGHT_FRAMES_MAX
+    sent = sum(len(network.arrivals(0, 1, 2, bulk=False)) for _ in range(PEER_QUEUE_MESSAGES_MAX + 50))
+    assert sent == PEER_QUEUE_MESSAGES_MAX
     assert network.counts["frame_overfull"] == 50
 
 

@@ -51,7 +51,9 @@ COMPILED_MODULES: Final = {
     "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
     "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
-    "actors/links": "local_links packets peer_links peer_listener pull_socket push_socket socket_poller zmtp",
+    "actors/links": (
+        "local_links packets peer_links peer_listener pull_socket push_socket send_window socket_poller zmtp"
+    ),
     "actors/raft": (
         "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling "
         "forwarded_batch_checks log_replay peer_addresses stop_after_removal"

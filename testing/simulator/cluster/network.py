@@ -9,8 +9,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-INFLIGHT_FRAMES_MAX: Final = 256
-"""Maximum number of frames on a directed link, as with a send high-water mark. More are dropped and counted."""
+from actors.links.peer_links import BULK_QUEUE_MESSAGES_MAX, PEER_QUEUE_MESSAGES_MAX
+from actors.links.send_window import QUEUE_S
+
 DELAY_US_MEANS: Final = (100, 300, 2000, 20_000)
 """A seed chooses the mean delay between nodes from these."""
 LOCAL_DELAY_US_MAX: Final = 80
@@ -32,6 +33,10 @@ class NetworkFaults:
     late_us_max: int = 0
     reorder: bool = False
     """Whether frames of one link may overtake each other. A real link reorders only over a reconnect."""
+    bandwidth: int | None = None
+    """Bytes per second from one machine to another, for control and bulk frames together; None: no limit."""
+    distance: int = 0
+    """Microseconds that every frame takes in addition: half of a long round trip."""
 
 
 NO_NETWORK_FAULTS: Final = NetworkFaults()
@@ -55,6 +60,9 @@ class PeerNetwork:
         self._rng = rng
         self._links: dict[tuple[int, int, bool], _Link] = {}
         self._cuts: Counter[tuple[int, int, bool]] = Counter()
+        self._transmitting_until_us: dict[tuple[int, int], int] = {}
+        self.sent_bytes: Counter[tuple[int, int]] = Counter()
+        """By sender and receiver: the bytes of all frames that were put on the wire."""
 
     def cut(self, sender: int, receiver: int, *, bulk: bool) -> None:
         """Lose all frames on this directed link until the matching `repair`. Cuts nest."""
@@ -68,9 +76,10 @@ class PeerNetwork:
     def heal(self) -> None:
         """Undo all cuts and end all faults."""
         self._cuts.clear()
+        self._transmitting_until_us.clear()
         self.faults = NO_NETWORK_FAULTS
 
-    def arrivals(self, now_us: int, sender: int, receiver: int, *, bulk: bool) -> list[int]:
+    def arrivals(self, now_us: int, sender: int, receiver: int, *, bulk: bool, size_bytes: int = 0) -> list[int]:
         """Return the times at which a frame sent now arrives: none if it is lost, two if it is duplicated."""
         rng, faults = self._rng, self.faults
         link = self._links.get((sender, receiver, bulk))
@@ -83,19 +92,33 @@ class PeerNetwork:
             self.counts["fault_loss"] += 1
             return []
         link.inflight = [at for at in link.inflight if at > now_us]
-        if len(link.inflight) >= INFLIGHT_FRAMES_MAX:
+        if len(link.inflight) >= (BULK_QUEUE_MESSAGES_MAX if bulk else PEER_QUEUE_MESSAGES_MAX):
             self.counts["frame_overfull"] += 1
             return []
-        arrivals = [self._arrival(now_us, link)]
+        self.sent_bytes[sender, receiver] += size_bytes
+        sent_us = self._transmit(now_us, (sender, receiver), size_bytes, bulk=bulk)
+        arrivals = [self._arrival(sent_us, link)]
         if faults.duplicate and rng.random() < faults.duplicate:
             self.counts["fault_duplicate"] += 1
-            arrivals.append(self._arrival(now_us, link))
+            arrivals.append(self._arrival(sent_us, link))
         link.inflight += arrivals
         return arrivals
 
-    def _arrival(self, now_us: int, link: _Link) -> int:
+    def _transmit(self, now_us: int, wire: tuple[int, int], size_bytes: int, *, bulk: bool) -> int:
+        """Return when the last byte of a frame has left. Control frames pass bulk frames, as `SendWindow` lets them."""
+        bandwidth = self.faults.bandwidth
+        if bandwidth is None:
+            return now_us
+        self.counts["fault_bandwidth"] += 1
+        takes_us = size_bytes * 1_000_000 // bandwidth
+        until_us = self._transmitting_until_us[wire] = max(now_us, self._transmitting_until_us.get(wire, 0)) + takes_us
+        return until_us if bulk else min(until_us, now_us + int(QUEUE_S * 1_000_000) + takes_us)
+
+    def _arrival(self, sent_us: int, link: _Link) -> int:
         rng, faults = self._rng, self.faults
-        at = now_us + faults.delay_us_min + int(rng.expovariate(1.0) * faults.delay_us_mean)
+        if faults.distance:
+            self.counts["fault_distance"] += 1
+        at = sent_us + faults.distance + faults.delay_us_min + int(rng.expovariate(1.0) * faults.delay_us_mean)
         if faults.late and rng.random() < faults.late:
             self.counts["fault_late"] += 1
             at += rng.randrange(1, faults.late_us_max + 1)

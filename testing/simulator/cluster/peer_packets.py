@@ -81,7 +81,9 @@ class PeerTraffic:
                 process.incarnation,
                 effect.actor,
             ).pack()
-        arrivals_us = world.network.arrivals(leave_us, process.node.link, receiver.link, bulk=effect.bulk)
+        arrivals_us = world.network.arrivals(
+            leave_us, process.node.link, receiver.link, bulk=effect.bulk, size_bytes=len(head) + len(body)
+        )
         if world.status is not None:
             world.status.sent(world, process, effect, leave_us, arrivals_us)
         for at_us in arrivals_us:

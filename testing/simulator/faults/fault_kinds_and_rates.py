@@ -59,8 +59,12 @@ PER_OPERATION_FAULTS: Final = (
     "recovery_cut",
     "chunk_rot",
     "held_up",
+    "bandwidth",
+    "distance",
 )
 """Faults that are decided for each frame, sync, boot, chunk or local message."""
+BYTES_PER_TIMEOUT: Final = (10_000, 30_000, 125_000)
+"""What a slow link carries in one election timeout. The last is 1 Mbit/s; simulated requests are small."""
 FAULT_KINDS: Final = (*FAULT_RATES, *PER_OPERATION_FAULTS)
 """All fault kinds."""
 
@@ -127,6 +131,8 @@ def draw_fault_plan(seed: int, election_timeout_ms: int, kinds: Collection[str] 
         late=coins.chance("late", 0.005, 0.02, 0.1),
         late_us_max=rng.choice((20_000, election_timeout_us, 3 * election_timeout_us)),
         reorder=coins.rng("reorder") is not None,
+        bandwidth=int(coins.chance("bandwidth", *BYTES_PER_TIMEOUT) * 1000 / election_timeout_ms) or None,
+        distance=int(coins.chance("distance", 0.05, 0.15, 0.3) * election_timeout_us),
     )
     return FaultPlan(
         network,

@@ -90,6 +90,14 @@ def test_last_acknowledgement_replaces_earlier_ones() -> None:
     assert ready.messages == [outbox[1]]
 
 
+def test_acknowledgement_of_an_empty_probe_does_not_replace_a_further_one() -> None:
+    """The leader would send the entries again."""
+    pending_writes, log = PendingWrites(EMPTY, Index(0)), Log()
+    log.append([entry(1), entry(2)])
+    outbox = [acknowledgement(2), acknowledgement(0)]
+    assert pending_writes.take_ready(state(1), log, outbox, NOW).writes[0].held == outbox[:1]
+
+
 def test_replaced_entries_are_written() -> None:
     """Entries that replace truncated ones are written, from the first one on."""
     pending_writes, log = PendingWrites(EMPTY, Index(0)), Log()
