@@ -108,7 +108,7 @@ class SingleNodeCore(GatewayCore):
     @property
     def waiting(self) -> bool:
         """Whether there are requests since the last turn."""
-        return any(batcher.queue for batcher in self._batchers)
+        return any(batcher.waiting for batcher in self._batchers)
 
     def carry_out(self, now: Millis) -> None:
         """Carry out the messages in `held`."""

@@ -7,6 +7,7 @@ from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import Method
+from actors.gateway.sharing.holder import NODE, Holder
 from actors.runtime.actor_interface import Actor
 from actors.runtime.internal_errors import InternalErrors
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity
@@ -18,6 +19,7 @@ class PendingCall(NamedTuple):
 
     call_id: int
     deadline: Millis | None
+    holder: Holder = NODE
     identity: Identity = NO_IDENTITY
     kept_bytes: int = 0
     """Size of the part of the request that is kept until the next step."""

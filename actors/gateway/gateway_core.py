@@ -52,6 +52,7 @@ from actors.gateway.services.raft_trace_service import RaftTraceService
 from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
+from actors.gateway.sharing.long_reads import can_be_long
 from actors.gateway.siblings.read_order_barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
@@ -65,7 +66,7 @@ from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, number_base
-from protocol.log_entries.caller_identity import NO_IDENTITY, encode_with_identity
+from protocol.log_entries.caller_identity import NO_IDENTITY, Identity, encode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.plain_put_parser import plain_put
 from protocol.message import LocalMessage, Message
@@ -78,6 +79,8 @@ from storage.mvcc.response_encoding import header_bytes
 
 CONSUMED_REPORT_BYTES: Final = 4 * 1024 * 1024
 """The gateways of a node together acknowledge the pieces of large answers to the applier in steps of this size."""
+FORGET_CLOSED_MS: Final = 100
+"""The queues drop a call within this time after it was cancelled or has expired."""
 _PENDING: Final = (int(ErrorCode.PENDING), b"")
 
 
@@ -106,13 +109,15 @@ class GatewayCore:
         self.revision = Revision(0)
         self._timeout_ms = request_timeout_ms(config.raft)
         self._request_bytes_max, self._txn_operations_max = config.limits.max_request_bytes, config.limits.max_txn_ops
-        self._calls = OpenCalls(config.limits.max_pending_requests, config.limits.max_pending_bytes)
+        self._calls = OpenCalls(config.limits.max_pending_requests, config.limits.max_pending_bytes, self._evicted_code)
+        self._forget_closed_at: Millis | None = None
         self._commands = command_batcher()
         self._reads = linearizable_read_batcher()
         self._local_reads = serializable_read_batcher()
         self._lease_requests = lease_request_batcher()
         self.members = MembershipCalls(self, self._calls.is_open)
-        self._batchers = [self._commands, self._reads, self._local_reads, self._lease_requests, self.members.batcher]
+        self._read_batchers = [self._reads, self._local_reads, self._lease_requests]
+        self._batchers = [self._commands, *self._read_batchers, self.members.batcher]
         self._serving_clients = ServingClients(config.raft.election_timeout_ms)
         self._early_replies = EarlyReplies(identity, self._commands, self._on_commands_applied)
         self._proposed = ProposedBatches(self, identity, self._commands, self._calls.is_open)
@@ -131,6 +136,7 @@ class GatewayCore:
         self.access = Authorization(self._shared_tokens.tokens)
         self._authentication = Authentication(self, authenticator, self._internal_requests, self._commands, self._reads)
         self.streams = StreamTable(config.limits.max_open_streams, config.raft.election_timeout_ms, self.errors)
+        self.streams.identify = self.access.identify
         self.watches = WatchHub(identity.incarnation, lambda: self.revision, config.watch.max_watchers)
         self._watch_service = WatchService(
             self.watches,
@@ -229,7 +235,9 @@ class GatewayCore:
     def _submit(
         self, call_id: int, method: Method, body: bytes, now: Millis, deadline: Millis | None, credentials: Credentials
     ) -> None:
-        identity = NO_IDENTITY
+        identity, holder = NO_IDENTITY, credentials.holder
+        if holder.is_stranger:
+            self.access.identify(credentials, now)
         if self.access.must_authorize or credentials.token:
             refusal, identity = self.access.authorize(method.required_access, credentials, self.applied, now)
             if refusal:
@@ -252,7 +260,7 @@ class GatewayCore:
             elif route is Route.GRANT:
                 batcher, body = self._commands, self._grants.complete(body)
             elif route is Route.AUTHENTICATION and not self._restricted:
-                self._authentication.begin(call_id, kind, body, now, deadline, identity)
+                self._authentication.begin(PendingCall(call_id, deadline, holder, identity), kind, body, now)
                 return
             elif route is Route.MULTI_STEP or route is Route.LARGE_TXN:
                 steps = self._multi_step_calls if route is Route.MULTI_STEP else self._large_txns
@@ -274,16 +282,37 @@ class GatewayCore:
                 return
         if needs_user and self.access.enabled and not identity.revision:
             self._authentication.refuse_anonymous(call_id, method, body, now, deadline, credentials)
-        elif not self._calls.open(call_id, size, now, deadline, timeout_ms):
+        elif not self._calls.open(call_id, holder, size, now, deadline, timeout_ms):
             self._refuse(call_id, ErrorCode.TOO_MANY_REQUESTS)
         elif over_quota:
             self._quota.refuse_after_alarm(call_id, now)
         else:
-            if identity.revision and batcher.as_user:
-                kind, body = batcher.as_user, encode_with_identity(identity, kind, body)
-            if batcher is self._local_reads and not self.catch_up.done and not credentials.is_node:
-                batcher = self._reads
+            self._enqueue(batcher, call_id, kind, body, identity, credentials)
+
+    def _enqueue(
+        self,
+        batcher: RequestBatcher,
+        call_id: int,
+        kind: int,
+        body: bytes,
+        identity: Identity,
+        credentials: Credentials,
+    ) -> None:
+        is_long = batcher is not self._commands and not credentials.is_node and can_be_long(kind, body)
+        if identity.revision and batcher.as_user:
+            kind, body = batcher.as_user, encode_with_identity(identity, kind, body)
+        if batcher is self._local_reads and not self.catch_up.done and not credentials.is_node:
+            batcher = self._reads
+        if is_long:
+            batcher.long_reads.add(credentials.holder, (call_id, kind, body))
+        else:
             batcher.queue.append((call_id, kind, body))
+
+    def _evicted_code(self, call_id: int) -> ErrorCode:
+        """Return the error for a call that loses its place: no definite one if it can still take effect."""
+        batches = [*self._commands.inflight.values(), *self.members.batcher.inflight.values()]
+        is_sent = any(call_id in batch.ids for batch in batches) or call_id in self._proposed.deferred_calls()
+        return ErrorCode.TIMEOUT if is_sent else ErrorCode.TOO_MANY_REQUESTS
 
     def _refusal(self, method: Method, kind: int, batcher: RequestBatcher, size: int) -> ErrorCode:
         """Return why a call must not enter the queue of `batcher`, or OK."""
@@ -316,7 +345,9 @@ class GatewayCore:
         refusal = ErrorCode.STOPPED if self._stopped else ErrorCode.OK
         if size > self._request_bytes_max:
             refusal = ErrorCode.REQUEST_TOO_LARGE
-        elif not refusal and not self._calls.open(call.call_id, size, now, call.deadline, self._timeout_ms):
+        elif not refusal and not self._calls.open(
+            call.call_id, call.holder, size, now, call.deadline, self._timeout_ms
+        ):
             refusal = ErrorCode.TOO_MANY_REQUESTS
         if refusal:
             self._refuse(call.call_id, refusal)
@@ -330,11 +361,13 @@ class GatewayCore:
         """Forget a call whose client is gone; its command may still be applied."""
         if not self._calls.close(call_id):
             self.streams.cancel(call_id)
+        elif self._forget_closed_at is None:
+            self._forget_closed_at = Millis(self.now + FORGET_CLOSED_MS)
         self._response_steps.pop(call_id, None)
-        self._authentication.steps.pop(call_id, None)
+        self._authentication.forget(call_id)
 
     def _refuse(self, call_id: int, code: ErrorCode) -> None:
-        self._authentication.steps.pop(call_id, None)
+        self._authentication.forget(call_id)
         self.finish(call_id, code, b"")
 
     def finish(self, call_id: int, code: int, body: Body) -> None:
@@ -357,6 +390,7 @@ class GatewayCore:
         due = _earlier(due, _earlier(self._watch_service.deadline, self._periodic_tasks.deadline))
         due = _earlier(due, _earlier(self._serving_clients.deadline, self._large_txns.deadline))
         due = _earlier(due, _earlier(self._barriers.deadline, self._shared_tokens.deadline))
+        due = _earlier(due, self._forget_closed_at)
         for batcher in self._batchers:
             due = _earlier(due, _earlier(batcher.paused_until, batcher.due))
         return due
@@ -384,10 +418,16 @@ class GatewayCore:
             self._refuse(call_id, code)
         if expired:
             self._commands.forget_abandoned(self._calls.is_open)
+            self._forget_closed_at = _earlier(self._forget_closed_at, Millis(now + FORGET_CLOSED_MS))
+        if self._forget_closed_at is not None and self._forget_closed_at <= now:
+            self._forget_closed_at = None
+            self._large_txns.forget_closed()
+            for batcher in self._batchers:
+                batcher.forget_closed(self._calls.is_open)
         self.streams.wake(now)
         self._watch_service.wake(now)
         for batcher in self._batchers:
-            batcher.wake(now, self._calls)
+            batcher.wake(now)
         self._barriers.wake(now)
         is_leader = self.leader == self.identity.member
         return self._periodic_tasks.wake(now, is_leader=is_leader) + self._shared_tokens.wake(now)
@@ -401,22 +441,22 @@ class GatewayCore:
             self._large_txns.work(now)
         if self.leader != NO_MEMBER:
             commands = self._commands
-            if (commands.queue or self._proposed.refused) and commands.resume(now):
+            if (commands.waiting or self._proposed.refused) and commands.resume(now):
                 if self._proposed.refused:
                     effects += self._proposed.propose_again()
                 self._send(commands, "raft", gateway_raft.ProposeBatch, now, effects)
-            if self._reads.queue and self._reads.resume(now):
+            if self._reads.waiting and self._reads.resume(now):
                 self._send(self._reads, "raft", RequestReads, now, effects)
-            if self._lease_requests.queue and self.catch_up.done and self._lease_requests.resume(now):
+            if self._lease_requests.waiting and self.catch_up.done and self._lease_requests.resume(now):
                 self._send(self._lease_requests, "raft", SendLeaseRequests, now, effects)
             self.members.send(now, effects)
         local_reads = self._local_reads
         effects += self._serving_clients.end_turn(
             now,
             has_watchers=self.watches.watchers > 0,
-            has_local_reads=self.v2_get_cache.take_hit() or bool(local_reads.queue),
+            has_local_reads=self.v2_get_cache.take_hit() or bool(local_reads.waiting),
         )
-        if local_reads.queue and local_reads.resume(now):
+        if local_reads.waiting and local_reads.resume(now):
             self._send(local_reads, "applier", raft_applier.ServeReads, now, effects)
         if self.catch_up.done:
             effects += [Send("applier", request) for request in self.watches.take()]
@@ -447,7 +487,7 @@ class GatewayCore:
         in_steps = *self._authentication.workers.calls(), *self._large_txns.waiting(), *self._barriers.deferred
         held = *self._quota.waiting, *self._proposed.deferred_calls(), *in_steps
         check_no_call_is_lost(self._calls.all(), self._batchers, held)
-        self._internal_requests.check(self._calls.all())
+        self._internal_requests.check([*self._calls.all(), *dict(self._calls.evicted)])
 
     def _send(
         self,
@@ -463,8 +503,8 @@ class GatewayCore:
         if batcher.is_delaying and not batcher.is_stalled(now):
             batcher.due = batcher.stalls_at(now)
             return
-        while batcher.queue and batcher.can_send(now):
-            ids, kinds_and_bodies, size = batcher.take(self._calls.is_open)
+        while batcher.waiting and batcher.can_send(now):
+            ids, kinds_and_bodies, size = batcher.take(self._calls)
             if not ids:
                 return
             self._last_batch_number = number = self._last_batch_number + 1
@@ -479,11 +519,14 @@ class GatewayCore:
                 fields = {"is_single": len(ids) == 1} if form is RequestReads else {}
                 effects.append(Send(to, form.make(batch_number=number, data=data, **fields)))
             batcher.sent(number, batch)
-        if batcher.queue:
+        if batcher.waiting:
             batcher.due = batcher.stalls_at(now)
 
     def answer(self, call_id: int, code: int, body: Body) -> None:
         """Answer a call if it is still open, or start its next step."""
+        for batcher in self._read_batchers:
+            if batcher.long_reads.sent:
+                batcher.long_reads.answered(call_id)
         step = self._response_steps.pop(call_id, None) if self._response_steps else None
         if step is ResponseStep.LIST_MEMBERS and not code:
             self.members.batcher.queue.append((call_id, int(RaftRequestKind.LIST), b""))
@@ -603,8 +646,7 @@ class GatewayCore:
             for service in (self._early_replies, self._proposed, self.watches, self._snapshots, self._v2_waits):
                 service.applier_started()
             self._local_reads.requeue_all(self._calls.is_open)
-            self._reads.queue += self._local_reads.queue
-            self._local_reads.queue.clear()
+            self._local_reads.hand_over(self._reads)
 
     def _answer_twice_lost_reads(self, incarnation: Incarnation) -> None:
         """Answer the reads and lease requests that were open at the last restart too: one may be its cause."""
@@ -634,7 +676,7 @@ class GatewayCore:
     def measure(self) -> None:
         """Refresh the gauges; called before a metrics page is made."""
         pending = sum(len(batch.ids) for batch in self._commands.inflight.values())
-        self.metrics.gauge("etcd_server_proposals_pending", pending + len(self._commands.queue))
+        self.metrics.gauge("etcd_server_proposals_pending", pending + self._commands.waiting)
         self.metrics.gauge("etcd_server_quota_backend_bytes", self.config.storage.quota_bytes)
         self.metrics.gauge("etcd_debugging_mvcc_watch_stream_total", self._watch_service.streams)
         self.metrics.gauge("etcd_debugging_mvcc_watcher_total", self.watches.watchers)

@@ -24,6 +24,8 @@ from actors.gateway.listener.graceful_shutdown import GracefulShutdown, Listener
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead, StreamMethod
 from actors.gateway.rpc_table import Method
+from actors.gateway.sharing.holder import Holder
+from actors.gateway.sharing.queue import FairQueue
 from actors.links.local_links import LocalLinks
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import METRICS_INTERVAL_MS
@@ -62,6 +64,8 @@ class Flushable(Abortable, Protocol):
 class Receiver(Abortable, Protocol):
     """A connection that handles a large input in pieces."""
 
+    holder: Holder
+
     def receive_piece(self) -> bool:
         """Handle the next piece; return whether there is more."""
         ...
@@ -93,7 +97,7 @@ class GatewayLoop(BaseActorLoop):
         self._streams: dict[int, OnStream] = {}
         self._answers: deque[tuple[int, int, Body]] = deque()
         self._dirty: list[Flushable] = []
-        self._receivers: deque[Receiver] = deque()
+        self._receivers: FairQueue[Receiver] = FairQueue()
         self._received_planned = False
         self._slice_ends = 0.0
         """End of this turn's time slice on the clock `time.monotonic`; 0 before the first use of `overdue`."""
@@ -210,14 +214,14 @@ class GatewayLoop(BaseActorLoop):
     def receive_in_pieces(self, connection: Receiver) -> bool:
         """Call `connection.receive_piece()` until it returns False; return whether it did within this turn.
 
-        Otherwise later iterations continue, with one piece of each such connection in turn.
+        Otherwise later iterations continue, and the clients of such connections take turns with one piece each.
         """
         if not self._receivers:
             while not self.overdue:
                 if not connection.receive_piece():
                     return True
             self.loop.call_soon(self._receive_pieces)
-        self._receivers.append(connection)
+        self._receivers.append(connection.holder.path, connection)
         return False
 
     def _receive_pieces(self) -> None:
@@ -227,7 +231,7 @@ class GatewayLoop(BaseActorLoop):
             connection = receivers.popleft()
             try:
                 if connection.receive_piece():
-                    receivers.append(connection)
+                    receivers.append(connection.holder.path, connection)
             except Exception as error:  # noqa: BLE001 - only this connection fails
                 self._contain(error, "connection")
                 connection.abort()

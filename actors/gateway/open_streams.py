@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.validation.require_leader import RequireLeader
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
@@ -82,6 +83,7 @@ class Stream:
         "handler",
         "head",
         "is_unary",
+        "kept_bytes",
         "outbox",
         "outbox_bytes",
         "outcome",
@@ -101,7 +103,15 @@ class Stream:
         """The status, once the stream has ended."""
         self.is_unary = False
         """Whether the core takes the messages to answer a unary call (`MultiStepCalls`), instead of a connection."""
+        self.kept_bytes = 0
+        """Memory that the service keeps for the client's requests."""
         self._table = table
+
+    def keep(self, size: int) -> None:
+        """Count `size` more bytes, or fewer if it is negative, as memory of the client until the stream ends."""
+        if self.outcome is None:
+            self.kept_bytes += size
+            self.head.credentials.holder.kept_bytes += size
 
     def send(self, *pieces: bytes) -> None:
         """Send one message, given in pieces; do nothing if the stream has ended."""
@@ -142,7 +152,8 @@ class Stream:
         """Return whether the service can send more; if not, `on_writable` is called later unless the stream ends."""
         if self.is_writable:
             return True
-        self._table.paused[self.call_id] = None
+        if self.outcome is None:
+            self._table.paused[self.call_id] = None
         return False
 
     def pause(self) -> None:
@@ -180,7 +191,9 @@ class StreamTable:
         self.open_refusal: ErrorCode | None = None
         """The error code for new streams while none can be opened."""
         self.require_leader = RequireLeader(election_timeout_ms)
-        self._streams_max = streams_max
+        self.identify: Callable[[Credentials, Millis], None] = lambda _credentials, _now: None
+        """`Authorization.identify`; set by the core."""
+        self._limit: SharedLimit[Stream] = SharedLimit(streams_max, self._evict)
         self._openers: dict[StreamMethod, Opener] = {}
         self._streams: dict[int, Stream] = {}
         self._deadlines: list[tuple[Millis, int]] = []
@@ -210,10 +223,13 @@ class StreamTable:
             refusal = ErrorCode.UNIMPLEMENTED
         elif self.open_refusal is not None:
             refusal = self.open_refusal
-        elif len(self._streams) >= self._streams_max:
-            refusal = ErrorCode.TOO_MANY_REQUESTS
         elif head.require_leader and self.require_leader.refuses_calls:
             refusal = ErrorCode.NO_LEADER
+        else:
+            if head.credentials.holder.is_stranger:
+                self.identify(head.credentials, now)
+            if not self._limit.take(head.credentials.holder, stream):
+                refusal = ErrorCode.TOO_MANY_REQUESTS
         self._streams[call_id] = stream
         if opener is None or refusal is not None:
             self.end(stream, refusal or ErrorCode.UNIMPLEMENTED)
@@ -222,6 +238,7 @@ class StreamTable:
             self._add_deadline(head.deadline, call_id)
         if head.require_leader:
             self.require_leader.streams[call_id] = None
+        stream.keep(len(head.credentials.token))
         try:
             stream.handler = opener(stream, now)
         except Exception as error:  # noqa: BLE001 - only this stream fails
@@ -303,8 +320,7 @@ class StreamTable:
         if not stream.outbox:
             self.ready_list(stream).append(stream)
         stream.outcome = code
-        self.require_leader.streams.pop(stream.call_id, None)
-        self.paused.pop(stream.call_id, None)
+        self._release(stream)
 
     def check(self) -> None:
         """Assert that the counter of unsent bytes is right, and that all streams with output are listed."""
@@ -339,5 +355,15 @@ class StreamTable:
             self.unsent_bytes -= stream.unsent_bytes
         stream.outbox = []
         stream.outbox_bytes = stream.buffered_bytes = 0
+        self._release(stream)
+
+    def _evict(self, stream: Stream) -> None:
+        self.abort(stream, ErrorCode.TOO_MANY_REQUESTS)
+
+    def _release(self, stream: Stream) -> None:
+        """Give back what a stream has held while it was open."""
+        self._limit.release(stream)
+        stream.head.credentials.holder.kept_bytes -= stream.kept_bytes
+        stream.kept_bytes = 0
         self.require_leader.streams.pop(stream.call_id, None)
         self.paused.pop(stream.call_id, None)

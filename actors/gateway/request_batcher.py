@@ -1,16 +1,19 @@
-"""Queues of calls, and the batches in which they travel to raft and the applier."""
+"""Queues of calls, and the batches in which they travel to raft and the applier.
+
+Calls that fit into one batch travel in the order of their arrival. If more wait, their clients take turns.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from actors.gateway.open_calls import Body, OpenCalls
+from actors.gateway.sharing.long_reads import LongReads, Request
+from actors.gateway.sharing.queue import FairQueue
 from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind
 from protocol.messages.applier_gateway import ReadsServed
 from protocol.types import Index, Millis, Revision
 
-CLOSED_CALLS_MAX: Final = 64
-"""A queue is cleaned when it has more than this and twice the number of open calls."""
 BATCH_STALL_MS: Final = 50
 """A full batcher sends again when it has received no answer for this time, because its batches may be lost."""
 UNANSWERED_BATCHES_MAX: Final = 128
@@ -87,7 +90,13 @@ class RequestBatcher:
         self.name = name
         self.as_user = int(as_user)
         """The kind that wraps a request with the identity of its user; 0 if these requests have none."""
-        self.queue: deque[tuple[int, int, bytes]] = deque()
+        self.queue: deque[Request] = deque()
+        """The calls that have arrived since the last batch."""
+        self.long_reads = LongReads(self.queue.append)
+        self._backlog: dict[int, Request] = {}
+        """The calls that did not fit into the last batch."""
+        self._turns: FairQueue[int] = FairQueue()
+        """The ids of `_backlog`."""
         self.inflight: dict[int, Batch] = {}
         self.paused_until: Millis | None = None
         """Send nothing before this time, because a batch was refused."""
@@ -99,6 +108,12 @@ class RequestBatcher:
         self._unanswered = 0
         self._unanswered_calls = 0
         self._progress_at = Millis(0)
+        self._sent_at = Millis(0)
+
+    @property
+    def waiting(self) -> int:
+        """The number of calls that wait for a batch."""
+        return len(self.queue) + len(self._backlog)
 
     @property
     def full(self) -> bool:
@@ -108,11 +123,15 @@ class RequestBatcher:
     @property
     def is_delaying(self) -> bool:
         """Whether the queue waits for more calls; read once a turn, so that a second batch can follow a full one."""
-        return self._delays_small_batches and len(self.queue) < self._unanswered_calls
+        return self._delays_small_batches and self.waiting < self._unanswered_calls
 
     def can_send(self, now: Millis) -> bool:
         """Return whether another batch can be sent now."""
-        return not self.full or (self._unanswered < UNANSWERED_BATCHES_MAX and self.is_stalled(now))
+        if not self.full:
+            return True
+        if self.long_reads.sent and self._progress_at > self._sent_at and now - self._sent_at >= BATCH_STALL_MS:
+            return True  # the receiver works, but long reads can keep their batches in flight for seconds
+        return self._unanswered < UNANSWERED_BATCHES_MAX and self.is_stalled(now)
 
     def is_stalled(self, now: Millis) -> bool:
         """Return whether no answer has come for `BATCH_STALL_MS`, so that the batches in flight may be lost."""
@@ -137,41 +156,83 @@ class RequestBatcher:
         self.paused_until = None
         return True
 
-    def wake(self, now: Millis, calls: OpenCalls) -> None:
-        """Clear timers that are due, and remove closed calls from a queue with many of them.
-
-        Without a leader nothing is sent, and calls that clients have given up would accumulate.
-        """
+    def wake(self, now: Millis) -> None:
+        """Clear timers that are due."""
         self.resume(now)
         if self.due is not None and self.due <= now:
             self.due = None
-        if len(self.queue) > 2 * len(calls) + CLOSED_CALLS_MAX:
-            self.queue = deque([waiting for waiting in self.queue if calls.is_open(waiting[0])])
 
-    def take(self, is_open: Callable[[int], bool]) -> tuple[list[int], list[int | bytes], int]:
-        """Take the next batch from the queue; return the ids of its calls, their kinds and bodies, and its bytes."""
+    def forget_closed(self, is_open: Callable[[int], bool]) -> None:
+        """Remove the waiting calls that are closed. Without a leader nothing is sent, and they would accumulate."""
+        still_open = [request for request in self.queue if is_open(request[0])]
+        self.queue.clear()
+        self.queue += still_open
+        for call_id in [call_id for call_id in self._backlog if not is_open(call_id)]:
+            del self._backlog[call_id]
+            self._turns.discard(call_id)
+        if self.long_reads.sent:
+            self.long_reads.forget_closed(is_open, {each for batch in self.inflight.values() for each in batch.ids})
+
+    def take(self, calls: OpenCalls) -> tuple[list[int], list[int | bytes], int]:
+        """Take the next batch; return the ids of its calls, their kinds and bodies, and its bytes."""
         ids: list[int] = []
         kinds_and_bodies: list[int | bytes] = []
         size = 0
         queue = self.queue
-        while queue and len(ids) < COMMANDS_PER_BATCH_MAX:
-            call_id, kind, body = queue[0]
-            if ids and size + len(body) > BATCH_BYTES_MAX:
-                break
-            queue.popleft()
-            if is_open(call_id):
+        if self._backlog or not self._fits_one_batch():
+            self._choose_in_turns(calls)
+        while queue:
+            call_id, kind, body = queue.popleft()
+            if calls.is_open(call_id):
                 ids.append(call_id)
                 kinds_and_bodies.append(kind)
                 kinds_and_bodies.append(body)
                 size += len(body)
         return ids, kinds_and_bodies, size
 
+    def _fits_one_batch(self) -> bool:
+        if len(self.queue) > COMMANDS_PER_BATCH_MAX:
+            return False
+        size = 0
+        for _, _, body in self.queue:
+            size += len(body)
+        return size <= BATCH_BYTES_MAX
+
+    def _choose_in_turns(self, calls: OpenCalls) -> None:
+        """Leave the calls of the next batch in `queue`, and all others in the backlog."""
+        queue, backlog, turns = self.queue, self._backlog, self._turns
+        while queue:
+            request = queue.popleft()
+            if calls.is_open(request[0]):
+                backlog[request[0]] = request
+                turns.append(calls.holder_of(request[0]).path, request[0])
+        size = 0
+        while backlog and len(queue) < COMMANDS_PER_BATCH_MAX:
+            request = backlog[turns.peek()]
+            if queue and size + len(request[2]) > BATCH_BYTES_MAX:
+                break
+            del backlog[turns.popleft()]
+            if calls.is_open(request[0]):
+                queue.append(request)
+                size += len(request[2])
+
+    def hand_over(self, other: "RequestBatcher") -> None:
+        """Move the calls that wait for a batch to `other`."""
+        other.queue += [*self._backlog.values(), *self.queue]
+        self.queue.clear()
+        self._backlog, self._turns = {}, FairQueue()
+
+    def calls(self) -> list[int]:
+        """Return the ids of all calls that wait or are in flight."""
+        in_flight = [call_id for batch in self.inflight.values() for call_id in batch.ids]
+        return [*[request[0] for request in self.queue], *self._backlog, *self.long_reads.waiting, *in_flight]
+
     def sent(self, batch_number: int, batch: Batch) -> None:
         """Add a batch that is being sent."""
         self.inflight[batch_number] = batch
         self._unanswered += 1
         self._unanswered_calls += len(batch.ids)
-        self._progress_at = batch.sent_at
+        self._progress_at = self._sent_at = batch.sent_at
 
     def progressed(self, batch: Batch, now: Millis) -> None:
         """Note that answers of a batch have arrived."""
@@ -256,8 +317,6 @@ def check_no_call_is_lost(open_calls: list[int], batchers: Iterable[RequestBatch
     placed = dict.fromkeys(held)
     for batcher in batchers:
         batcher.check()
-        placed.update((call_id, None) for call_id, _, _ in batcher.queue)
-        for batch in batcher.inflight.values():
-            placed.update((call_id, None) for call_id in batch.ids)
+        placed.update(dict.fromkeys(batcher.calls()))
     lost = [call_id for call_id in open_calls if call_id not in placed]
     assert not lost, f"open calls that nothing will answer: {lost[:10]}"

@@ -120,8 +120,6 @@ def _address(peer: object) -> str:
 class TlsConnection(asyncio.Protocol):
     """One connection; the protocol of its socket from the first byte."""
 
-    has_sent_request = False
-    """The client port counts this object until the handshake is done."""
     buffered_bytes = 50_000
     """The memory that OpenSSL needs for a handshake."""
 

@@ -65,9 +65,10 @@ class _SocketlessEndpoint(ZmqEndpoint):
 
     def forget_all(self) -> None:
         """Disconnect all clients."""
+        holders = list(self._clients.buffering())
         for route in self._clients.routing_ids():
             self._clients.forget(route)
-        buffered_bytes = self._clients.buffered_bytes
+        buffered_bytes = sum(holder.kept_bytes for holder in holders)
         expect(buffered_bytes == 0, f"{buffered_bytes} bytes are buffered without a client")
 
 

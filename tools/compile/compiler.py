@@ -47,6 +47,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/listener": "http2_buffers_and_stalls",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service lease_keep_alives",
+    "actors/gateway/sharing": "holder limit long_reads queue",
     "actors/gateway/siblings": "read_order_barriers shared_tokens",
     "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
     "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",

@@ -11,6 +11,7 @@ from typing import Final
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.auth.simple_tokens import Tokens
+from actors.gateway.sharing.holder import NODE
 from protocol.errors import ErrorCode
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity
 from protocol.messages.authentication import AuthChanged
@@ -66,6 +67,13 @@ class Authorization:
         self.is_current = True
         self.must_authorize = self.enabled
 
+    def identify(self, credentials: Credentials, now: Millis) -> None:
+        """Find the user of a stranger's connection, so that its first call or stream already counts for that user."""
+        if self.must_authorize:
+            self.authorize(RequiredAccess.STORE, credentials, self._applied, now)
+        else:
+            credentials.holder.identify("")
+
     def authorize(
         self, required_access: RequiredAccess, credentials: Credentials, applied: Index, now: Millis
     ) -> tuple[ErrorCode, Identity]:
@@ -92,6 +100,8 @@ class Authorization:
             identity = Identity(credentials.common_name, self.revision)
         if not self.enabled:
             return ErrorCode.OK, identity
+        if identity.revision and credentials.holder is not NODE:
+            credentials.holder.identify(identity.user)
         if required_access is not RequiredAccess.STORE and not identity.revision:
             return ErrorCode.USER_EMPTY, NO_IDENTITY
         if required_access is RequiredAccess.ROOT and identity.user not in self.root_users:

@@ -26,7 +26,7 @@ from actors.gateway.rpc_table import PERMIT_ROOT, PERMIT_WATCH, Method
 from config.auth_token_option import SIMPLE
 from config.cluster_settings import AuthConfig
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.caller_identity import Identity, TokenAssignment, encode_token_assignment
+from protocol.log_entries.caller_identity import TokenAssignment, encode_token_assignment
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.messages.authentication import PasswordHashFinished
 from protocol.protobuf import rpc_pb2 as rpc
@@ -91,7 +91,7 @@ class Authentication:
         self._passwords = authenticator.passwords
         self._signer = authenticator.signer
         self._signs = authenticator.signs
-        self.workers = PasswordWorkers(self.steps, core.errors)
+        self.workers = PasswordWorkers(self._refuse_job, core.errors)
 
     # --- first steps -------------------------------------------------------------------------------
 
@@ -118,7 +118,8 @@ class Authentication:
             else:
                 core.submit(call_id, method, body, core.now, deadline, credentials._replace(has_caught_up=True))
 
-        self._ask(PendingCall(call_id, deadline, kept_bytes=len(body)), self._reads, ReadKind.BARRIER, b"", again)
+        call = PendingCall(call_id, deadline, credentials.holder, kept_bytes=len(body) + len(credentials.token))
+        self._ask(call, self._reads, ReadKind.BARRIER, b"", again)
 
     def refuse_anonymous(
         self, call_id: int, method: Method, body: bytes, now: Millis, deadline: Millis | None, credentials: Credentials
@@ -130,17 +131,14 @@ class Authentication:
         code = ErrorCode.USER_EMPTY if credentials.has_caught_up else ErrorCode.PENDING
         self.refused(code, call_id, method, body, now, deadline, credentials)
 
-    def begin(
-        self, call_id: int, kind: int, body: bytes, now: Millis, deadline: Millis | None, identity: Identity
-    ) -> None:
+    def begin(self, call: PendingCall, kind: int, body: bytes, now: Millis) -> None:
         """Start a call with `Route.AUTHENTICATION`; `body` is known to be valid."""
         self._core.now = now
-        call = PendingCall(call_id, deadline, identity)
         if kind == CommandKind.ASSIGN_TOKEN:
             request = rpc.AuthenticateRequest.FromString(body)
-            self._authenticate(call, request.name, request.password)
+            self._authenticate(call._replace(kept_bytes=len(request.password)), request.name, request.password)
         elif kind == ReadKind.CREDENTIALS:
-            self._verify_password(call, rpc.AuthenticateRequest.FromString(body))
+            self._verify_password(call._replace(kept_bytes=len(body)), rpc.AuthenticateRequest.FromString(body))
         elif kind == CommandKind.USER_ADD:
             self._add_user(call, rpc.AuthUserAddRequest.FromString(body))
         else:
@@ -291,14 +289,19 @@ class Authentication:
     ) -> None:
         """Call `run` in a thread; `step` receives its result, or the code of its `ClientError`.
 
-        A `quick` job runs before the user's other jobs, and is accepted even if `PASSWORD_JOBS_MAX` wait.
+        A `quick` job runs before all others, and is accepted even if `PASSWORD_JOBS_MAX` wait.
         """
-        core = self._core
-        if self.workers.is_full and not quick:
-            core.finish(call.call_id, ErrorCode.TOO_MANY_REQUESTS, b"")
-        elif core.ask(None, call, 0, b""):
+        if self._core.ask(None, call, 0, b""):
             self.steps[call.call_id] = step
-            self.workers.add(call.call_id, user, run, quick=quick)
+            self.workers.add(call.call_id, call.holder, user, run, quick=quick)
+
+    def forget(self, call_id: int) -> None:
+        """Drop the next step of a call that is closed."""
+        if self.steps.pop(call_id, None) is not None:
+            self.workers.forget(call_id)
+
+    def _refuse_job(self, call_id: int) -> None:
+        self._core.answer(call_id, ErrorCode.TOO_MANY_REQUESTS, b"")
 
     def on_password_hash_finished(self, message: PasswordHashFinished) -> None:
         """Handle the result of a thread."""

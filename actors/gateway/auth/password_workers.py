@@ -2,14 +2,17 @@
 
 Invariants:
 * at most `PASSWORD_WORKERS_MAX` threads work on passwords, so that the event loop keeps a processor;
-* at most `PASSWORD_JOBS_MAX` passwords wait; the users take turns, so many attempts for one user delay no other user.
+* at most `PASSWORD_JOBS_MAX` passwords wait; the users whose passwords they are take turns, and so do the clients
+  that try one user's.
 """
 
-from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from actors.gateway.sharing.holder import Holder
+from actors.gateway.sharing.limit import SharedLimit
+from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.effects import Effect, RunInBackground
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ClientError, ErrorCode
@@ -27,45 +30,43 @@ class _PasswordJob(NamedTuple):
 class PasswordWorkers:
     """Gives the jobs of open calls to threads."""
 
-    def __init__(self, open_calls: Container[int], errors: InternalErrors) -> None:
-        """`open_calls` has the calls that still need their result; jobs of other calls are not run."""
-        self.waiting: dict[str, deque[_PasswordJob]] = {}
-        """Jobs that wait for a thread, by user."""
-        self._open_calls = open_calls
-        self._waiting_count = 0
+    def __init__(self, refuse: Callable[[int], None], errors: InternalErrors) -> None:
+        """`refuse` fails a call whose job has no place."""
+        self.waiting: dict[int, _PasswordJob] = {}
+        """Jobs that wait for a thread, by call id."""
+        self._refuse = refuse
+        self._turns: FairQueue[int] = FairQueue()
+        self._limit: SharedLimit[int] = SharedLimit(PASSWORD_JOBS_MAX, self._evict)
         self._errors = errors
         self._running: dict[int, list[Exception]] = {}
         """For each running job, where its thread leaves an unexpected exception."""
 
-    @property
-    def is_full(self) -> bool:
-        """Whether `PASSWORD_JOBS_MAX` jobs wait."""
-        return self._waiting_count >= PASSWORD_JOBS_MAX
+    def add(self, call_id: int, holder: Holder, user: str, run: Callable[[], bytes], *, quick: bool) -> None:
+        """Queue a job, or refuse it; a `quick` one runs before all others."""
+        if quick or self._limit.take(holder, call_id):
+            self.waiting[call_id] = _PasswordJob(call_id, run)
+            (self._turns.appendleft if quick else self._turns.append)((user, *holder.path), call_id)
+        else:
+            self._refuse(call_id)
 
-    def add(self, call_id: int, user: str, run: Callable[[], bytes], *, quick: bool) -> None:
-        """Queue a job; a `quick` one runs before the user's other jobs."""
-        queue = self.waiting.setdefault(user, deque())
-        (queue.appendleft if quick else queue.append)(_PasswordJob(call_id, run))
-        self._waiting_count += 1
+    def forget(self, call_id: int) -> None:
+        """Drop the job of a call, if one waits."""
+        if self.waiting.pop(call_id, None) is not None:
+            self._turns.discard(call_id)
+            self._limit.release(call_id)
 
-    def _next(self) -> _PasswordJob:
-        """Return the next job of the next user."""
-        user = next(iter(self.waiting))
-        queue = self.waiting.pop(user)
-        job = queue.popleft()
-        self._waiting_count -= 1
-        if queue:
-            self.waiting[user] = queue
-        return job
+    def _evict(self, call_id: int) -> None:
+        self.forget(call_id)
+        self._refuse(call_id)
 
     def start(self) -> list[Effect]:
         """Return jobs for free threads; called at the end of each turn."""
         effects: list[Effect] = []
         while self.waiting and len(self._running) < PASSWORD_WORKERS_MAX:
-            job = self._next()
-            if job.call_id in self._open_calls:
-                self._running[job.call_id] = []
-                effects.append(RunInBackground(partial(_run, job, self._running[job.call_id]), "password"))
+            job = self.waiting[self._turns.popleft()]
+            self.forget(job.call_id)
+            self._running[job.call_id] = []
+            effects.append(RunInBackground(partial(_run, job, self._running[job.call_id]), "password"))
         return effects
 
     def finished(self, call_id: int) -> None:
@@ -75,7 +76,7 @@ class PasswordWorkers:
 
     def calls(self) -> list[int]:
         """Return the calls whose job is running or waits for a thread."""
-        return [*self._running, *(job.call_id for queue in self.waiting.values() for job in queue)]
+        return [*self._running, *self.waiting]
 
 
 def _run(job: _PasswordJob, unexpected: list[Exception]) -> PasswordHashFinished:

@@ -65,6 +65,7 @@ class _RootOnlyStream:
         elif self._queued:
             self._stream.end(ErrorCode.TOO_MANY_REQUESTS)
         else:
+            self._stream.keep(len(body))
             self._queued.append(body)
 
     def on_half_close(self, now: Millis) -> None:

@@ -4,8 +4,7 @@
 
 Invariants:
 * every request gets exactly one response, or its stream is gone;
-* a call whose stream is gone is cancelled;
-* incomplete messages of all connections share one limit, `partial_bytes_max`.
+* a call whose stream is gone is cancelled.
 """
 
 from collections.abc import Callable, Mapping
@@ -45,6 +44,7 @@ from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead
+from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
@@ -67,9 +67,6 @@ class GrpcServerState:
         self.health = health
         self.client_version_counts = ClientVersionCounts()
         self.message_bytes_max = limits.max_request_bytes + RECEIVE_OVERHEAD_BYTES
-        self.partial_bytes_max = limits.max_pending_bytes
-        self.partial_bytes = 0
-        """Bytes of incomplete messages of all connections."""
         self.received_bytes = 0
         self.sent_bytes = 0
 
@@ -85,17 +82,16 @@ class GrpcConnection:
         "_partial_requests",
         "_shared",
         "_streams",
-        "common_name",
+        "holder",
         "responses",
         "unprocessed_streams",
     )
 
     def __init__(
-        self, shared: GrpcServerState, http: RequestPartsHandler, on_output: Callable[[], None], common_name: str = ""
+        self, shared: GrpcServerState, http: RequestPartsHandler, on_output: Callable[[], None], holder: Holder
     ) -> None:
         """`on_output` is called when there is output outside of `Http2Connection.receive`."""
-        self.common_name = common_name
-        """The common name in the client's certificate; empty if no certificate was requested."""
+        self.holder = holder
         self.responses: Http2Responses
         """Set by the creator of the connection, because each of the two objects needs the other."""
         self._shared = shared
@@ -158,7 +154,7 @@ class GrpcConnection:
 
     def _parse_head(self, head: RequestHead) -> GrpcRequestHead:
         """Interpret a header block, and cache the result in `head`."""
-        grpc_head = read_head(head, self._shared.methods, self.common_name)
+        grpc_head = read_head(head, self._shared.methods, self.holder)
         grpc_head.call_counts = self._shared.client_version_counts.counts_of(grpc_head.version)
         head.grpc_head = grpc_head
         return grpc_head
@@ -192,35 +188,23 @@ class GrpcConnection:
             return
         grpc_head, reader = waiting
         try:
-            message = self._feed(reader, data)
+            message = reader.feed(data)
             if message is None and ended:
                 raise truncated(reader.buffered_bytes)
         except GrpcError as fault:
-            self._discard_partial(stream_id)
+            self._partial_requests.pop(stream_id, None)
             self._send_error(stream_id, grpc_head, fault)
             return
         if message is not None:
-            self._discard_partial(stream_id)
+            self._partial_requests.pop(stream_id, None)
             self._call(stream_id, grpc_head, message)
-
-    def _feed(self, reader: MessageReader, data: bytes) -> bytes | None:
-        """Add data to a message, within the limit that all connections share."""
-        shared = self._shared
-        held = reader.buffered_bytes
-        try:
-            message = reader.feed(data)
-        finally:
-            shared.partial_bytes += reader.buffered_bytes - held
-        if shared.partial_bytes > shared.partial_bytes_max:
-            raise GrpcError(GrpcCode.RESOURCE_EXHAUSTED, WIRE_ERRORS[ErrorCode.TOO_MANY_REQUESTS].text)
-        return message
 
     def on_reset(self, stream_id: int) -> None:
         """Cancel the call of a stream that the client has reset."""
         call_id = self._call_ids.pop(stream_id, None)
         if call_id is not None:
             self._calls.cancel(call_id)
-        self._discard_partial(stream_id)
+        self._partial_requests.pop(stream_id, None)
         self._streams.cancel(stream_id, GrpcCode.CANCELED)
         self._http.on_reset(stream_id)
 
@@ -234,8 +218,7 @@ class GrpcConnection:
         for call_id in self._call_ids.values():
             self._calls.cancel(call_id)
         self._call_ids.clear()
-        for stream_id in list(self._partial_requests):
-            self._discard_partial(stream_id)
+        self._partial_requests.clear()
         for stream_id in list(self._streams.open):
             self._streams.cancel(stream_id, GrpcCode.CANCELED)
         self.unprocessed_streams.clear()
@@ -259,10 +242,9 @@ class GrpcConnection:
         grpc_stream.ended = grpc_stream.ended or ended
         if stream_id in self.unprocessed_streams:
             grpc_stream.reader.append(data)
-            self._shared.partial_bytes += len(data)
             return
         try:
-            message = self._feed(grpc_stream.reader, data)
+            message = grpc_stream.reader.feed(data)
             messages_left = MESSAGES_PER_STEP_MAX
             while message is not None:
                 self._shared.received_bytes += len(message)
@@ -271,7 +253,7 @@ class GrpcConnection:
                 if not messages_left:
                     self.unprocessed_streams[stream_id] = None
                     return
-                message = self._feed(grpc_stream.reader, b"")
+                message = grpc_stream.reader.feed(b"")
             if grpc_stream.ended:
                 if grpc_stream.reader.buffered_bytes or (
                     not grpc_stream.message_received and grpc_stream.entry.kind == "server_stream"
@@ -353,11 +335,6 @@ class GrpcConnection:
             grpc_head.method.started += 1
             grpc_head.method.handled[fault.code] += 1
         self.responses.send_headers(stream_id, trailers_only_block(fault.code, fault.text), end_stream=True)
-
-    def _discard_partial(self, stream_id: int) -> None:
-        waiting = self._partial_requests.pop(stream_id, None)
-        if waiting is not None:
-            self._shared.partial_bytes -= waiting[1].buffered_bytes
 
     # --- health -----------------------------------------------------------------------------------
 

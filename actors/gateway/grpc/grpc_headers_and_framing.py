@@ -21,6 +21,7 @@ from actors.gateway.grpc.client_version_metrics import (
 from actors.gateway.grpc.method_metrics import HEALTH_SERVICE, SERVICES, GrpcMethod
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.hpack import encode_fields
+from actors.gateway.sharing.holder import NODE, Holder
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 
 MESSAGE_PREFIX_BYTES: Final = 5
@@ -105,7 +106,7 @@ class GrpcRequestHead:
         """The counters of this client version."""
 
 
-def read_head(head: RequestHead, methods: Mapping[bytes, GrpcMethod], common_name: str = "") -> GrpcRequestHead:
+def read_head(head: RequestHead, methods: Mapping[bytes, GrpcMethod], holder: Holder = NODE) -> GrpcRequestHead:
     """Return what `head` means to gRPC; never raises."""
     result = GrpcRequestHead()
     content_type = head.field(b"content-type") or b""
@@ -117,7 +118,7 @@ def read_head(head: RequestHead, methods: Mapping[bytes, GrpcMethod], common_nam
     result.method = known
     result.encoding = head.field(b"grpc-encoding") or b""
     result.require_leader = head.field(b"hasleader") == b"true"
-    result.credentials = read_credentials(head.field, common_name)
+    result.credentials = read_credentials(head.field, holder.common_name, holder)
     version = head.field(VERSION_FIELD)
     try:
         if version is not None:

@@ -35,7 +35,6 @@ class StreamCounts(Protocol):
     """Counters that all connections of a port share."""
 
     sent_bytes: int
-    partial_bytes: int
 
 
 class GrpcStream:
@@ -100,16 +99,10 @@ class GrpcStreams:
 
     def cancel(self, stream_id: int, code: GrpcCode) -> None:
         """Cancel the call of a stream that is gone or has an error; count it as `code`."""
-        grpc_stream = self._forget(stream_id)
+        grpc_stream = self.open.pop(stream_id, None)
         if grpc_stream is not None:
             grpc_stream.entry.handled[code] += 1
             self._calls.cancel(grpc_stream.call_id)
-
-    def _forget(self, stream_id: int) -> GrpcStream | None:
-        grpc_stream = self.open.pop(stream_id, None)
-        if grpc_stream is not None:
-            self._counts.partial_bytes -= grpc_stream.reader.buffered_bytes
-        return grpc_stream
 
     def _on_stream(self, stream_id: int, messages: list[tuple[bytes, ...]], outcome: ErrorCode | None) -> int:
         """Send messages of the service; return the bytes that wait for the client, or 0 if they are few."""
@@ -125,7 +118,7 @@ class GrpcStreams:
             self._send(responses, stream_id, messages)
         if outcome is not None:
             self._end(responses, stream_id, grpc_stream, outcome)
-            self._forget(stream_id)
+            self.open.pop(stream_id, None)
         self._on_output()
         if outcome is not None:
             return 0

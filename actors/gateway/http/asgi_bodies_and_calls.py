@@ -1,19 +1,18 @@
 """Calls of the gateway's core for HTTP requests, and reading and writing these requests over ASGI.
 
-Invariants: a call whose client has disconnected is cancelled; buffered requests count towards the same limit as those
-of gRPC.
+Invariants: a call whose client has disconnected is cancelled; requests and responses count as memory of their
+client while they are kept.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, too_large
-from actors.gateway.http.asgi_over_http2 import Receive, Send
+from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
 from actors.gateway.open_calls import Body
 from actors.gateway.rpc_table import Method
 from protocol.errors import WIRE_ERRORS, ErrorCode
@@ -53,7 +52,7 @@ async def call_core(
         if not answered.done():
             answered.set_result((code, body))
 
-    call_id = calls.submit(method, message, deadline, on_answer, credentials)
+    call_id = calls.submit(method, message, deadline, on_answer, credentials._replace(holder=HOLDER.get()))
     disconnected = asyncio.ensure_future(wait_for_disconnect(receive))
     try:
         await asyncio.wait((answered, disconnected), return_when=asyncio.FIRST_COMPLETED)
@@ -68,25 +67,34 @@ async def call_core(
 
 
 @asynccontextmanager
-async def read_body(shared: GrpcServerState, receive: Receive, bytes_max: int) -> AsyncIterator[bytes]:
-    """Return a context with the whole request body, which counts towards the limit of the port until its end.
+async def read_body(receive: Receive, bytes_max: int) -> AsyncIterator[bytes]:
+    """Return a context with the whole request body, which counts as memory of its client until its end.
 
     Raises:
-        GrpcError: the body exceeds `bytes_max`, or too many requests are buffered.
+        GrpcError: the body exceeds `bytes_max`.
         ClientDisconnected: the client has disconnected before the end of the body.
     """
-    body = bytearray()
+    body, holder = bytearray(), HOLDER.get()
     try:
         async for piece in body_pieces(receive):
             body += piece
-            shared.partial_bytes += len(piece)
+            holder.kept_bytes += len(piece)
             if len(body) > bytes_max:
                 raise too_large(len(body), bytes_max)
-            if shared.partial_bytes > shared.partial_bytes_max:
-                raise fault_of(ErrorCode.TOO_MANY_REQUESTS)
         yield bytes(body)
     finally:
-        shared.partial_bytes -= len(body)
+        holder.kept_bytes -= len(body)
+
+
+@contextmanager
+def unread(response: bytes) -> Iterator[None]:
+    """Return a context in which `response` counts as memory of the current request's client."""
+    responses = HOLDER.get().responses
+    responses[key := object()] = response
+    try:
+        yield
+    finally:
+        del responses[key]
 
 
 async def body_pieces(receive: Receive) -> AsyncIterator[bytes]:
@@ -125,11 +133,12 @@ async def send_body(send: Send, body: bytes, *, more_body: bool = False) -> None
     megabytes can go to ten thousand clients at the same time.
     """
     end = 0
-    while len(body) - end > BODY_PIECE_BYTES:
-        begin, end = end, end + BODY_PIECE_BYTES
-        await send({"type": "http.response.body", "body": body[begin:end], "more_body": True})
-        await asyncio.sleep(0)
-    await send({"type": "http.response.body", "body": body[end:], "more_body": more_body})
+    with unread(body):
+        while len(body) - end > BODY_PIECE_BYTES:
+            begin, end = end, end + BODY_PIECE_BYTES
+            await send({"type": "http.response.body", "body": body[begin:end], "more_body": True})
+            await asyncio.sleep(0)
+        await send({"type": "http.response.body", "body": body[end:], "more_body": more_body})
 
 
 async def send_text(send: Send, status: int, body: bytes, fields: list[tuple[bytes, bytes]]) -> None:

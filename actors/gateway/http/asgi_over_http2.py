@@ -2,18 +2,18 @@
 
 Invariants:
 * a request is served when its body is complete, so that an invalid end is not answered with a page;
-* bodies over `BODY_BYTES_MAX`, or over `ALL_BODIES_BYTES_MAX` together, are refused;
+* bodies over `BODY_BYTES_MAX` are refused;
 * the task of a request whose stream is gone is cancelled;
-* at most `CONCURRENT_PAGES_MAX` requests are served at a time, and about `OPEN_PAGES_MAX` wait;
-* the application waits while its client does not read.
+* at most `CONCURRENT_PAGES_MAX` requests are served at a time, in turns, and at most `OPEN_PAGES_MAX` are open;
+* the application waits while its client does not read, and gives up its place then.
 
 A request that only waits can give up its place among the concurrent ones: the application calls the scope's extension
 `actd.wait`. With `allow_stall=True` the client may also read as slowly as it likes.
 """
 
 import asyncio
-from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, MutableMapping
+from collections.abc import Awaitable, Callable, MutableMapping
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
@@ -21,19 +21,18 @@ from actors.gateway.http2.frames import Http2ErrorCode
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.hpack import encode_fields
 from actors.gateway.http2.responses_and_goaway import Http2Responses
+from actors.gateway.sharing.holder import NODE, Holder
+from actors.gateway.sharing.limit import SharedLimit
+from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.connection_errors import report_error
 
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
-ALL_BODIES_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Bodies of all connections that are incomplete or not yet read by the application; over it: 503."""
 UNSENT_BYTES_MAX: Final = 256 * 1024
 """The application waits while more bytes of its response are unsent."""
 CONCURRENT_PAGES_MAX: Final = 16
 """Requests served at one time, because they share the loop with all calls."""
-QUEUED_PAGES_MAX: Final = 1000
-"""Requests of all connections that wait to be served; over it: 503."""
 OPEN_PAGES_MAX: Final = 10_000
-"""Requests that are being served, or wait for an event; over it: 503. Each needs about 20 KB."""
+"""Requests that are being served, or wait for a place or an event; over it: 503. Each needs about 20 KB."""
 _NOT_IN_HTTP2: Final = (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 _TOO_LARGE: Final = encode_fields([(b":status", b"413"), (b"content-length", b"0")])
 _BUSY: Final = encode_fields([(b":status", b"503"), (b"content-length", b"0"), (b"retry-after", b"1")])
@@ -49,17 +48,18 @@ WEBSOCKET: Final = "actd.websocket"
 """A key in the scope of a request that is a WebSocket."""
 COMMON_NAME: Final = "actd.common_name"
 """The scope's key for the common name in the client's certificate; missing if no certificate was requested."""
+HOLDER: Final = ContextVar("holder", default=NODE)
+"""The connection of the request that the current task serves."""
 
 
-def with_common_name(app: AsgiApp, common_name: str) -> AsgiApp:
-    """Return `app` with `common_name` in the scope of each request."""
-    if not common_name:
-        return app
+def with_holder(app: AsgiApp, holder: Holder) -> AsgiApp:
+    """Return `app` for the requests of one connection, with `HOLDER` and the scope's `COMMON_NAME` set."""
 
-    async def named(scope: Any, receive: Receive, send: Send) -> None:
-        await app(scope | {COMMON_NAME: common_name}, receive, send)
+    async def held(scope: Any, receive: Receive, send: Send) -> None:
+        HOLDER.set(holder)
+        await app(scope | {COMMON_NAME: holder.common_name} if holder.common_name else scope, receive, send)
 
-    return named
+    return held
 
 
 class _Exchange:
@@ -68,8 +68,8 @@ class _Exchange:
     __slots__ = (
         "body",
         "body_delivered",
+        "bridge",
         "drained",
-        "dropped",
         "head",
         "headers_sent",
         "is_running",
@@ -77,14 +77,14 @@ class _Exchange:
         "task",
     )
 
-    def __init__(self, stream_id: int, head: RequestHead) -> None:
+    def __init__(self, bridge: "AsgiBridge", stream_id: int, head: RequestHead) -> None:
+        self.bridge = bridge
         self.stream_id = stream_id
         self.head = head
         self.body = bytearray()
         self.body_delivered = False
         """Whether the application has received the body."""
         self.headers_sent = False
-        self.dropped = False
         self.is_running = False
         """Whether it counts as one of the concurrent requests."""
         self.drained: asyncio.Event | None = None
@@ -93,38 +93,39 @@ class _Exchange:
 
 
 class PageQueue:
-    """The requests of all connections: some are being served, the others wait in order."""
+    """The requests of all connections: some are being served, the others wait for their turn."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.body_bytes = 0
-        """The size of all bodies."""
         self._running = 0
-        self._open = 0
-        self._waiting: deque[tuple[_Exchange, Callable[[_Exchange], Coroutine[Any, Any, None]]]] = deque()
+        self._limit: SharedLimit[_Exchange] = SharedLimit(OPEN_PAGES_MAX, lambda each: each.bridge.refuse(each))
+        self._waiting: FairQueue[_Exchange] = FairQueue()
 
-    def put(self, exchange: _Exchange, serve: Callable[[_Exchange], Coroutine[Any, Any, None]]) -> bool:
-        """Run `serve(exchange)` when there is a place; return False if too many requests wait."""
-        if len(self._waiting) >= QUEUED_PAGES_MAX or self._open >= OPEN_PAGES_MAX:
-            return False
-        self._waiting.append((exchange, serve))
-        self._start()
-        return True
+    def put(self, exchange: _Exchange) -> None:
+        """Serve a request when there is a place, or refuse it."""
+        holder = exchange.bridge.holder
+        if self._limit.take(holder, exchange):
+            self._waiting.append(holder.path, exchange)
+            self._start()
+        else:
+            exchange.bridge.refuse(exchange)
 
     def _start(self) -> None:
         while self._waiting and self._running < CONCURRENT_PAGES_MAX:
-            exchange, serve = self._waiting.popleft()
-            if exchange.dropped:
-                continue
+            exchange = self._waiting.popleft()
             self._running += 1
-            self._open += 1
             exchange.is_running = True
-            exchange.task = self.loop.create_task(serve(exchange))
+            exchange.task = self.loop.create_task(exchange.bridge.serve(exchange))
             exchange.task.add_done_callback(partial(self._on_done, exchange))
 
     def _on_done(self, exchange: _Exchange, _task: "asyncio.Task[None]") -> None:
-        self._open -= 1
+        self.forget(exchange)
         self.release(exchange)
+
+    def forget(self, exchange: _Exchange) -> None:
+        """Stop counting a request that has ended."""
+        self._waiting.discard(exchange)
+        self._limit.release(exchange)
 
     def release(self, exchange: _Exchange) -> None:
         """Give the place of a request to the next one: it is done, or only waits."""
@@ -137,7 +138,7 @@ class PageQueue:
 class AsgiBridge:
     """Serves the requests of one HTTP/2 connection that are not gRPC."""
 
-    __slots__ = ("_common_name", "_exchanges", "_load", "_on_output", "_pages", "_responses")
+    __slots__ = ("_exchanges", "_load", "_on_output", "_pages", "_responses", "holder")
 
     def __init__(
         self,
@@ -145,9 +146,9 @@ class AsgiBridge:
         load: Callable[[], Awaitable[AsgiApp]],
         responses: Callable[[], Http2Responses],
         on_output: Callable[[], None],
-        common_name: str = "",
+        holder: Holder,
     ) -> None:
-        self._common_name = common_name
+        self.holder = holder
         self._pages = pages
         self._load = load
         self._responses = responses
@@ -158,7 +159,8 @@ class AsgiBridge:
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
         """Receive the head of a request."""
-        self._exchanges[stream_id] = _Exchange(stream_id, head)
+        self._exchanges[stream_id] = _Exchange(self, stream_id, head)
+        self.holder.kept_bytes += _head_bytes(head)
 
     def on_data(self, stream_id: int, data: bytes, *, ended: bool) -> None:
         """Receive a part of a body."""
@@ -166,13 +168,26 @@ class AsgiBridge:
         if exchange is None:
             return
         exchange.body += data
-        self._pages.body_bytes += len(data)
+        self.holder.kept_bytes += len(data)
         if len(exchange.body) > BODY_BYTES_MAX:
             self._drop(stream_id)
             self._responses().send_headers(stream_id, _TOO_LARGE, end_stream=True)
-        elif self._pages.body_bytes > ALL_BODIES_BYTES_MAX or (ended and not self._pages.put(exchange, self._serve)):
-            self._drop(stream_id)
-            self._responses().send_headers(stream_id, _BUSY, end_stream=True)
+        elif ended:
+            self._pages.put(exchange)
+
+    def refuse(self, exchange: _Exchange) -> None:
+        """End a request that has no place among the open ones."""
+        self._fail(exchange, _BUSY, Http2ErrorCode.ENHANCE_YOUR_CALM)
+        self._drop(exchange.stream_id)
+
+    def _fail(self, exchange: _Exchange, head: bytes, code: Http2ErrorCode) -> None:
+        """Respond with `head`, or reset the stream with `code` if the response has begun."""
+        if exchange.stream_id in self._exchanges:
+            if exchange.headers_sent:
+                self._responses().reset(exchange.stream_id, code)
+            else:
+                self._responses().send_headers(exchange.stream_id, head, end_stream=True)
+            self._on_output()
 
     def on_reset(self, stream_id: int) -> None:
         """The stream is gone."""
@@ -190,22 +205,28 @@ class AsgiBridge:
             self._drop(stream_id)
 
     def _drop(self, stream_id: int) -> None:
+        exchange = self._forget(stream_id)
+        if exchange is not None and exchange.task is not None:
+            exchange.task.cancel()
+
+    def _forget(self, stream_id: int) -> _Exchange | None:
         exchange = self._exchanges.pop(stream_id, None)
         if exchange is not None:
             self._take_body(exchange)
-            exchange.dropped = True
-            if exchange.task is not None:
-                exchange.task.cancel()
+            self.holder.kept_bytes -= _head_bytes(exchange.head)
+            self._pages.forget(exchange)
+        return exchange
 
     def _take_body(self, exchange: _Exchange) -> bytes:
         body = bytes(exchange.body)
         exchange.body = bytearray()
-        self._pages.body_bytes -= len(body)
+        self.holder.kept_bytes -= len(body)
         return body
 
     # --- to the application -----------------------------------------------------------------------
 
-    async def _serve(self, exchange: _Exchange) -> None:
+    async def serve(self, exchange: _Exchange) -> None:
+        """Let the application respond to a complete request."""
         stream_id = exchange.stream_id
 
         async def receive() -> Event:
@@ -217,27 +238,22 @@ class AsgiBridge:
 
         async def send(event: Event) -> None:
             if self._send(exchange, event):
+                self._pages.release(exchange)
                 exchange.drained = asyncio.Event()
                 await exchange.drained.wait()
                 exchange.drained = None
 
         try:
-            app = with_common_name(await self._load(), self._common_name)
+            app = with_holder(await self._load(), self.holder)
             scope = _scope(exchange.head) | {"extensions": {"actd.wait": partial(self._wait, exchange)}}
             await app(scope, receive, send)
         except asyncio.CancelledError:
             raise
         except Exception as error:  # noqa: BLE001 - an error in one page must not end the gateway
             report_error(error, "page")
-            if stream_id in self._exchanges:
-                if exchange.headers_sent:
-                    self._responses().reset(stream_id, Http2ErrorCode.INTERNAL_ERROR)
-                else:
-                    self._responses().send_headers(stream_id, _FAILED, end_stream=True)
-                self._on_output()
+            self._fail(exchange, _FAILED, Http2ErrorCode.INTERNAL_ERROR)
         finally:
-            self._take_body(exchange)
-            self._exchanges.pop(stream_id, None)
+            self._forget(stream_id)
 
     def _wait(self, exchange: _Exchange, *, allow_stall: bool) -> None:
         """Release the place of a request that only waits; with `allow_stall` the client may read slowly."""
@@ -267,6 +283,11 @@ class AsgiBridge:
                 return False
         self._on_output()
         return responses.queued_bytes(stream_id, UNSENT_BYTES_MAX) >= UNSENT_BYTES_MAX
+
+
+def _head_bytes(head: RequestHead) -> int:
+    """Return the approximate memory of a request without its body."""
+    return 1000 + len(head.path) + sum(100 + len(name) + len(value) for name, value in head.fields)
 
 
 def _scope(head: RequestHead) -> dict[str, Any]:

@@ -5,7 +5,7 @@ use the same functions as gRPC, with the same checks, deadlines and counters.
 
 Invariants:
 * a call whose client has disconnected is cancelled;
-* buffered requests count towards the same limit as those of gRPC;
+* requests and responses count as memory of their client while they are kept;
 * a stream pauses while its client does not read;
 * JSON is read and written in steps, and no new step begins in a turn of the loop that has lasted too long.
 """
@@ -27,13 +27,15 @@ from actors.gateway.http.asgi_bodies_and_calls import (
     fault_of,
     read_body,
     send_head,
+    unread,
     wait_for_disconnect,
 )
-from actors.gateway.http.asgi_over_http2 import Receive, Send
+from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, message_steps, parts_of, quoted
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX, JsonRoute, json_routes
 from actors.gateway.open_calls import Body, join_body
 from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
+from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.connection_errors import report_error
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
@@ -129,8 +131,9 @@ class JsonGateway:
         self.shared = shared
         self.calls = shared.calls
         self._routes: Mapping[str, JsonRoute] = json_routes(shared.methods)
-        self._json_lock = asyncio.Lock()
-        """Only one request reads or writes JSON at a time; the others wait in order."""
+        self._turns: FairQueue[asyncio.Event] = FairQueue()
+        """The requests that wait to read or write JSON, which one does at a time."""
+        self._is_busy = False
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Serve one request."""
@@ -179,6 +182,7 @@ class JsonGateway:
         entry.handled[0] += 1
         entry.sent += 1
         answer = join_body(body)
+        del body
         self.shared.sent_bytes += len(answer)
         if len(answer) <= PART_BYTES:
             text = route.codec.render(route.response.FromString(answer)).encode()
@@ -186,8 +190,9 @@ class JsonGateway:
             await send({"type": "http.response.body", "body": text})
             return
         await send_head(send, 200, [_JSON, _FROM_GRPC])
-        async for piece in self.render(route, answer):
-            await send({"type": "http.response.body", "body": piece, "more_body": True})
+        with unread(answer):
+            async for piece in self.render(route, answer):
+                await send({"type": "http.response.body", "body": piece, "more_body": True})
         await send({"type": "http.response.body", "body": b""})
 
     async def _call_core(
@@ -212,16 +217,30 @@ class JsonGateway:
         Raises:
             GrpcError: the body is too large or is not the message.
         """
-        async with read_body(self.shared, receive, BODY_FACTOR * self.shared.message_bytes_max) as body:
+        async with read_body(receive, BODY_FACTOR * self.shared.message_bytes_max) as body:
             return await self.run(self.encode(route, body))
 
     @asynccontextmanager
     async def _time_slice(self) -> AsyncIterator[None]:
         """Wait until no other request uses JSON and this turn of the loop has time left."""
-        async with self._json_lock:
+        turn = asyncio.Event()
+        self._turns.append(HOLDER.get().path, turn)
+        self._start_next_turn()
+        try:
+            await turn.wait()
             if self.calls.overdue:
                 await asyncio.sleep(0)
             yield
+        finally:
+            self._turns.discard(turn)
+            if turn.is_set():
+                self._is_busy = False
+                self._start_next_turn()
+
+    def _start_next_turn(self) -> None:
+        if self._turns and not self._is_busy:
+            self._is_busy = True
+            self._turns.popleft().set()
 
     async def run(self, steps: Generator[None, None, T]) -> T:
         """Return the result of a generator that runs over as many turns of the loop as it needs."""
@@ -275,6 +294,7 @@ class _StreamExchange:
         self._fields = fields
         self._receive = receive
         self._send = send
+        self._holder = HOLDER.get()
         self._call_id = 0
         self._head_sent = False
         self._changed = asyncio.Event()
@@ -295,7 +315,7 @@ class _StreamExchange:
         head = StreamHead(
             require_leader=self._fields.require_leader,
             deadline=None if timeout_ms is None else Millis(self._calls.now_ms() + timeout_ms),
-            credentials=read_credentials(self._fields.metadata.get),
+            credentials=read_credentials(self._fields.metadata.get, holder=self._holder),
         )
         self._entry.started += 1
         self._call_id = self._calls.open_stream(self._entry.stream, head, self._on_stream)
@@ -304,6 +324,7 @@ class _StreamExchange:
             await self._send_responses()
         finally:
             receiving.cancel()
+            self._holder.kept_bytes -= self._queued_bytes
             if self._outcome is None:
                 code = GrpcCode.CANCELED if self._fault is None else self._fault.code
                 self._entry.handled[code] += 1
@@ -339,13 +360,11 @@ class _StreamExchange:
         try:
             async for piece in body_pieces(self._receive):
                 await self._gateway.run(self._submit_values(values, piece))
-                shared.partial_bytes += values.buffered_bytes - held
+                self._holder.kept_bytes += values.buffered_bytes - held
                 held = values.buffered_bytes
-                if shared.partial_bytes > shared.partial_bytes_max:
-                    raise fault_of(ErrorCode.TOO_MANY_REQUESTS)
             values.finish()
         finally:
-            shared.partial_bytes -= held
+            self._holder.kept_bytes -= held
 
     def _submit_values(self, values: JsonSplitter, piece: bytes) -> Generator[None, None, None]:
         """Pass on, in steps, the messages that are complete with this piece."""
@@ -363,8 +382,9 @@ class _StreamExchange:
     def _on_stream(self, messages: list[tuple[bytes, ...]], outcome: ErrorCode | None) -> int:
         """Queue messages of the service; return the bytes that wait for the client, or 0 if they are few."""
         self._messages += messages
-        for pieces in messages:
-            self._queued_bytes += sum(map(len, pieces))
+        size = sum(len(piece) for pieces in messages for piece in pieces)
+        self._queued_bytes += size
+        self._holder.kept_bytes += size
         self._outcome = outcome
         self._changed.set()
         return self._queued_bytes if outcome is None and self._queued_bytes >= NOTIFY_BELOW_BYTES else 0
@@ -403,6 +423,7 @@ class _StreamExchange:
         """Notify the service if the queue has become short enough."""
         before = self._queued_bytes
         self._queued_bytes -= size
+        self._holder.kept_bytes -= size
         if before >= NOTIFY_BELOW_BYTES > self._queued_bytes and self._outcome is None:
             self._calls.stream_held(self._call_id, 0)
 
@@ -410,7 +431,8 @@ class _StreamExchange:
         if not self._head_sent:
             self._head_sent = True
             await send_head(self._send, 200, [_JSON, _FROM_GRPC])
-        await self._send({"type": "http.response.body", "body": data, "more_body": True})
+        with unread(data):
+            await self._send({"type": "http.response.body", "body": data, "more_body": True})
 
     async def _end(self, fault: GrpcError | None) -> None:
         if fault is None:

@@ -94,7 +94,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_tls_reloads_total": Description(_C, "Reloads of changed certificate files."),
     "actd_tls_reloads_failed_total": Description(_C, "Failed reloads of changed certificate files."),
     "actd_connections_refused_total": Description(_C, "Connections refused at `max_connections` or during a stop."),
-    "actd_idle_connections_evicted_total": Description(_C, "Idle connections closed to make room for others."),
+    "actd_idle_connections_evicted_total": Description(_C, "Connections closed to make room for others."),
     "etcd_mvcc_db_total_size_in_bytes": Description(_G, "Logical size of the store."),
     "etcd_mvcc_db_total_size_in_use_in_bytes": Description(
         _G, "Logical size of the store without old versions that are no longer needed."

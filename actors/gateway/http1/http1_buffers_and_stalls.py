@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
 from actors.gateway.gateway_loop import Flushable, Receiver
+from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import run_for
 
 PIECE_BYTES: Final = 2 * 1024
@@ -65,12 +66,14 @@ class Http1Connection:
         self,
         loop: Loop,
         raw: asyncio.Transport,
+        holder: Holder,
         now: int,
         stall_ms_max: int,
         inspector: ProtocolInspector,
         on_lost: Callable[["Http1Connection"], None],
     ) -> None:
         """`on_lost` is called when the socket is closed."""
+        self.holder = holder
         self._loop = loop
         self._raw = raw
         self._progress_at = now

@@ -17,9 +17,10 @@ from typing import Any, Final, Protocol
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from actors.gateway.http.asgi_bodies_and_calls import BODY_PIECE_BYTES, send_body, send_head
-from actors.gateway.http.asgi_over_http2 import AsgiApp, Receive, Send
+from actors.gateway.http.asgi_over_http2 import AsgiApp, Receive, Send, with_holder
 from actors.gateway.http1.asgi_over_http1 import AsgiExchange
 from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_failure, encode_response, fields_bytes
+from actors.gateway.sharing.holder import Holder
 
 HEAD_BYTES_MAX: Final = 64 * 1024
 """The size limit of the request line and header fields of one request."""
@@ -43,7 +44,7 @@ class DirectApi(Protocol):
         """Return whether `begin` is to get the request when its body is complete."""
         ...
 
-    def begin(self, request: Http1Request, secure: bool, common_name: str, respond: Respond) -> int:
+    def begin(self, request: Http1Request, secure: bool, holder: Holder, respond: Respond) -> int:
         """Begin a call and return its id, or return 0 to leave the request to the application.
 
         `respond` is called once, and not within this call.
@@ -74,7 +75,7 @@ class Http1Protocol:
         server: Http1Server,
         transport: asyncio.Transport,
         app: AsgiApp,
-        common_name: str,
+        holder: Holder,
         open_websocket: Callable[[bytes], None],
     ) -> None:
         """`open_websocket` takes over the transport; it gets the head of the request."""
@@ -82,7 +83,7 @@ class Http1Protocol:
         self.has_request = False
         self._server = server
         self._app = app
-        self._common_name = common_name
+        self._holder = holder
         self._open_websocket = open_websocket
         self._secure = bool(transport.get_extra_info("sslcontext"))
         self._target = b""
@@ -276,7 +277,7 @@ class Http1Protocol:
         if direct is not None and len(request.body) <= BODY_BYTES_HIGH and direct.wants(request):
             if not request.is_complete:
                 return
-            self._call_id = direct.begin(request, self._secure, self._common_name, self._respond)
+            self._call_id = direct.begin(request, self._secure, self._holder, self._respond)
         if not self._call_id:
             self._run(request, self._app)
 
@@ -284,7 +285,9 @@ class Http1Protocol:
         self._exchange = exchange = AsgiExchange(request, self.transport, self._update_reading, self._on_answered)
         if self._writing_paused:
             exchange.writable.clear()
-        task = self._server.loop.create_task(exchange.run(app, "https" if self._secure else "http"))
+        task = self._server.loop.create_task(
+            exchange.run(with_holder(app, self._holder), "https" if self._secure else "http")
+        )
         self._server.tasks.add(task)
         task.add_done_callback(self._server.tasks.discard)
 

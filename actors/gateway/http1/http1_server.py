@@ -7,14 +7,14 @@ Invariants: a connection is in `pending` or in the server's list, never in both;
 """
 
 import asyncio
-import copy
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from actors.gateway.http.asgi_over_http2 import AsgiApp, AsgiBridge, PageQueue, with_common_name
+from actors.gateway.http.asgi_over_http2 import AsgiApp, AsgiBridge, PageQueue
 from actors.gateway.http1.http1_parser_and_keep_alive import DirectApi, Http1Protocol, Http1Server
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
+from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import report_error
 
 if TYPE_CHECKING:
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 class _PendingConnection(asyncio.Protocol):
     """A connection that waits until the libraries are loaded."""
 
-    def __init__(self, stack: "HttpStack", transport: asyncio.Transport, common_name: str) -> None:
+    def __init__(self, stack: "HttpStack", transport: asyncio.Transport, holder: Holder) -> None:
         self.transport = transport
-        self.common_name = common_name
+        self.holder = holder
         self.lost = False
         self._stack = stack
 
@@ -78,9 +78,9 @@ class HttpStack:
 
     # --- HTTP/1.1 ---------------------------------------------------------------------------------
 
-    def serve_connection(self, transport: asyncio.Transport, common_name: str) -> None:
+    def serve_connection(self, transport: asyncio.Transport, holder: Holder) -> None:
         """Take over a connection before anything is read from it."""
-        pending = _PendingConnection(self, transport, common_name)
+        pending = _PendingConnection(self, transport, holder)
         transport.set_protocol(pending)
         self.pending[pending] = None
         if self._loaded is not None:
@@ -107,13 +107,9 @@ class HttpStack:
         from actors.gateway.http1.websockets import open_websocket
 
         self.pending.pop(pending, None)
-        if pending.common_name:
-            # A separate configuration, because a connection that becomes a WebSocket takes the application from it.
-            config = copy.copy(config)
-            config.loaded_app = with_common_name(config.loaded_app, pending.common_name)
         transport = pending.transport
-        upgrade = partial(open_websocket, config, state, transport)
-        protocol = Http1Protocol(self._server, transport, config.loaded_app, pending.common_name, upgrade)
+        upgrade = partial(open_websocket, config, state, transport, pending.holder)
+        protocol = Http1Protocol(self._server, transport, config.loaded_app, pending.holder, upgrade)
         transport.set_protocol(cast("asyncio.Protocol", protocol))
 
     def has_request(self, protocol: object) -> bool:
@@ -137,10 +133,10 @@ class HttpStack:
     # --- HTTP/2 -----------------------------------------------------------------------------------
 
     def other_http_requests(
-        self, responses: Callable[[], Http2Responses], on_output: Callable[[], None], common_name: str
+        self, responses: Callable[[], Http2Responses], on_output: Callable[[], None], holder: Holder
     ) -> RequestPartsHandler:
         """Return the handler for the requests of one HTTP/2 connection that are not gRPC."""
-        return AsgiBridge(self._pages, self.app, responses, on_output, common_name)
+        return AsgiBridge(self._pages, self.app, responses, on_output, holder)
 
     # --- ending -----------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ status before that; the socket is closed after the response.
 """
 
 import asyncio
+import copy
 import logging
 from typing import Any, Final
 
@@ -16,9 +17,10 @@ from uvicorn.config import Config
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
-from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, WEBSOCKET, AsgiApp, Event, Receive, Send
+from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, WEBSOCKET, AsgiApp, Event, Receive, Send, with_holder
 from actors.gateway.http.json_paths import API_PREFIX, CLIENT_STREAMING_PATHS, OLD_API_PREFIX
 from actors.gateway.http.path_normalization import with_absolute_urls
+from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import report_error
 
 BEARER: Final = "Bearer"
@@ -147,8 +149,12 @@ class WebSocketProtocol(WSProtocol):
             self.transport.abort()
 
 
-def open_websocket(config: Config, state: ServerState, transport: asyncio.Transport, head: bytes) -> None:
+def open_websocket(
+    config: Config, state: ServerState, transport: asyncio.Transport, holder: Holder, head: bytes
+) -> None:
     """Take over a connection; `head` is that of its request for a WebSocket."""
+    config = copy.copy(config)  # the protocol takes the application from it
+    config.loaded_app = with_holder(config.loaded_app, holder)
     protocol = WebSocketProtocol(config, state, {})
     protocol.connection_made(transport)
     transport.set_protocol(protocol)

@@ -385,11 +385,6 @@ class Http2Connection(Http2ControlFrames):
     # --- limits -----------------------------------------------------------------------------------
 
     @property
-    def has_sent_request(self) -> bool:
-        """Whether the client has sent a request."""
-        return self._last_stream_id > 0
-
-    @property
     def missing_bytes(self) -> int:
         """The number of bytes missing from the incomplete frame; 0 if there is none."""
         return self._bytes_needed - len(self._partial_frame) if self._partial_frame else 0

@@ -1,7 +1,7 @@
-"""A limit on the memory that the gateway uses for its clients: incomplete requests and unread responses.
+"""A limit on the memory that the gateway uses for its clients: incomplete and kept requests, unread responses.
 
-The limit `limits.max_pending_bytes` holds for all connections of all ports together. When they exceed it, those with
-the largest buffers are closed. Requests that are being served have their own limit of the same size.
+The limit `limits.max_pending_bytes` holds for all connections of all ports together. When they exceed it, those of
+the largest holders are closed. Requests that are being served have their own limit of the same size.
 
 The buffers are counted only while the process itself is larger than the limit: a count over ten thousand connections
 takes some milliseconds.
@@ -9,15 +9,19 @@ takes some milliseconds.
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
 import structlog
 
+from actors.gateway.sharing.holder import Holder, losses
 from actors.runtime.actor_metrics import ActorMetrics
 
-CHECK_S: Final = 0.25
+CHECK_S: Final = 0.05
+CHECKS_PER_COUNT: Final = 5
+"""The buffers are counted at each fifth check, or at once if the process has grown by a quarter of the limit."""
 TARGET_FRACTION: Final = 0.75
 """Connections are closed until their buffers are below this part of the limit, so that the next check closes none."""
 _STATM: Final = Path("/proc/self/statm")
@@ -49,34 +53,47 @@ class ClientMemory:
     """Closes connections when the limit is exceeded."""
 
     def __init__(self, bytes_max: int, metrics: ActorMetrics, resident: Callable[[], int] = resident_bytes) -> None:
-        self.sources: list[Callable[[], Iterable[BufferingConnection]]] = []
+        self.sources: list[Callable[[], Mapping[Holder, BufferingConnection]]] = []
         """Functions that return the connections of one port each."""
         self._bytes_max = bytes_max
         self._metrics = metrics
         self._resident = resident
+        self._checks = 0
+        self._resident_at_count = 0
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Check now and every `CHECK_S` seconds."""
         loop.call_later(CHECK_S, self.start, loop)
-        self.close_largest_buffers()
+        self._checks += 1
+        resident = self._resident()
+        if self._checks >= CHECKS_PER_COUNT or resident > self._resident_at_count + self._bytes_max // 4:
+            self._checks, self._resident_at_count = 0, resident
+            self.close_largest_buffers()
 
     def close_largest_buffers(self) -> None:
-        """Close the connections with the largest buffers if all buffers together exceed the limit."""
+        """Close the connections of the largest holders if all buffers together exceed the limit."""
         if self._resident() <= self._bytes_max:
             return
-        buffering_connections = [(each.buffered_bytes, each) for source in self.sources for each in source()]
-        total_bytes = sum(buffered_bytes for buffered_bytes, _ in buffering_connections)
+        connections = {holder: each for source in self.sources for holder, each in source().items()}
+        sharers = Counter(id(response) for holder in connections for response in holder.responses.values())
+        held = {
+            holder: each.buffered_bytes
+            + holder.kept_bytes
+            + sum(len(response) // sharers[id(response)] for response in holder.responses.values())
+            for holder, each in connections.items()
+        }
+        total_bytes = sum(held.values())
         if total_bytes <= self._bytes_max:
             return
-        buffering_connections.sort(key=lambda each: -each[0])
+        excess = total_bytes - int(TARGET_FRACTION * self._bytes_max)
         closed = 0
-        for buffered_bytes, connection in buffering_connections:
-            if total_bytes <= TARGET_FRACTION * self._bytes_max:
+        for holder in losses(held, excess, self._bytes_max):
+            if excess <= 0:
                 break
-            connection.abort()
-            total_bytes -= buffered_bytes
+            connections[holder].abort()
+            excess -= held[holder]
             closed += 1
         self._metrics.count("actd_slow_clients_disconnected_total", closed)
         structlog.get_logger().warning(
-            "client_buffers_too_large", actor="gateway", closed=closed, largest=buffering_connections[0][0]
+            "client_buffers_too_large", actor="gateway", closed=closed, largest=max(held.values())
         )

@@ -26,6 +26,7 @@ from actors.gateway.listener.http2_buffers_and_stalls import (
 from actors.gateway.listener.protocol_detection import ProtocolDetector
 from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection
+from actors.gateway.sharing.holder import Holder, address_of
 from actors.runtime.connection_errors import run_for
 from actors.runtime.listening_sockets import (
     BACKLOG_CONNECTIONS,
@@ -45,12 +46,12 @@ SWEEP_S: Final = 5.0
 class Http1Stack(ProtocolInspector, Protocol):
     """Serves HTTP/1.1 connections, and requests on HTTP/2 connections that are not gRPC."""
 
-    def serve_connection(self, transport: asyncio.Transport, common_name: str) -> None:
+    def serve_connection(self, transport: asyncio.Transport, holder: Holder) -> None:
         """Take over a connection before anything is read from it."""
         ...
 
     def other_http_requests(
-        self, responses: Callable[[], Http2Responses], on_output: Callable[[], None], common_name: str
+        self, responses: Callable[[], Http2Responses], on_output: Callable[[], None], holder: Holder
     ) -> RequestPartsHandler:
         """Return the handler for the requests of one HTTP/2 connection that are not gRPC."""
         ...
@@ -161,7 +162,7 @@ class ClientPort:
         for connection, since in self.connections.items():
             if isinstance(connection, Http2Protocol):
                 grpc = connection.grpc
-                protocol, name, streams = "gRPC", grpc.common_name, grpc.open_streams
+                protocol, name, streams = "gRPC", grpc.holder.common_name, grpc.open_streams
             elif isinstance(connection, Http1Connection):
                 protocol, name, streams = "HTTP", "", ()
             else:
@@ -170,9 +171,9 @@ class ClientPort:
             address = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "socket file"
             yield ClientConnection(protocol, address, name, now - since, 0, streams, connection.buffered_bytes)
 
-    def buffering_connections(self) -> "list[Connection]":
+    def buffering_connections(self) -> "dict[Holder, Connection]":
         """Return all connections, for `ClientMemory`."""
-        return list(self.connections)
+        return self.table.by_holder()
 
     def _protocol_factory(self) -> asyncio.Protocol:
         """Return the protocol for a new connection."""
@@ -180,7 +181,7 @@ class ClientPort:
 
     def admit(self, connection: "ProtocolDetector | TlsConnection", transport: asyncio.BaseTransport) -> bool:
         """Register a connection whose protocol is not known; return False if there is no place for it."""
-        if self._draining or not self.table.admit(connection, transport):
+        if self._draining or not self.table.admit(connection, self._new_holder(transport, "")):
             self.loop.core.metrics.count("actd_connections_refused_total")
             return False
         return True
@@ -189,25 +190,29 @@ class ClientPort:
         """Remove a connection from the count."""
         self.table.remove(connection)
 
+    def _new_holder(self, transport: asyncio.BaseTransport, common_name: str) -> Holder:
+        return Holder(address_of(transport.get_extra_info("peername")), self.loop.now_ms(), common_name)
+
     def _on_count_changed(self) -> None:
         if isinstance(self._server, SharedPort):
             self._server.update_count()
 
     def serve_http2(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
         """Serve a connection that has begun with `data` as HTTP/2."""
-        other_requests = self.http1.other_http_requests
-        protocol = Http2Protocol(transport, common_name, self.shared, self.http2_limits, other_requests, self.remove)
-        self.table.add(protocol)
+        holder, other_requests = self._new_holder(transport, common_name), self.http1.other_http_requests
+        protocol = Http2Protocol(transport, holder, self.shared, self.http2_limits, other_requests, self.remove)
+        self.table.add(protocol, holder)
         transport.set_protocol(cast("asyncio.Protocol", protocol))
         protocol.data_received(data)
 
     def serve_http1(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
         """Serve a connection with HTTP/1.1; `data` are its first bytes."""
         now, stall_ms_max = self.loop.now_ms(), self.http2_limits.stall_ms_max
-        connection = Http1Connection(self.loop, transport, now, stall_ms_max, self.http1, self.remove)
+        holder = self._new_holder(transport, common_name)
+        connection = Http1Connection(self.loop, transport, holder, now, stall_ms_max, self.http1, self.remove)
         transport.set_protocol(cast("asyncio.Protocol", connection))
-        self.table.add(connection)
-        self.http1.serve_connection(cast("asyncio.Transport", connection), common_name)
+        self.table.add(connection, holder)
+        self.http1.serve_connection(cast("asyncio.Transport", connection), holder)
         connection.data_received(data)
 
     def protocol_after_handshake(self, common_name: str) -> asyncio.Protocol:

@@ -12,6 +12,7 @@ from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
 from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import run_for
 
 RECEIVE_PIECE_BYTES: Final = 4 * 1024
@@ -20,7 +21,7 @@ WRITE_HIGH_BYTES: Final = 1024 * 1024
 """With more unsent bytes in a socket, we neither write to it nor read from it; output waits in the stream queues."""
 WRITE_LOW_BYTES: Final = 128 * 1024
 
-OtherHttpRequests = Callable[[Callable[[], Http2Responses], Callable[[], None], str], RequestPartsHandler]
+OtherHttpRequests = Callable[[Callable[[], Http2Responses], Callable[[], None], Holder], RequestPartsHandler]
 """Returns the handler for the requests of a connection that are not gRPC."""
 
 
@@ -30,13 +31,14 @@ class Http2Protocol:
     def __init__(
         self,
         transport: asyncio.Transport,
-        common_name: str,
+        holder: Holder,
         shared: GrpcServerState,
         limits: Http2Limits,
         other_http_requests: OtherHttpRequests,
         on_lost: Callable[["Http2Protocol"], None],
     ) -> None:
         """`on_lost` is called when the socket is closed."""
+        self.holder = holder
         self._loop = shared.calls
         self._limits = limits
         self._on_lost = on_lost
@@ -51,8 +53,8 @@ class Http2Protocol:
         self._read_to = 0
         self._queued = False
         """Whether the loop will process more of `_unread`; until then the socket is not read."""
-        http = other_http_requests(self._responses, self._schedule_flush, common_name)
-        self.grpc = GrpcConnection(shared, http, self._schedule_flush, common_name)
+        http = other_http_requests(self._responses, self._schedule_flush, holder)
+        self.grpc = GrpcConnection(shared, http, self._schedule_flush, holder)
         self._core = Http2Connection(self.grpc, self._loop.now_ms(), limits)
         self.grpc.responses = self._core
         transport.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
@@ -161,11 +163,6 @@ class Http2Protocol:
         return self._transport.get_extra_info("peername")
 
     @property
-    def has_sent_request(self) -> bool:
-        """Whether the client has sent a request."""
-        return self._core.has_sent_request
-
-    @property
     def buffered_bytes(self) -> int:
         """The bytes buffered for the client."""
         here = len(self._unread) + self._transport.get_write_buffer_size()
@@ -184,7 +181,10 @@ class Http2Protocol:
         """Send GOAWAY, so that the client reconnects for its next request, and close the connection."""
         self._core.drain()
         self._transport.write(self._core.take_output())
-        self._transport.close()
+        if self._transport.get_write_buffer_size():
+            self._transport.abort()  # a client that does not read would keep the descriptor
+        else:
+            self._transport.close()
 
     def close(self) -> None:
         """Close the socket after the pending output is written."""

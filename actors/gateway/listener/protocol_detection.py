@@ -39,8 +39,6 @@ class Port(Protocol):
 class ProtocolDetector(asyncio.Protocol):
     """A connection whose protocol is not known yet."""
 
-    has_sent_request = False
-
     def __init__(self, client_port: Port, common_name: str = "") -> None:
         self._client_port = client_port
         self._common_name = common_name

@@ -60,6 +60,7 @@ class _RangeStream:
         if code:
             self._stream.end(code)
             return
+        self._stream.keep(len(body))
         request.ClearField("sort_order")
         if request.count_only:
             self._ask(_RANGE, request.SerializeToString(), now, self._on_count)

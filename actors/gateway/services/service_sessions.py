@@ -160,6 +160,7 @@ class ServiceSession:
             self.stream.end(ErrorCode.MALFORMED)
             return
         self._now = now
+        self.stream.keep(len(body))
         self._flow = self._service.begin(request, self._respond)
         self._shared.open_flows += 1
         self._run_next_step(None)

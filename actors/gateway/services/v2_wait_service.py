@@ -44,7 +44,7 @@ class V2WaitService:
         """Serve one stream."""
         self._streams[stream.call_id] = stream
         self.opened += 1
-        return _V2WaitStream(self, stream.call_id)
+        return _V2WaitStream(self, stream)
 
     def send(self, message: LocalMessage) -> None:
         """Send a message to the applier."""
@@ -79,12 +79,14 @@ class V2WaitService:
 class _V2WaitStream:
     """The waits of one request."""
 
-    def __init__(self, service: V2WaitService, number: int) -> None:
+    def __init__(self, service: V2WaitService, stream: Stream) -> None:
         self._service = service
-        self._number = number
+        self._stream = stream
+        self._number = stream.call_id
 
     def on_message(self, body: bytes, now: Millis) -> None:
         """Begin a wait."""
+        self._stream.keep(len(body) - self._stream.kept_bytes)
         path, recursive, first_index = msgpack.unpackb(body)
         wait = BeginV2Wait(wait_number=self._number, path=path, recursive=recursive, first_index=first_index)
         self._service.send(wait)

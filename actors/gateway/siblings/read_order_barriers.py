@@ -7,7 +7,6 @@ wait for one round trip to the actor that sends the updates. Links keep their or
 Invariant: a request continues only after a barrier that was sent after its arrival.
 """
 
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
@@ -17,18 +16,17 @@ from actors.gateway.core_interface import CallHandler, PendingCall
 from actors.gateway.open_calls import OpenCalls
 from actors.gateway.open_streams import Opener, Stream, StreamHandler
 from actors.gateway.rpc_table import Method
+from actors.gateway.sharing.holder import NODE, Holder
+from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.effects import Effect, Send
-from protocol.errors import ErrorCode
 from protocol.gateway_numbers import number_base
 from protocol.messages.gateway_raft import SendLeaseRequests
 from protocol.messages.several_gateways import BarrierPassed, RequestBarrier
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, Millis, Revision
 
-WAITING_BYTES_MAX: Final = 32 << 20
-"""Limit of the requests that wait for one actor; above it: too many requests."""
 REQUEST_OVERHEAD_BYTES: Final = 300
-"""Added to the size of each waiting request."""
+"""Added to the size of each waiting request, which counts as memory of its client."""
 CONTINUED_PER_TURN_MAX: Final = 256
 
 Continuation = Callable[[Millis], None]
@@ -41,28 +39,31 @@ class Core(CallHandler, Protocol):
     now: Millis
 
 
+class _Waiting:
+    """A request that waits for a barrier."""
+
+    def __init__(self, holder: Holder, size: int, continuation: Continuation) -> None:
+        self.holder = holder
+        self.size = size
+        self.continuation = continuation
+
+
 class Barrier:
     """The requests that wait for a round trip to one actor. One round trip at a time serves all of them."""
 
     def __init__(self, actor: str, last_number: int) -> None:
         self.number = last_number
         """That of the newest `RequestBarrier`."""
-        self.passed: deque[tuple[int, Continuation]] = deque()
-        """Size and continuation of the requests that can continue."""
+        self.passed: FairQueue[_Waiting] = FairQueue()
+        """The requests that can continue."""
         self._actor = actor
-        self._unsent: list[tuple[int, Continuation]] = []
-        self._sent: list[tuple[int, Continuation]] = []
-        self._bytes = 0
+        self._unsent: list[_Waiting] = []
+        self._sent: list[_Waiting] = []
 
-    @property
-    def is_full(self) -> bool:
-        """Whether further requests must be refused."""
-        return self._bytes >= WAITING_BYTES_MAX
-
-    def after(self, size: int, continuation: Continuation) -> None:
-        """Call `continuation` after the next barrier, in the order of these calls."""
-        self._bytes += size + REQUEST_OVERHEAD_BYTES
-        self._unsent.append((size + REQUEST_OVERHEAD_BYTES, continuation))
+    def after(self, holder: Holder, size: int, continuation: Continuation) -> None:
+        """Call `continuation` after the next barrier; those of one holder in the order of these calls."""
+        holder.kept_bytes += size + REQUEST_OVERHEAD_BYTES
+        self._unsent.append(_Waiting(holder, size + REQUEST_OVERHEAD_BYTES, continuation))
 
     def send(self, effects: list[Effect]) -> None:
         """Add a `RequestBarrier` to `effects` if requests wait and none is in flight."""
@@ -73,7 +74,9 @@ class Barrier:
 
     def on_passed(self) -> None:
         """Let the requests of the barrier in flight continue."""
-        self.passed += self._sent
+        for waiting in self._sent:
+            # Without the user, which can change: the messages of a stream must keep their order.
+            self.passed.append(waiting.holder.path[1:], waiting)
         self._sent = []
 
     def restart(self) -> None:
@@ -83,9 +86,9 @@ class Barrier:
     def continue_some(self, now: Millis) -> None:
         """Continue up to `CONTINUED_PER_TURN_MAX` requests."""
         for _ in range(min(CONTINUED_PER_TURN_MAX, len(self.passed))):
-            size, continuation = self.passed.popleft()
-            self._bytes -= size
-            continuation(now)
+            waiting = self.passed.popleft()
+            waiting.holder.kept_bytes -= waiting.size
+            waiting.continuation(now)
 
 
 class Barriers:
@@ -120,13 +123,11 @@ class Barriers:
         """Submit a call again when the gateway knows raft's state; return False if it can be served now."""
         if not self.are_needed or self._is_continuing:
             return False
-        core, call = self._core, PendingCall(call_id, deadline)
+        core, call = self._core, PendingCall(call_id, deadline, credentials.holder)
         core.now = now
-        if self._raft.is_full:
-            core.finish(call.call_id, ErrorCode.TOO_MANY_REQUESTS, b"")
-        elif core.ask(None, call, 0, body):
+        if core.ask(None, call, 0, body):
             self.deferred[call.call_id] = None
-            self._raft.after(len(body), partial(self._submit_again, call, method, body, credentials))
+            self._raft.after(call.holder, len(body), partial(self._submit_again, call, method, body, credentials))
         return True
 
     def _submit_again(
@@ -143,7 +144,7 @@ class Barriers:
         sent, self._lease_requests = self._lease_requests, []
         for effect in effects:
             if isinstance(effect, Send) and type(effect.message) is SendLeaseRequests:
-                self._applier.after(0, partial(self._send_lease_requests, effect))
+                self._applier.after(NODE, 0, partial(self._send_lease_requests, effect))
             else:
                 sent.append(effect)
         self._raft.send(sent)
@@ -180,19 +181,16 @@ class _StreamBehindBarrier:
     def __init__(self, barrier: Barrier, stream: Stream, service: StreamHandler) -> None:
         self._barrier = barrier
         self._stream = stream
+        self._holder = stream.head.credentials.holder
         self._service = service
 
     def on_message(self, body: bytes, now: Millis) -> None:
-        """Queue the message; end the stream if too many wait."""
-        if self._barrier.is_full:
-            self._service.on_cancel()
-            self._stream.end(ErrorCode.TOO_MANY_REQUESTS)
-        else:
-            self._barrier.after(len(body), partial(self._continue, partial(self._service.on_message, body)))
+        """Queue the message."""
+        self._barrier.after(self._holder, len(body), partial(self._continue, partial(self._service.on_message, body)))
 
     def on_half_close(self, now: Millis) -> None:
         """Queue it behind the messages."""
-        self._barrier.after(0, partial(self._continue, self._service.on_half_close))
+        self._barrier.after(self._holder, 0, partial(self._continue, self._service.on_half_close))
 
     def _continue(self, step: Continuation, now: Millis) -> None:
         if self._stream.outcome is None:

@@ -12,9 +12,11 @@ from typing import Final
 
 import zmq
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import Flushable, GatewayLoop
 from actors.gateway.open_calls import Body
+from actors.gateway.sharing.holder import Holder
+from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.zmq.zmq_limits_and_timeouts import (
     CLIENTS_MAX,
     IDLE_CLIENT_S,
@@ -55,7 +57,7 @@ class ZmqClient:
         "connected_at",
         "credentials",
         "frames",
-        "has_sent_request",
+        "holder",
         "last_received_at",
         "name",
         "outbox",
@@ -75,9 +77,9 @@ class ZmqClient:
     ) -> None:
         self.routing_id = routing_id
         self.session = session
-        self.credentials = NO_CREDENTIALS
-        self.has_sent_request = False
-        """Whether the client has made a call or opened a stream."""
+        self.holder = Holder("ZeroMQ", int(1000 * last_received_at))
+        """ZeroMQ does not tell the addresses of clients, so they all have the same."""
+        self.credentials = Credentials(holder=self.holder)
         self.calls: dict[int, int] = {}
         """By the client's call id: the loop's call id and the request size, packed into one integer."""
         self.bytes_open = 0
@@ -121,16 +123,14 @@ class BufferingClient:
 class ZmqClients:
     """The registered clients. Sends through `socket`."""
 
-    def __init__(self, loop: GatewayLoop, endpoint: Flushable, metrics: ActorMetrics, buffered_bytes_max: int) -> None:
+    def __init__(self, loop: GatewayLoop, endpoint: Flushable, metrics: ActorMetrics) -> None:
         """The loop flushes `endpoint` at the end of a turn in which something was queued."""
         self.socket: zmq.Socket[bytes] | None = None
         """The ROUTER socket while the endpoint listens."""
-        self.buffered_bytes = 0
-        """The sum of `buffered_bytes` over all clients, which is memory of this process."""
         self._loop = loop
         self._endpoint = endpoint
         self._metrics = metrics
-        self._buffered_bytes_max = buffered_bytes_max
+        self._limit: SharedLimit[bytes] = SharedLimit(CLIENTS_MAX, self.forget)
         self._by_id: dict[bytes, ZmqClient] = {}
         self._sessions = 0
         self._to_flush: list[ZmqClient] = []
@@ -156,27 +156,20 @@ class ZmqClients:
             client.calls or client.replies or client.frames or client.outbox for client in self._by_id.values()
         )
 
-    def buffering(self) -> list[BufferingClient]:
-        """Return the clients that do not read their replies."""
-        return [BufferingClient(self, client) for client in self._by_id.values() if client.buffered_bytes]
+    def buffering(self) -> dict[Holder, BufferingClient]:
+        """Return all clients, for `ClientMemory`."""
+        return {client.holder: BufferingClient(self, client) for client in self._by_id.values()}
 
     # --- registration ------------------------------------------------------------------------------
 
     def register(self, routing_id: bytes, incarnation: int, now: float) -> ZmqClient | None:
-        """Return a new client with its own session number; None if there are too many clients."""
-        if len(self._by_id) >= CLIENTS_MAX and not self._evict_idle_client():
-            return None
+        """Return a new client with its own session number; None if there are too many, and no other one loses."""
         self._sessions += 1
-        session = incarnation << 32 | self._sessions
-        client = self._by_id[routing_id] = ZmqClient(routing_id, session, now, self._streams_of)
+        client = ZmqClient(routing_id, incarnation << 32 | self._sessions, now, self._streams_of)
+        if not self._limit.take(client.holder, routing_id):
+            return None
+        self._by_id[routing_id] = client
         return client
-
-    def _evict_idle_client(self) -> bool:
-        """Remove the oldest client that has made no call; it sends ClientHello again before its first call."""
-        idle = next((client for client in self._by_id.values() if not client.has_sent_request), None)
-        if idle is not None:
-            self.forget(idle.routing_id)
-        return idle is not None
 
     def forget_idle(self, now: float) -> None:
         """Remove clients that have been silent for too long."""
@@ -249,7 +242,6 @@ class ZmqClients:
                 client.outbox.append(ReplyPiece.make(call_id=call_id, piece=part))
         client.outbox.append(ReplyBatch.make(replies=((call_id, 0, b""),)))
         client.outbox_bytes += size
-        self.buffered_bytes += size
 
     def _send_pieces(self, client: ZmqClient) -> None:
         """Send pieces until `PIECES_IN_FLIGHT_BYTES` are unacknowledged; more follow after the next acknowledgement."""
@@ -257,23 +249,18 @@ class ZmqClients:
         while outbox and client.unread < PIECES_IN_FLIGHT_BYTES:
             message = outbox.popleft()
             frame = codec.encode(message)
-            buffered_bytes = client.buffered_bytes
             client.bytes_sent += len(frame)
             if isinstance(message, ReplyPiece):
                 client.outbox_bytes -= len(message.piece)
-            self.buffered_bytes += client.buffered_bytes - buffered_bytes
             if not self._send_frame(client.routing_id, frame):
                 return
 
     def _send_counted(self, client: ZmqClient, frame: bytes) -> bool:
         """Send a frame that the client must acknowledge; return False if the client is removed instead."""
-        over_total_limit = self.buffered_bytes > self._buffered_bytes_max and client.buffered_bytes > 0
-        if client.unread > UNREAD_BYTES_MAX or over_total_limit:
+        if client.unread > UNREAD_BYTES_MAX:
             self.drop_slow_client(client.routing_id)
             return False
-        buffered_bytes = client.buffered_bytes
         client.bytes_sent += len(frame)
-        self.buffered_bytes += client.buffered_bytes - buffered_bytes
         return self._send_frame(client.routing_id, frame)
 
     def send(self, routing_id: bytes, message: Message) -> None:
@@ -311,7 +298,7 @@ class ZmqClients:
         """Remove a client and cancel its calls."""
         client = self._by_id.pop(routing_id, None)
         if client is not None:
-            self.buffered_bytes -= client.buffered_bytes
+            self._limit.release(routing_id)
             for packed in client.calls.values():
                 self._loop.cancel(packed >> SIZE_BITS)
             client.calls.clear()
@@ -324,9 +311,7 @@ class ZmqClients:
         """Record how many bytes the client has acknowledged. Return False if that is impossible."""
         if not client.bytes_taken <= bytes_taken <= client.bytes_sent:
             return False
-        buffered_bytes = client.buffered_bytes
         client.bytes_taken = bytes_taken
-        self.buffered_bytes += client.buffered_bytes - buffered_bytes
         if client.outbox:
             self._schedule_flush(client)
         return True

@@ -12,10 +12,11 @@ from typing import Final
 import structlog
 import zmq
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import SLICE_MS_MAX, GatewayLoop
 from actors.gateway.rpc_table import METHODS_BY_NUMBER
 from actors.gateway.services.client_list_service import ClientConnection
+from actors.gateway.sharing.holder import Holder
 from actors.gateway.zmq.curve_authentication import Curve
 from actors.gateway.zmq.zmq_clients import SIZE_BITS, BufferingClient, ZmqClient, ZmqClients
 from actors.gateway.zmq.zmq_limits_and_timeouts import (
@@ -83,7 +84,7 @@ class ZmqEndpoint:
         self._metrics = metrics
         self._context = context
         self._socket: zmq.Socket[bytes] | None = None
-        self._clients = ZmqClients(loop, self, metrics, config.limits.max_pending_bytes)
+        self._clients = ZmqClients(loop, self, metrics)
         self._draining = False
         self._last_received_at = 0.0
         """When the last message came; used while draining."""
@@ -117,8 +118,8 @@ class ZmqEndpoint:
             times = (int(1000 * (now - client.connected_at)), int(1000 * (now - client.last_received_at)))
             yield ClientConnection("ZeroMQ", "", client.name, *times, streams, client.buffered_bytes)
 
-    def buffering_connections(self) -> list[BufferingClient]:
-        """Return the clients that do not read their replies."""
+    def buffering_connections(self) -> dict[Holder, BufferingClient]:
+        """Return all clients, for `ClientMemory`."""
         return self._clients.buffering()
 
     def start(self) -> None:
@@ -256,7 +257,7 @@ class ZmqEndpoint:
         elif isinstance(message, OpenStream):
             return self._open_stream(client, message)
         elif isinstance(message, UseToken):
-            client.credentials = Credentials(message.token) if message.token else NO_CREDENTIALS
+            client.credentials = Credentials(message.token, holder=client.holder)
         elif isinstance(message, StreamTaken) and not client.streams.note_taken(message):
             self._refuse_malformed(routing_id, f"{message.bytes_taken} bytes taken of stream {message.call_id}", now)
         return None
@@ -300,7 +301,6 @@ class ZmqEndpoint:
         if self._draining:
             self._refuse(client.routing_id, "stopping", "this node is being stopped", batch)
             return
-        client.has_sent_request = True
         now_ms = self._loop.now_ms()
         submit = self._loop.submit
         calls = client.calls
@@ -328,7 +328,6 @@ class ZmqEndpoint:
         elif message.call_id in client.calls:
             self._clients.queue_frame(client, ended(message.call_id, ErrorCode.TOO_MANY_REQUESTS))
         else:
-            client.has_sent_request = True
             return client.streams.start(message, CALLS_OPEN_MAX - len(client.calls), client.credentials)
         return None
 

@@ -20,6 +20,7 @@ from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
 from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection
 from actors.gateway.http1.http1_messages import encode_failure
 from actors.gateway.http1.http1_server import HttpStack
+from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
 from testing.fuzz.target_interface import FuzzTarget, expect
@@ -93,8 +94,9 @@ class _Port:
         """Send the pieces on a new connection; return its output."""
         gateway, raw = self._gateway, _Socket()
         gateway.core.reset_store()
-        connection = Http1Connection(gateway.gateway, raw, 0, 1000, self._stack, lambda _connection: None)
-        self._stack.serve_connection(cast("asyncio.Transport", connection), "")
+        holder = Holder()
+        connection = Http1Connection(gateway.gateway, raw, holder, 0, 1000, self._stack, lambda _connection: None)
+        self._stack.serve_connection(cast("asyncio.Transport", connection), holder)
         try:
             quiet_turns = 0
             while quiet_turns < QUIET_TURNS and not raw.is_closing():
@@ -112,7 +114,7 @@ class _Port:
         for error in errors:
             raise error
         gateway.check()
-        expect(not self._stack.connections and not self._shared.partial_bytes, "a closed connection has left state")
+        expect(not self._stack.connections and not holder.kept_bytes, "a closed connection has left state")
         return raw.output
 
 

@@ -18,6 +18,7 @@ from actors.gateway.http2.hpack import encode_fields
 from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
+from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.lone_gateway import LoneGateway
@@ -84,7 +85,7 @@ def run(data: bytes) -> None:
     lone_gateway.core.reset_store()
     limits = LIMITS[choice & 1]
     pages = _Pages()
-    grpc = GrpcConnection(shared, pages, lambda: None)
+    grpc = GrpcConnection(shared, pages, lambda: None, Holder())
     connection = Http2Connection(grpc, 1000, limits)
     grpc.responses = pages.connection = connection
     stream = (wire.PREFACE + wire.settings(()) if choice & 2 else b"") + fuzzed_data.rest()
@@ -101,7 +102,7 @@ def run(data: bytes) -> None:
     connection.lost()
     lone_gateway.check()
     expect(not connection.streams, "a closed connection has streams")
-    expect(shared.partial_bytes == 0, f"{shared.partial_bytes} bytes of incomplete messages are left")
+    expect(not grpc.buffered_bytes and not grpc.holder.kept_bytes, "a closed connection has left memory")
 
 
 def _output(connection: Http2Connection) -> bytes:

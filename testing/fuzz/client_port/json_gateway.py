@@ -17,6 +17,7 @@ from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_code
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import json_routes
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
+from actors.gateway.sharing.holder import NODE
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.cpu_and_memory_limits import INPUT_BYTES_MAX
@@ -93,7 +94,7 @@ def _request(fuzzed_data: FuzzedData) -> None:
     expect(len(starts) <= 1, "two responses to one request")
     expect(not starts or 200 <= starts[0]["status"] < 600, "invalid HTTP status")
     lone_gateway.check()
-    expect(gateway.shared.partial_bytes == 0, f"{gateway.shared.partial_bytes} bytes are buffered without a client")
+    expect(NODE.kept_bytes == 0, f"{NODE.kept_bytes} bytes are buffered without a client")
 
 
 KINDS: Final = (_body, _values, _request)

@@ -21,6 +21,7 @@ from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
 from actors.gateway.http.v2.v2_member_pages import serve_members
 from actors.gateway.http.v2.v2_page_helpers import V2Page
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
+from actors.gateway.sharing.holder import NODE
 from config.cluster_settings import LimitsConfig
 from protocol.types import MemberId
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
@@ -83,7 +84,7 @@ def run(data: bytes) -> None:
     listed_recursively = _names(api.send("GET", V2_KEYS.encode(), b"recursive=true", b""))
     expect(listed == listed_recursively, f"the directory has {listed}, recursively {listed_recursively}")
     api.gateway.check()
-    expect(api.shared.partial_bytes == 0, f"{api.shared.partial_bytes} bytes are buffered without a client")
+    expect(NODE.kept_bytes == 0, f"{NODE.kept_bytes} bytes are buffered without a client")
 
 
 def _names(answer: Any) -> list[str]:

@@ -91,6 +91,7 @@ class EchoCore:
         credentials: Credentials = NO_CREDENTIALS,
     ) -> None:
         """Answer in this turn, or hold the call."""
+        credentials.holder.identify("")
         if method.name == "Put":
             request = rpc.PutRequest.FromString(body)
             if request.key == HOLD:
@@ -211,6 +212,10 @@ class EchoGateway:
         self.asyncio_loop.call_soon_threadsafe(run)
         assert done.wait(60), "the loop does not run"
         return result[0]
+
+    def kept_bytes(self) -> int:
+        """Return the memory that is counted for the open connections, besides their buffers."""
+        return sum(holder.kept_bytes for holder in self.call(self.client_port.buffering_connections))
 
     def answer_held(self) -> None:
         """Answer every held call with an empty body. Call this on the loop's thread."""

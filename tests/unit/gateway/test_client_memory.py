@@ -15,6 +15,7 @@ from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES, WRITE_HIG
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
+from actors.gateway.sharing.holder import Holder
 from actors.runtime.actor_metrics import ActorMetrics
 from protocol.messages.v2_waits import V2WaitAnswered
 from storage.v2.v2_dispatch import V2Response
@@ -39,7 +40,7 @@ def test_connections_with_largest_buffers_are_closed_over_the_limit() -> None:
     http = [BufferingConnection(size) for size in (10, 400, 5)]
     zmq = [BufferingConnection(300), BufferingConnection(350)]
     memory = ClientMemory(1000, ActorMetrics(), resident=lambda: 2000)
-    memory.sources += [lambda: http, lambda: zmq]
+    memory.sources += [lambda: {Holder(): each for each in http}, lambda: {Holder(): each for each in zmq}]
 
     memory.close_largest_buffers()
 
@@ -51,7 +52,7 @@ def test_no_connection_is_closed_below_the_limit(buffered_bytes: int, resident: 
     """Neither if the buffers are within the limit, nor if the whole process is."""
     connection = BufferingConnection(buffered_bytes)
     memory = ClientMemory(1000, ActorMetrics(), resident=lambda: resident)
-    memory.sources.append(lambda: [connection])
+    memory.sources.append(lambda: {Holder(): connection})
 
     memory.close_largest_buffers()
 
@@ -72,7 +73,7 @@ def test_buffered_bytes_include_incomplete_requests() -> None:
         expected = heads * OPEN_REQUEST_BYTES + begun // 2 + 8000
 
         def buffered_bytes() -> int:
-            return sum(each.buffered_bytes for each in gateway.client_port.buffering_connections())
+            return sum(each.buffered_bytes for each in gateway.client_port.buffering_connections().values())
 
         wait_until(lambda: gateway.call(buffered_bytes) >= expected, TIMEOUT_S, "everything is counted")
         assert gateway.call(buffered_bytes) < 1.2 * expected
@@ -89,7 +90,7 @@ def test_event_for_waiting_clients_needs_little_memory_until_they_read() -> None
         gateway.loop.mark_dirty(gateway)
 
     def unsent_bytes(gateway: EchoGateway) -> list[int]:
-        return [each.buffered_bytes for each in gateway.client_port.buffering_connections()]
+        return [each.buffered_bytes for each in gateway.client_port.buffering_connections().values()]
 
     with echo_gateway() as gateway, ExitStack() as sockets:
         gateway.call(gateway.core.streams.serve, V2_WAIT, service.open)
@@ -194,7 +195,9 @@ class Stack:
 def http1_connection() -> tuple[Http1Connection, Socket, NextProtocol, Loop]:
     """Return a connection with its socket, protocol and loop."""
     loop, raw, protocol = Loop(), Socket(), NextProtocol()
-    connection = Http1Connection(loop, cast("asyncio.Transport", raw), 0, 1000, Stack(), lambda _connection: None)
+    connection = Http1Connection(
+        loop, cast("asyncio.Transport", raw), Holder(), 0, 1000, Stack(), lambda _connection: None
+    )
     connection.set_protocol(protocol)
     return connection, raw, protocol, loop
 

@@ -13,7 +13,6 @@ from http2_peer import Frame, Peer, read_frames
 
 from actors.gateway.grpc.grpc_headers_and_framing import frame_message
 from actors.gateway.http2 import frames as wire
-from actors.gateway.listener import connection_limits
 from actors.gateway.listener.zmq_descriptor_limit import HELLO_BYTES_MAX, ZmqConnectionLimiter
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
@@ -101,19 +100,6 @@ def test_connection_with_incomplete_request_is_idle(gateway: EchoGateway, connec
     """A connection with an incomplete HTTP/1.1 request, or with no data at all, is closed for a new one."""
     for _ in range(2 * CONNECTIONS_MAX):
         connect(gateway, data)
-
-    assert put_succeeds(connect(gateway))
-
-
-def test_places_are_reserved_for_local_clients(
-    gateway: EchoGateway, connect: Connect, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Remote clients cannot use them, so an operator can always connect."""
-    monkeypatch.setattr(connection_limits, "_is_local", lambda _transport: False)
-    assert all(put_succeeds(connect(gateway)) for _ in range(CONNECTIONS_MAX - 1))
-    assert not put_succeeds(connect(gateway))
-
-    monkeypatch.undo()
 
     assert put_succeeds(connect(gateway))
 

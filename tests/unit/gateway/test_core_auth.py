@@ -137,11 +137,11 @@ def test_credentials_are_read_from_metadata() -> None:
         metadata = {name.replace("_", "-").encode(): value.encode() for name, value in fields.items()}
         return read_credentials(metadata.get, common_name)
 
-    assert read() is NO_CREDENTIALS
+    assert read() == NO_CREDENTIALS
     assert read(token="a", authorization="b") == Credentials("a")
     assert read(authorization="Bearer b") == Credentials("b")
     assert read("cn") == Credentials(common_name="cn")
-    assert read("cn", grpcgateway_accept="x") is NO_CREDENTIALS
+    assert read("cn", grpcgateway_accept="x") == NO_CREDENTIALS
 
 
 def test_member_list_needs_a_user_and_member_changes_need_root(core: GatewayCore) -> None:

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from actors.gateway.open_calls import BUCKET_MS, OpenCalls
 from actors.gateway.request_batcher import BATCH_STALL_MS, RETRY_MS, Batch, RequestBatcher
+from actors.gateway.sharing.holder import NODE
 from protocol.errors import ErrorCode
 from protocol.types import Index, Millis
 
@@ -26,7 +27,7 @@ steps = st.lists(
 @settings(max_examples=300)
 def test_open_calls_match_a_model(script: list[tuple[str, int, Any]]) -> None:
     """Each call is open until it is closed, or expires less than `BUCKET_MS` after its deadline."""
-    calls = OpenCalls(calls_max=20, bytes_max=2000)
+    calls = OpenCalls(calls_max=20, bytes_max=2000, evicted_code=lambda _call_id: ErrorCode.TIMEOUT)
     model: dict[int, tuple[int, int, ErrorCode]] = {}
     now = next_id = 0
     for what, number, deadline in script:
@@ -34,8 +35,8 @@ def test_open_calls_match_a_model(script: list[tuple[str, int, Any]]) -> None:
             until = now + TIMEOUT_MS if deadline is None else min(now + TIMEOUT_MS, max(now, now + deadline))
             own = deadline is not None and now + deadline < now + TIMEOUT_MS
             asked = None if deadline is None else Millis(now + deadline)
-            room = len(model) < 20 and sum(size for size, _, _ in model.values()) + number <= 2000
-            assert calls.open(next_id, number, Millis(now), asked, TIMEOUT_MS) is room
+            room = sum(max(size, 100) for size, _, _ in model.values()) + max(number, 100) <= 2000
+            assert calls.open(next_id, NODE, number, Millis(now), asked, TIMEOUT_MS) is room
             if room:
                 model[next_id] = (number, until, ErrorCode.DEADLINE_EXCEEDED if own else ErrorCode.TIMEOUT)
             next_id += 1
@@ -55,10 +56,10 @@ def test_open_calls_match_a_model(script: list[tuple[str, int, Any]]) -> None:
 
 def test_deadline_is_that_of_the_first_call() -> None:
     """Without open calls there is none."""
-    calls = OpenCalls(10, 1000)
+    calls = OpenCalls(10, 1000, lambda _call_id: ErrorCode.TIMEOUT)
     assert calls.deadline is None
-    calls.open(1, 1, Millis(0), None, TIMEOUT_MS)
-    calls.open(2, 1, Millis(0), Millis(250), TIMEOUT_MS)
+    calls.open(1, NODE, 1, Millis(0), None, TIMEOUT_MS)
+    calls.open(2, NODE, 1, Millis(0), Millis(250), TIMEOUT_MS)
     assert calls.deadline == 300
     assert calls.expire(Millis(300)) == [(2, ErrorCode.DEADLINE_EXCEEDED)]
     assert calls.deadline == TIMEOUT_MS

@@ -355,24 +355,6 @@ def test_malformed_message_is_refused(gateway: EchoGateway, body: bytes, text: b
     assert text in answer[b"grpc-message"]
 
 
-def test_incomplete_messages_share_a_limit() -> None:
-    """The message that exceeds `max_pending_bytes` is refused, and its bytes are subtracted again."""
-    with echo_gateway(LimitsConfig(max_pending_bytes=1 << 20)) as gateway:
-        peer = Peer(send_preface=False)
-        prefix = b"\0" + (900_000).to_bytes(4, "big")
-        data = b"".join(
-            peer.headers(stream_id)
-            + frame(wire.DATA, 0, stream_id, prefix)
-            + frame(wire.DATA, 0, stream_id, bytes(16_000)) * 40
-            for stream_id in (1, 3)
-        )
-
-        answer = exchange_frames(gateway, data, stream_id=3)
-
-        assert answer[b"grpc-status"] == b"8"
-        wait_for(lambda: gateway.shared.partial_bytes == 0)
-
-
 def test_invalid_bytes_close_only_their_own_connection(gateway: EchoGateway, channel: grpc.Channel) -> None:
     """Other connections are served afterwards."""
     for data in (

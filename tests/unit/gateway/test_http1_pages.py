@@ -256,7 +256,7 @@ def test_large_body_over_http2_is_refused(gateway: EchoGateway) -> None:
 
 
 def test_concurrent_page_requests_over_http2_all_get_responses(gateway: EchoGateway) -> None:
-    """Of 3,000 requests at least 1,000 get the page and the others status 503."""
+    """3,000 requests wait for their turn."""
     count = 3000
     peer = Peer(send_preface=False)
     request = b"".join(peer.headers(2 * number + 1, plain(b"/livez"), end_stream=True) for number in range(count))
@@ -276,16 +276,15 @@ def test_concurrent_page_requests_over_http2_all_get_responses(gateway: EchoGate
                 if sent.kind == wire.HEADERS:
                     statuses.append(int(dict(peer.fields(sent.payload))[b":status"]))
 
-    assert {200, 503} == set(statuses)
-    assert statuses.count(200) >= 1000
+    assert set(statuses) == {200}
 
 
 def test_connection_over_the_limit_is_closed() -> None:
     """The existing connection is still served."""
     with echo_gateway(LimitsConfig(max_connections=1)) as gateway:
         first = http.client.HTTPConnection("127.0.0.1", gateway.client_port.port, timeout=20)
-        first.request("GET", "/version")
-        assert json.loads(first.getresponse().read()) == VERSION
+        first.request("POST", "/v3/kv/range", b"{}")
+        assert first.getresponse().read()
         second = socket.create_connection(("127.0.0.1", gateway.client_port.port), timeout=20)
         with second, contextlib.suppress(ConnectionResetError):  # also closed
             assert second.recv(1) == b""

@@ -24,6 +24,7 @@ from actors.gateway.http1.http1_parser_and_keep_alive import (
     Http1Server,
     Respond,
 )
+from actors.gateway.sharing.holder import Holder
 
 HOST = b" HTTP/1.1\r\nhost: a\r\n"
 CHUNKED = b"transfer-encoding: chunked\r\n\r\n"
@@ -53,7 +54,7 @@ class Connection(asyncio.Transport):
         self.fields: list[tuple[bytes, bytes]] = []
         self.websockets: list[bytes] = []
         self.server = Http1Server(loop, self)
-        self.protocol = Http1Protocol(self.server, self, self._app, "", self.websockets.append)
+        self.protocol = Http1Protocol(self.server, self, self._app, Holder(), self.websockets.append)
 
     async def _app(self, scope: Any, receive: Receive, send: Send) -> None:
         """Return the body; `/early` does not read it, `/never` does not respond, and `/fail` raises an error."""
@@ -92,7 +93,7 @@ class Connection(asyncio.Transport):
         """Take the requests for `/direct`."""
         return request.target == b"/direct"
 
-    def begin(self, request: Http1Request, secure: bool, common_name: str, respond: Respond) -> int:
+    def begin(self, request: Http1Request, secure: bool, holder: Holder, respond: Respond) -> int:
         """Record the call."""
         self.calls.append(respond)
         self.received.append(request.received)

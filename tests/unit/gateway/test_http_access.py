@@ -5,9 +5,10 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.http.asgi_over_http2 import with_common_name
+from actors.gateway.http.asgi_over_http2 import with_holder
 from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
 from actors.gateway.http.pages_of_each_port import METRICS_PAGES, with_only_pages, without_common_names
+from actors.gateway.sharing.holder import Holder
 
 
 async def page(_scope: Any, _receive: Any, send: Any) -> None:
@@ -75,7 +76,7 @@ def test_json_request_with_common_name_is_refused_while_auth_is_enabled() -> Non
     """The error text is etcd's. Other pages, and clients without a common name, are served."""
     auth_enabled = [True]
     app = without_common_names(page, lambda: auth_enabled[0])
-    named = with_common_name(app, "alice")
+    named = with_holder(app, Holder(common_name="alice"))
     for path in ("/v3/kv/range", "/v3beta/auth/authenticate"):
         status, _, body = request(named, path, "POST", "https")
         assert (status, body[:10]) == (400, b"CommonName")

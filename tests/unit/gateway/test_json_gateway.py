@@ -10,7 +10,7 @@ import threading
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from echo_gateway import HOLD, EchoGateway, echo_gateway
@@ -19,7 +19,6 @@ from stream_services import Echo
 
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.method_metrics import all_methods
-from actors.gateway.http import asgi_over_http2
 from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import PATHS
@@ -158,7 +157,7 @@ def test_large_message_is_transferred_both_ways(gateway: EchoGateway) -> None:
         status, answer = post(small, PUT, {"key": "YQ==", "value": value})
         assert (status, answer["code"]) == (429, 8)
         assert answer["message"].startswith("grpc: received message larger than max")
-        assert small.shared.partial_bytes == 0
+        assert small.kept_bytes() == 0
 
 
 def test_call_of_disconnected_client_is_cancelled(gateway: EchoGateway) -> None:
@@ -285,7 +284,7 @@ def test_stream_error_is_status_before_first_result_and_line_after_it(gateway: E
     with posted(gateway, STREAM, '{"ID":"no"}') as response:
         assert response.status == 400
         assert lines(response)[0]["error"]["code"] == 3
-    assert gateway.shared.partial_bytes == 0
+    assert gateway.kept_bytes() == 0
 
 
 def test_call_that_requires_leader_fails_without_leader(gateway: EchoGateway) -> None:
@@ -369,9 +368,11 @@ def test_waiting_calls_do_not_block_pages_over_http2(gateway: EchoGateway) -> No
     wait_for(lambda: gateway.call(lambda: len(gateway.core.held)) == 0)
 
 
-def test_number_of_waiting_calls_over_http2_is_limited(gateway: EchoGateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A few connections could otherwise fill the memory. When they are closed, pages are served again."""
-    monkeypatch.setattr(asgi_over_http2, "OPEN_PAGES_MAX", 3)
+def test_waiting_call_over_http2_makes_room_for_another_client(
+    gateway: EchoGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their number is limited, because a few connections could otherwise fill the memory."""
+    monkeypatch.setattr(cast("Any", gateway.client_port.http1)._pages._limit, "limit", 100)
     body = json.dumps({"key": b64encode(HOLD).decode()}).encode()
 
     def page() -> int:
@@ -381,12 +382,12 @@ def test_number_of_waiting_calls_over_http2_is_limited(gateway: EchoGateway, mon
     with socket.create_connection(("127.0.0.1", gateway.client_port.port), timeout=20) as raw:
         peer = Peer(send_preface=False)
         raw.sendall(wire.PREFACE + wire.settings(()))
-        for stream_id in (1, 3, 5):
+        for stream_id in range(1, 201, 2):
             raw.sendall(peer.headers(stream_id, plain(b"/v3/kv/put", b"POST")))
             raw.sendall(frame(wire.DATA, wire.END_STREAM, stream_id, body))
-        wait_for(lambda: gateway.call(lambda: len(gateway.core.held)) == 3)
-        assert page() == 503
-    wait_for(lambda: page() == 200)
+        wait_for(lambda: gateway.call(lambda: len(gateway.core.held)) == 100)
+        assert page() == 200
+        assert gateway.call(lambda: len(gateway.core.held)) == 99
 
 
 def test_http2_client_that_does_not_read_pauses_service(gateway: EchoGateway) -> None:

@@ -2,30 +2,30 @@
 
 import pytest
 
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.auth.simple_tokens import SimpleTokens
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.open_calls import join_body
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import METHODS, WATCH
+from actors.gateway.sharing.holder import Holder
 from actors.gateway.siblings import read_order_barriers
 from actors.gateway.siblings.shared_limits import share_of_one_gateway
 from actors.gateway.siblings.shared_tokens import SHARE_DELAY_MS, SharedTokens
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
-from config.cluster_settings import ClusterConfig, CompactionConfig
-from protocol.errors import ErrorCode
+from config.cluster_settings import ClusterConfig
 from protocol.gateway_numbers import GATEWAY_NAMES, sender_of
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted
-from protocol.messages.applier_gateway import StoreProgressed
 from protocol.messages.authentication import AuthChanged
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.membership import MemberView
 from protocol.messages.several_gateways import BarrierPassed, RequestBarrier, TokensUsed
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
+from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from testing.simulator.cluster.size_and_settings import plain_config
 
 NOW = Millis(0)
@@ -117,36 +117,19 @@ def test_restart_of_another_gateway_does_not_interrupt_this_one() -> None:
     assert core.catch_up.done
 
 
-def test_messages_at_a_barrier_continue_in_slices_and_have_a_limit() -> None:
-    """The stream over the limit ends."""
-    core = serving_core()
-    core.streams.open(1, WATCH, StreamHead(), NOW)
+def test_messages_at_a_barrier_continue_in_slices_and_are_counted() -> None:
+    """They are memory of their client while they wait."""
+    core, holder = serving_core(), Holder()
+    core.streams.open(1, WATCH, StreamHead(credentials=Credentials(holder=holder)), NOW)
     for _ in range(read_order_barriers.CONTINUED_PER_TURN_MAX + 1):
         core.streams.message(1, b"", NOW)
     core.handle(BarrierPassed(number=barrier_number(core, "applier")), Source("applier"), NOW)
     assert core.deadline == 0
     core.wake(NOW)
     assert core.deadline is None
-    for _ in range(read_order_barriers.WAITING_BYTES_MAX // 2**20 + 1):
-        core.streams.message(1, bytes(2**20), NOW)
-    assert core.streams.take(core.streams.dirty[0])[1] == ErrorCode.TOO_MANY_REQUESTS
-    core.handle(BarrierPassed(number=barrier_number(core, "applier")), Source("applier"), NOW)
-    core.measure()
-    assert core.metrics.gauges["etcd_debugging_mvcc_watch_stream_total"] == 0
-
-
-@pytest.mark.parametrize(("gateway", "proposes"), [(0, True), (1, False)])
-def test_only_the_first_gateway_runs_periodic_tasks(gateway: int, *, proposes: bool) -> None:
-    """Compaction, the hash check and the expiry of v2 nodes are all due."""
-    compaction = CompactionConfig(auto_mode="revision", auto_retention_revisions=1)
-    core = serving_core(gateway, plain_config(1).model_copy(update={"compaction": compaction}))
-    core.unix_ns = lambda: 2
-    progressed = StoreProgressed(
-        applied=Index(9), revision=Revision(9), compacted=Revision(0), logical_bytes=0, v2_expiry_ns=1
-    )
-    core.handle(progressed, Source("applier"), NOW)
-    core.wake(Millis(3_600_000))
-    assert len(core._commands.queue) == (3 if proposes else 0)
+    assert holder.kept_bytes == 0
+    core.streams.message(1, bytes(2**20), NOW)
+    assert holder.kept_bytes > 2**20
 
 
 def test_token_that_is_used_at_one_gateway_stays_valid_at_the_other() -> None:

@@ -126,7 +126,7 @@ def test_common_name_is_set_only_with_client_cert_auth(files: CertificateFiles, 
     config = files.config(trusted_ca_file=str(files.ca_file), client_cert_auth=auth)
     with echo_gateway(tls=config) as gateway, files.channel(gateway.address, "alice") as channel:
         assert put(channel) == b"v"
-        names = [one.grpc.common_name for one in gateway.client_port.connections if isinstance(one, Http2Protocol)]
+        names = [one.holder.common_name for one in gateway.client_port.connections if isinstance(one, Http2Protocol)]
         assert names == [name]
 
 

@@ -13,6 +13,7 @@ from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
 from actors.gateway.http.v2.v2_get_cache import CACHE_BYTES_MAX, V2GetCache
 from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
 from actors.gateway.http1.http1_messages import Http1Request
+from actors.gateway.sharing.holder import Holder
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Send
 from config.cluster_settings import LimitsConfig
@@ -86,7 +87,9 @@ def test_only_responses_for_all_clients_are_cached(change: dict[str, Any], is_ca
     def send(method: bytes, target: bytes, received: bytes) -> None:
         request = Http1Request(method, target, "1.1", [(b"host", case["host"])], case["keep_alive"])
         request.received = received
-        assert api.begin(request, True, "alice", lambda status, _fields, _body: statuses.append(status))
+        assert api.begin(
+            request, True, Holder(common_name="alice"), lambda status, _fields, _body: statuses.append(status)
+        )
         lone.turn()
 
     with closing(lone.loop):

@@ -84,7 +84,7 @@ def test_message_over_the_limit_closes_the_websocket(gateway: EchoGateway, conne
     websocket.send("x" * (BODY_FACTOR * gateway.shared.message_bytes_max + 1))
     answer = websocket.receive()
     assert answer is None or answer["code"] == 8
-    wait_until(lambda: gateway.shared.partial_bytes == 0, TIMEOUT_S, "the buffer is empty")
+    wait_until(lambda: gateway.kept_bytes() == 0, TIMEOUT_S, "the buffer is empty")
 
 
 class KeepAlives(Echo):
@@ -163,7 +163,7 @@ def test_common_name_is_in_scope_of_websocket_request(gateway: EchoGateway) -> N
     serve = HttpStack._serve
 
     def serve_with_name(stack: HttpStack, pending: Any, *parts: Any) -> None:
-        pending.common_name = "alice"
+        pending.holder.common_name = "alice"
         parts[0].loaded_app = recording(parts[0].loaded_app)
         serve(stack, pending, *parts)
 

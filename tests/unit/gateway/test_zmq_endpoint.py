@@ -9,6 +9,7 @@ import zmq
 from clusters import wait_until
 from zmq_node import CLUSTER, TIMEOUT_S, RawZmqClient, SingleNode
 
+from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.zmq import zmq_clients, zmq_endpoint
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode
@@ -161,7 +162,7 @@ def test_client_over_the_limit_is_refused(
     node: SingleNode, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All existing clients have made calls; they can repeat their hello."""
-    monkeypatch.setattr(zmq_clients, "CLIENTS_MAX", 1)
+    monkeypatch.setattr(node.client_port._clients._limit, "limit", 1)
     existing = make_peer()
     existing.greet()
     existing.send(batch((1, RANGE, get(b"a"))))
@@ -177,7 +178,7 @@ def test_client_without_calls_is_removed_for_a_new_one(
     node: SingleNode, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its next call is refused with `hello_first`."""
-    monkeypatch.setattr(zmq_clients, "CLIENTS_MAX", 2)
+    monkeypatch.setattr(node.client_port._clients._limit, "limit", 2)
     idle = make_peer()
     idle.greet()
     others = [make_peer(), make_peer()]
@@ -378,7 +379,7 @@ def test_large_reply_is_sent_in_pieces_as_client_acknowledges(node: SingleNode, 
     values = [rpc.RangeResponse.FromString(client.answers[call_id][1]).kvs[0].value for call_id in (4, 5, 6)]
     assert values == [b"x" * 50_000, b"y" * 2_000, b"v"]
     assert node.on_loop(lambda: node.client_port.idle)
-    assert node.on_loop(lambda: node.client_port._clients.buffered_bytes) == 0
+    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port._clients)) == 0
 
 
 @pytest.mark.usefixtures("small_limits")
@@ -393,7 +394,7 @@ def test_waiting_pieces_are_limited_per_client(node: SingleNode, peer: RawZmqCli
         client.acknowledge()
     codes = [client.answers[call_id][0] for call_id in (2, 3, 4)]
     assert codes == [0, ErrorCode.RESPONSE_TOO_LARGE, ErrorCode.RESPONSE_TOO_LARGE] or codes[:2] == [0, 0]
-    assert node.on_loop(lambda: node.client_port._clients.buffered_bytes) == 0
+    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port._clients)) == 0
 
 
 @pytest.mark.usefixtures("small_limits")
@@ -411,7 +412,7 @@ def test_client_that_acknowledges_no_pieces_is_removed(
     node.on_loop(node.client_port._forget_idle)
     assert node.client_port.clients == 0
     assert node.core.metrics.counters["actd_slow_clients_disconnected_total"] == 1
-    assert node.on_loop(lambda: node.client_port._clients.buffered_bytes) == 0
+    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port._clients)) == 0
 
 
 def test_client_that_acknowledges_no_replies_is_removed(
@@ -459,7 +460,9 @@ def test_unread_replies_are_limited_over_all_clients(monkeypatch: pytest.MonkeyP
         for call_id in (2, 3):
             slow.send(batch((call_id, RANGE, get(b"a"))))
             replies(slow, 1)
-        slow.send(batch((4, RANGE, get(b"a"))))
+        memory = ClientMemory(1 << 20, node.core.metrics)
+        memory.sources.append(node.client_port.buffering_connections)
+        node.asyncio_loop.call_soon_threadsafe(memory.start, node.asyncio_loop)
         wait_until(lambda: node.client_port.clients == 1, TIMEOUT_S, "the slow client is removed")
         other.send(batch((1, RANGE, get(b"none"))))
         assert replies(other, 1)[0][1] == 0

@@ -23,7 +23,7 @@ from actors.gateway.http.asgi_bodies_and_calls import (
     send_head,
     wait_for_disconnect,
 )
-from actors.gateway.http.asgi_over_http2 import Receive, Send
+from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
 from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls, v2_method
 from actors.gateway.http.v2.v2_keys_calls_and_responses import (
     error_response,
@@ -93,7 +93,7 @@ class V2KeysApi:
         method: str = scope["method"]
         headers = dict(scope["headers"])
         try:
-            async with read_body(self._calls.shared, receive, self._calls.shared.message_bytes_max) as body:
+            async with read_body(receive, self._calls.shared.message_bytes_max) as body:
                 form = form_of(headers.get(b"content-type", b""), body)
                 request = parse_v2_request(
                     method, path, scope["query_string"], form, self._unix_ns(), self._calls.key_space
@@ -130,7 +130,8 @@ class _WaitExchange:
 
     async def serve(self, receive: Receive, send: Send, fields: Callable[[V2Response], Fields]) -> None:
         """Send the header fields immediately, and each event when it happens."""
-        call_id = self._calls.open_stream(V2_WAIT, StreamHead(), self._on_stream)
+        head = StreamHead(credentials=Credentials(holder=HOLDER.get()))
+        call_id = self._calls.open_stream(V2_WAIT, head, self._on_stream)
         sending = asyncio.ensure_future(self._send_events(call_id, send, fields))
         disconnected = asyncio.ensure_future(wait_for_disconnect(receive))
         try:

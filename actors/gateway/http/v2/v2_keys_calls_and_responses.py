@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, v2_method
 from actors.gateway.http.v2.v2_keys_parameters import V2Request, V2Wait
 from actors.gateway.http1.http1_messages import Fields
@@ -34,7 +34,7 @@ def is_write_of_guest(request: V2Request, credentials: Credentials) -> bool:
 
     The store would refuse the command as well, but anybody could fill the log of every node.
     """
-    return credentials is NO_CREDENTIALS and isinstance(request.content, V2Command)
+    return not credentials.common_name and isinstance(request.content, V2Command)
 
 
 def store_response(data: bytes, omit_nodes: bool) -> V2Response:

@@ -9,9 +9,10 @@ from collections.abc import Callable
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.http.asgi_bodies_and_calls import BODY_PIECE_BYTES
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules
-from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls, certificate_credentials
+from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls
 from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.http.v2.v2_keys_calls_and_responses import (
     is_write_of_guest,
@@ -24,6 +25,7 @@ from actors.gateway.http.v2.v2_keys_parameters import METHODS, V2_KEYS, V2Wait, 
 from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_response
 from actors.gateway.http1.http1_parser_and_keep_alive import Respond
 from actors.gateway.open_calls import Body, join_body
+from actors.gateway.sharing.holder import Holder
 from protocol.types import ClusterId
 from protocol.v2.v2_command import V2Read
 from protocol.v2.v2_errors import V2Error
@@ -67,7 +69,7 @@ class V2DirectApi:
             and b"expect" not in named
         )
 
-    def begin(self, request: Http1Request, secure: bool, common_name: str, respond: Respond) -> int:
+    def begin(self, request: Http1Request, secure: bool, holder: Holder, respond: Respond) -> int:
         """Submit the call of a request and return its id, or 0 if the application must serve it."""
         named = request.named
         path, _, query = request.target.partition(b"?")
@@ -81,7 +83,7 @@ class V2DirectApi:
             parsed = parse_v2_request(method, path[len(V2_KEYS) :], query, form, self._unix_ns(), calls.key_space)
         except V2Error:
             return 0
-        credentials = certificate_credentials(common_name)
+        credentials = Credentials("", holder.common_name, False, False, holder)
         if isinstance(parsed.content, V2Wait) or (is_write_of_guest(parsed, credentials) and calls.must_authorize()):
             return 0
         call = _Call(respond, self._cluster_id, self._rules.cors_fields(named.get(b"origin", b"")), parsed.omit_nodes)

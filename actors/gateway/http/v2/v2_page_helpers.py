@@ -172,7 +172,7 @@ class V2Page:
         """Serve one request."""
         shared = self._calls.shared
         try:
-            async with read_body(shared, receive, shared.message_bytes_max) as body:
+            async with read_body(receive, shared.message_bytes_max) as body:
                 request = PageRequest(self._calls, scope, receive, body)
                 response = await _respond(request, self._serve)
         except GrpcError as fault:
