@@ -1,4 +1,4 @@
-"""An index of keys and key ranges that finds all those containing a key; fast with tens of thousands of ranges.
+"""An index of keys and key ranges that finds all those containing some keys; fast with tens of thousands of ranges.
 
 Single keys are in a dict, bounded ranges in interval trees, and ranges without upper bound in a sorted list. `end` is
 b"" for a single key and None for everything from `key` on.
@@ -9,7 +9,7 @@ additions cost n log² n in total. A lookup searches each array. Removed ranges 
 Invariants: at most one value per (key, end); a lookup never returns a removed value.
 """
 
-from bisect import bisect_right, insort
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final, Generic, TypeVar
@@ -71,20 +71,23 @@ class _Tree(Generic[Value]):
         self.reach[middle] = reach
         return reach
 
-    def match(self, key: bytes, found: list[Value]) -> None:
-        """Add the values of all ranges that contain `key`."""
+    def match(self, keys: list[bytes]) -> Iterator[tuple[Value, int, int]]:
+        """See `KeyRanges.match`."""
         pending = [(0, len(self.ranges))]
         while pending:
             low, high = pending.pop()
+            if low >= high:
+                continue
             middle = (low + high) // 2
-            if low >= high or self.reach[middle] <= key:
+            first = bisect_left(keys, self.ranges[low].start)
+            if first == len(keys) or self.reach[middle] <= keys[first]:
                 continue
             pending.append((low, middle))
+            pending.append((middle + 1, high))
             key_range = self.ranges[middle]
-            if key_range.start <= key:
-                if key < key_range.end and key_range.alive:
-                    found.append(key_range.value)
-                pending.append((middle + 1, high))
+            first = bisect_left(keys, key_range.start)
+            if first < len(keys) and keys[first] < key_range.end and key_range.alive:
+                yield key_range.value, first, bisect_left(keys, key_range.end)
 
 
 class KeyRanges(Generic[Value]):
@@ -151,18 +154,25 @@ class KeyRanges(Generic[Value]):
                 self._removed_count = 0
                 self._trees = [_Tree(list(self._bounded.values()))] if self._bounded else []
 
-    def match(self, key: bytes) -> list[Value]:
-        """Return the values of all keys and ranges that contain `key`, in an unspecified but deterministic order."""
-        found: list[Value] = []
-        value = self._keys.get(key)
-        if value is not None:
-            found.append(value)
-        for tree in self._trees:
-            tree.match(key, found)
-        if self._open_starts:
-            starts = self._open_starts[: bisect_right(self._open_starts, key)]
-            found += [self._open[start] for start in starts]
-        return found
+    def contains(self, key: bytes) -> bool:
+        """Return whether any key or range contains `key`."""
+        return key in self._keys or next(self.match([key]), None) is not None
+
+    def match(self, keys: list[bytes]) -> Iterator[tuple[Value, int, int]]:
+        """Yield `value, low, high` for each key or range that contains some of the sorted `keys`: `keys[low:high]`.
+
+        The order is deterministic. The index may change meanwhile; what is added may then be left out.
+        """
+        for position, key in enumerate(keys):
+            value = self._keys.get(key)
+            if value is not None:
+                yield value, position, position + 1
+        for tree in self._trees.copy():
+            yield from tree.match(keys)
+        for start in self._open_starts[: bisect_right(self._open_starts, keys[-1])] if keys else []:
+            value = self._open.get(start)
+            if value is not None:
+                yield value, bisect_left(keys, start), len(keys)
 
 
 def prefix_end(prefix: bytes) -> bytes:

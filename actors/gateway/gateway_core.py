@@ -57,7 +57,7 @@ from actors.gateway.siblings.read_order_barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
 from actors.gateway.validation.learner_restrictions import learner_refusal
-from actors.gateway.watch.delivery_and_catch_up import WatchHub
+from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from actors.gateway.watch.watch_service import FRAGMENT_OVERHEAD_BYTES, WatchService
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
@@ -390,7 +390,7 @@ class GatewayCore:
         due = _earlier(due, _earlier(self._watch_service.deadline, self._periodic_tasks.deadline))
         due = _earlier(due, _earlier(self._serving_clients.deadline, self._large_txns.deadline))
         due = _earlier(due, _earlier(self._barriers.deadline, self._shared_tokens.deadline))
-        due = _earlier(due, self._forget_closed_at)
+        due = _earlier(due, Millis(0) if self.watches.tasks else self._forget_closed_at)
         for batcher in self._batchers:
             due = _earlier(due, _earlier(batcher.paused_until, batcher.due))
         return due
@@ -425,6 +425,8 @@ class GatewayCore:
             for batcher in self._batchers:
                 batcher.forget_closed(self._calls.is_open)
         self.streams.wake(now)
+        if self.watches.tasks:
+            self._continue_watch_tasks()
         self._watch_service.wake(now)
         for batcher in self._batchers:
             batcher.wake(now)
@@ -580,9 +582,18 @@ class GatewayCore:
         try:
             step(message)
         except Exception as error:  # noqa: BLE001 - their clients continue after the last event that they have
-            self.errors.report(error, "watch")
-            for stream in self.watches.streams_of(reading):
-                self.streams.abort(stream, ErrorCode.INTERNAL)
+            self._abort_watches(error, reading)
+
+    def _continue_watch_tasks(self) -> None:
+        try:
+            self.watches.work()
+        except Exception as error:  # noqa: BLE001 - as in `_serve_watchers`
+            self._abort_watches(error, None)
+
+    def _abort_watches(self, error: Exception, watchers: list[Watcher] | None) -> None:
+        self.errors.report(error, "watch")
+        for stream in self.watches.streams_of(watchers):
+            self.streams.abort(stream, ErrorCode.INTERNAL)
 
     def _publish(self, applied: Index, revision: Revision) -> None:
         """Make this the state that clients see, unless they have seen a newer one; early replies build on it."""

@@ -41,13 +41,12 @@ def read_history(engine: Engine, ranges: KeyRanges[bool], main: int, sub: int, r
     """Return the records for `ranges` from (main, sub) up to `revision`, at most one slice."""
     records: list[bytes] = []
     size = last_main = 0
-    match = ranges.match
     for rows, (row_key, record) in enumerate(engine.scan(log_key(main, sub), log_key(revision + 1, 0))):
         row_main, row_sub = parse_log_key(row_key)
         if rows >= HISTORY_ROWS_MAX or size >= HISTORY_BYTES_MAX:
             return HistorySlice(records, row_main, row_sub if row_main == last_main else 0)
         last_main = row_main
-        if match(record_key(record)):
+        if ranges.contains(record_key(record)):
             records.append(record)
             size += len(record)
     return HistorySlice(records, max(revision + 1, main), 0)

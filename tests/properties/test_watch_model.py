@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 
 from actors.applier import event_publisher
 from actors.gateway import open_streams
-from actors.gateway.watch import delivery_and_catch_up, watch_responses
+from actors.gateway.watch import delivery, delivery_and_catch_up, watch_responses
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest
 from storage.mvcc import watch_event_history
 
@@ -32,6 +32,8 @@ TIGHT = (
     (event_publisher, "EVENT_CREDIT_BYTES", 400),
     (delivery_and_catch_up, "CONSUMED_STEP_BYTES", 100),
     (delivery_and_catch_up, "JOB_WATCHERS_MAX", 3),
+    (delivery_and_catch_up, "COST_PER_TURN", 7),
+    (delivery, "ENCODED_COST_MAX", 2),
     (open_streams, "HIGH_WATER_BYTES", 300),
     (watch_responses, "CHUNK_BYTES", 100),
 )

@@ -8,7 +8,7 @@ from plants import WATCHERS, planted
 from actors.applier import event_publisher
 from actors.applier.event_publisher import EventPublisher
 from actors.gateway import open_streams
-from actors.gateway.watch import delivery_and_catch_up, watch_responses
+from actors.gateway.watch import delivery, watch_responses
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from protocol.messages import event_subscription
 from storage.mvcc import watch_event_history
@@ -42,7 +42,7 @@ def loses_events(monkeypatch: pytest.MonkeyPatch) -> None:
 def hides_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The hub skips revisions that were not published (etcd#17529)."""
     tighten(monkeypatch)
-    monkeypatch.setattr(WatchHub, "_skip", lambda hub, revision: setattr(hub, "live", revision))
+    monkeypatch.setattr(WatchHub, "_skip", lambda hub, revision: setattr(hub, "live", max(hub.live, revision)) or ())
 
 
 @planted("an event sent twice after a pause", WATCHERS, {"watch unique", "watch ordered", "watch atomic"}, 4)
@@ -76,7 +76,7 @@ def splits_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
     def split_events(events: Any, variant: int, through: int) -> list[watch_responses.Chunk]:
         return [chunk for event in events for chunk in original([event], variant, through)]
 
-    monkeypatch.setattr(delivery_and_catch_up, "split_events", split_events)
+    monkeypatch.setattr(delivery, "split_events", split_events)
 
 
 @planted("progress reported before the events", WATCHERS, RELIABLE, 60)

@@ -50,7 +50,9 @@ COMPILED_MODULES: Final = {
     "actors/gateway/sharing": "holder limit long_reads queue",
     "actors/gateway/siblings": "read_order_barriers shared_tokens",
     "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
-    "actors/gateway/watch": "delivery_and_catch_up periodic_progress_notifications watch_responses watch_service",
+    "actors/gateway/watch": (
+        "delivery delivery_and_catch_up periodic_progress_notifications watch_responses watch_service"
+    ),
     "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
     "actors/links": (
         "local_links packets peer_links peer_listener pull_socket push_socket send_window socket_poller zmtp"

@@ -132,12 +132,14 @@ class ServiceSession:
         "_shared",
         "_watcher",
         "behind",
+        "lagging",
         "stream",
     )
 
     def __init__(self, shared: ServiceSessions, service: Service, stream: Stream, now: Millis) -> None:
         self.stream = stream
         self.behind: dict[Watcher, None] = {}
+        self.lagging: dict[Watcher, None] = {}
         self._shared = shared
         self._service = service
         self._flow: Flow | None = None
@@ -231,14 +233,15 @@ class ServiceSession:
         if step is None or not hub.ready(self, previous=False):
             return
         self._awaited = None
-        if hub.watchers >= hub.max_watchers:
+        watcher = Watcher(self, 0, step.key, step.range_end, step.filters)
+        if hub.admit(watcher):
+            self._watcher = watcher
+            hub.add(watcher, step.start)
+        else:
             self._run_next_step(Refused(ErrorCode.TOO_MANY_REQUESTS))
-            return
-        self._watcher = Watcher(self, 0, step.key, step.range_end, step.filters)
-        hub.add(self._watcher, step.start)
 
     def send_events(self, watcher: Watcher, chunk: Chunk) -> None:
-        """Keep events until `on_progress`: watchers cannot be added or removed while the hub sends events."""
+        """Keep events until `on_progress`, because more responses of the same delivery can follow."""
         if not self._events:
             self._shared.hub.subscribe_progress(self)
         self._events += rpc.WatchResponse.FromString(chunk.payload).events
@@ -255,10 +258,10 @@ class ServiceSession:
         self._stop_watching()
         self._run_next_step(Refused(ErrorCode.COMPACTED))
 
-    def cancel_failed(self, watcher: Watcher) -> None:
-        """Fail the wait with `INTERNAL`."""
+    def cancel(self, watcher: Watcher, code: ErrorCode) -> None:
+        """Fail the wait with `code`."""
         self._stop_watching()
-        self._run_next_step(Refused(ErrorCode.INTERNAL))
+        self._run_next_step(Refused(code))
 
     def _stop_watching(self) -> bool:
         """Stop a wait; return whether there was one."""

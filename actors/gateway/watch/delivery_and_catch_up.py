@@ -4,7 +4,10 @@ A watcher is a cursor: `next` is the first revision whose events it has not rece
 that the applier publishes; its `next` matters only for a start in the future. When its stream is not writable, the
 watcher is BEHIND. When the stream is writable again, or after unpublished events, it is QUEUED. Then a job reads the
 log in slices for up to `JOB_WATCHERS_MAX` watchers (READING) until they are synced. One job runs at a time. It starts
-at the cursor of the watcher that has waited longest, and takes others with the same or a later cursor.
+at the cursor of the watcher whose turn it is, and takes others with the same or a later cursor.
+
+All work that grows with the number of watchers is a *task*: a generator that yields the cost of its last step. Tasks
+run one after the other, `COST_PER_TURN` in each turn, so a message of the applier is handled as if it had come later.
 
 Invariants:
 * a watcher gets the events of each revision together, in order, once, without gaps, or is cancelled as compacted;
@@ -18,7 +21,12 @@ from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from actors.gateway.open_streams import Stream
-from actors.gateway.watch.watch_responses import VARIANT, WITH_PREVIOUS, Chunk, Event, split_events, watch_id_field
+from actors.gateway.sharing.holder import Path
+from actors.gateway.sharing.limit import SharedLimit
+from actors.gateway.sharing.queue import FairQueue
+from actors.gateway.watch.delivery import Delivery
+from actors.gateway.watch.watch_responses import VARIANT, WITH_PREVIOUS, Chunk, Event, watch_id_field
+from protocol.errors import ErrorCode
 from protocol.message import LocalMessage
 from protocol.messages.event_subscription import (
     EventsApplied,
@@ -32,16 +40,23 @@ from protocol.messages.event_subscription import (
 )
 from protocol.types import Incarnation, Revision
 from storage.key_range_index import KeyRanges
-from storage.mvcc.record_format import record_key
 
 JOB_WATCHERS_MAX: Final = 512
 """Limit of watchers in one job."""
-JOB_SKIPPED_MAX: Final = 4096
+JOB_SKIPPED_MAX: Final = 1024
 """Limit of queued watchers that do not fit into a job, after which the search for more ends."""
 JOB_RANGE_BYTES_MAX: Final = 256 * 1024
 """Limit of the keys' bytes in a request for a slice, for more than one watcher."""
 CONSUMED_STEP_BYTES: Final = 1024 * 1024
 """The gateway acknowledges published events to the applier in steps of this size."""
+COST_PER_TURN: Final = 10_000
+"""The work of tasks in one turn, in events to encode: some milliseconds."""
+WATCHER_COST: Final = 5
+"""The cost of one response, or of changing the state of one watcher."""
+KEY_BYTES_PER_WATCHER: Final = 256
+"""A watcher counts once more against the limit for each this many bytes of its keys."""
+
+Task = Iterator[int]
 
 
 class WatcherState(Enum):
@@ -65,6 +80,8 @@ class Owner(Protocol):
     stream: Stream
     behind: "dict[Watcher, None]"
     """Its watchers that wait until the stream is writable."""
+    lagging: "dict[Watcher, None]"
+    """Its watchers that may not be up to date; all others are."""
 
     def send_events(self, watcher: "Watcher", chunk: Chunk) -> None:
         """Send events."""
@@ -74,8 +91,8 @@ class Owner(Protocol):
         """Cancel a watcher whose next events are compacted."""
         ...
 
-    def cancel_failed(self, watcher: "Watcher") -> None:
-        """Cancel a watcher whose next events cannot be read because of a bug."""
+    def cancel(self, watcher: "Watcher", code: ErrorCode) -> None:
+        """Cancel a watcher that has lost its place, or whose next events cannot be read because of a bug."""
         ...
 
     def resume(self) -> None:
@@ -120,14 +137,21 @@ class _Job(NamedTuple):
     """Events of a revision whose other events are in the next slice."""
 
 
-class _Readers:
-    """The watchers of one range in a job, and their events in a slice."""
+def _path(watcher: Watcher) -> Path:
+    return watcher.owner.stream.head.credentials.holder.path
 
-    __slots__ = ("events", "watchers")
 
-    def __init__(self, first: Watcher) -> None:
-        self.watchers = [first]
-        self.events: list[Event] = []
+def _group_in(index: KeyRanges[dict[Watcher, None]], watcher: Watcher) -> dict[Watcher, None]:
+    """Return the watchers with the range of `watcher`; add the range if it is new."""
+    group = index.get(watcher.key, watcher.end)
+    if group is None:
+        group = {}
+        index.add(watcher.key, watcher.end, group)
+    return group
+
+
+def _events_of(records: tuple[bytes, ...], previous: tuple[bytes, ...]) -> list[Event]:
+    return [Event(record, previous[position] if previous else b"") for position, record in enumerate(records)]
 
 
 class WatchHub:
@@ -138,7 +162,18 @@ class WatchHub:
         self.live = 0
         """All events up to this revision are published to this hub, or must be read from the log."""
         self.watchers = 0
-        self.max_watchers = max_watchers
+        self.limit: SharedLimit[Watcher] = SharedLimit(
+            max_watchers, lambda watcher: watcher.owner.cancel(watcher, ErrorCode.TOO_MANY_REQUESTS)
+        )
+        self.tasks: deque[Task] = deque()
+        """While there are any, `work` must be called in each turn."""
+        self._cost_left = COST_PER_TURN
+        self._published: list[EventsApplied] = []
+        """The messages of the last task if that has not begun; it takes the next message too."""
+        self._is_delivering = False
+        """Whether synced watchers may still lack events up to `live`."""
+        self._sending_to: list[Watcher] = []
+        """The watchers of the job whose slice is being sent."""
         self.outbox: list[LocalMessage] = []
         self.delivered = 0
         """The number of sent events, counted for each watcher, for the metrics."""
@@ -159,7 +194,7 @@ class WatchHub:
         """Streams to call with `on_progress`."""
         self._slow: set[Watcher] = set()
         """The watchers that are not synced, so that a request for metrics does not look at all watchers."""
-        self._queue: deque[Watcher] = deque()
+        self._queue: FairQueue[Watcher] = FairQueue()
         self._suspects: deque[Watcher] = deque()
         """The watchers of a job that failed. Each reads its next slice alone, so that a bug ends only those it hits."""
         self._job: _Job | None = None
@@ -222,26 +257,32 @@ class WatchHub:
         self._waiting.pop(owner, None)
         self._pending.pop(owner, None)
 
+    def admit(self, watcher: Watcher) -> bool:
+        """Return whether a watcher gets a place, possibly that of another client's; `add` must follow then."""
+        weight = 1 + (len(watcher.key) + len(watcher.end or b"")) // KEY_BYTES_PER_WATCHER
+        return self.limit.take(watcher.owner.stream.head.credentials.holder, watcher, weight)
+
     def add(self, watcher: Watcher, start: int) -> None:
         """Add a watcher for events from revision `start` on."""
-        group = self._index.get(watcher.key, watcher.end)
-        if group is None:
-            group = {}
-            self._index.add(watcher.key, watcher.end, group)
-        group[watcher] = None
-        watcher.group = group
+        watcher.group = _group_in(self._index, watcher)
+        watcher.group[watcher] = None
         watcher.next = start
         self.watchers += 1
         self._with_previous += watcher.flags & WITH_PREVIOUS
         if start <= self.live:
             self._enqueue(watcher)
+        elif start > self.live + 1:
+            watcher.owner.lagging[watcher] = None
 
     def remove(self, watcher: Watcher) -> None:
         """Remove a watcher; it gets no more events."""
         assert watcher.state is not WatcherState.GONE, "a watcher is removed once"
         watcher.state = WatcherState.GONE
         self._slow.discard(watcher)
+        self._queue.discard(watcher)
+        self.limit.release(watcher)
         watcher.owner.behind.pop(watcher, None)
+        watcher.owner.lagging.pop(watcher, None)
         del watcher.group[watcher]
         if not watcher.group:
             self._index.remove(watcher.key, watcher.end)
@@ -252,22 +293,63 @@ class WatchHub:
         """Return whether the watcher has all events up to `live`, and its start revision is not in the future."""
         return watcher.state is WatcherState.SYNCED and watcher.next <= self.live + 1
 
+    def are_up_to_date(self, owner: Owner) -> bool:
+        """Return whether `is_up_to_date` holds for all watchers of a stream, without looking at all of them."""
+        while owner.lagging:
+            watcher, _ = owner.lagging.popitem()
+            if not self.is_up_to_date(watcher):
+                owner.lagging[watcher] = None
+                return False
+        return not self._is_delivering
+
     def on_writable(self, owner: Owner) -> None:
         """Queue the watchers of a stream that is writable again."""
-        behind, owner.behind = owner.behind, {}
-        for watcher in behind:
-            self._enqueue(watcher)
+        if owner.behind:
+            self.run(self._enqueue_behind(owner))
+
+    def _enqueue_behind(self, owner: Owner) -> Task:
+        for watcher in list(owner.behind):
+            if not owner.stream.can_send():
+                return
+            if watcher.state is WatcherState.BEHIND:
+                del owner.behind[watcher]
+                self._enqueue(watcher)
+            yield WATCHER_COST
+
+    # --- tasks -------------------------------------------------------------------------------------
+
+    def run(self, task: Task) -> None:
+        """Run a task after the others; within this call if there are none, as far as this turn has time."""
+        self._published = []
+        self.tasks.append(task)
+        if len(self.tasks) == 1:
+            self._run_tasks()
+
+    def work(self) -> None:
+        """Continue the tasks in a new turn."""
+        self._cost_left = COST_PER_TURN
+        self._run_tasks()
+
+    def _run_tasks(self) -> None:
+        while self.tasks and self._cost_left > 0:
+            # A task that has raised an exception is exhausted, and is removed in the next turn.
+            cost = next(self.tasks[0], None)
+            if cost is None:
+                self.tasks.popleft()
+            else:
+                self._cost_left -= cost
 
     # --- for the applier ---------------------------------------------------------------------------
 
     def take(self) -> list[LocalMessage]:
         """Return the messages to the applier; called at the end of each turn."""
+        self._cost_left = COST_PER_TURN
         if self._requested_previous is not None and not self.watchers and not self._waiting:
             self.outbox.append(UnsubscribeEvents(session=self._session))
             self._end_session()
         elif self._requested_previous and self._confirmed_previous and not self._with_previous and not self._waiting:
             self._subscribe(previous=False)
-        if (self._queue or self._suspects) and self._job is None and not self._stalled:
+        if (self._queue or self._suspects) and self._job is None and not self._sending_to and not self._stalled:
             self._begin_job()
         outbox, self.outbox = self.outbox, []
         return outbox
@@ -285,37 +367,68 @@ class WatchHub:
 
     def on_subscribed(self, message: EventsSubscribed) -> None:
         """Handle the applier's confirmation: it publishes all events after `message.revision`."""
+        self.run(self._confirm(message))
+
+    def _confirm(self, message: EventsSubscribed) -> Task:
         if message.session != self._session or self._requested_previous is None:
             return
         self._confirmed_previous = message.previous
         self._stalled = False
-        if message.revision > self.live:
-            self._skip(message.revision)
-        waiting, self._waiting = self._waiting, {}
-        for owner in waiting:
-            owner.resume()
+        yield from self._skip(message.revision)
+        for owner in list(self._waiting):
+            if owner in self._waiting:
+                del self._waiting[owner]
+                owner.resume()
+                yield 20 * WATCHER_COST
 
     def on_applied(self, message: EventsApplied) -> None:
         """Send published events to the synced watchers."""
-        if message.session != self._session or self._requested_previous is None:
+        if self._published:
+            self._published.append(message)
             return
-        self._stalled = False
-        if message.records:
-            self._unreported_bytes += sum(map(len, message.records)) + sum(map(len, message.previous))
-            if self._unreported_bytes >= CONSUMED_STEP_BYTES:
-                self.outbox.append(EventsConsumed(session=self._session, size=self._unreported_bytes))
-                self._unreported_bytes = 0
-        if message.after > self.live:
-            self._skip(message.after)
-        if message.through > self.live:
-            if message.records:
-                self._send_live(message.records, message.previous, message.through)
-            self.live = message.through
-            for owner in list(self._pending):
-                owner.on_progress()
+        messages = [message]
+        self.run(self._publish(messages))
+        if messages:
+            self._published = messages
+
+    def _publish(self, waiting: list[EventsApplied]) -> Task:
+        """Deliver all messages that have come while other tasks ran at once, so that the hub does not fall behind."""
+        messages = waiting.copy()
+        waiting.clear()
+        events: list[Event] = []
+        through = self.live
+        for message in messages:
+            if message.session != self._session or self._requested_previous is None:
+                continue
+            self._stalled = False
+            self._acknowledge(message)
+            if message.after > through:
+                yield from self._send_live(events, through)
+                yield from self._skip(message.after)
+                events, through = [], message.after
+            if message.through > through:
+                events += [event for event in _events_of(message.records, message.previous) if event.main > through]
+                through = message.through
+            yield len(message.records)
+        yield from self._send_live(events, through)
+        yield from self._report_progress()
+
+    def _acknowledge(self, message: EventsApplied) -> None:
+        self._unreported_bytes += sum(map(len, message.records)) + sum(map(len, message.previous))
+        if self._unreported_bytes >= CONSUMED_STEP_BYTES:
+            self.outbox.append(EventsConsumed(session=self._session, size=self._unreported_bytes))
+            self._unreported_bytes = 0
+
+    def _report_progress(self) -> Task:
+        for owner in list(self._pending):
+            owner.on_progress()
+            yield WATCHER_COST
 
     def on_read(self, message: EventsRead) -> None:
         """Send a slice of the log to the watchers of the current job."""
+        self.run(self._take_slice(message))
+
+    def _take_slice(self, message: EventsRead) -> Task:
         job = self._job
         if job is None or message.read_number != job.read_number:
             return
@@ -323,7 +436,7 @@ class WatchHub:
         watchers = [watcher for watcher in job.watchers if watcher.state is WatcherState.READING]
         if message.compacted > job.main:
             for watcher in watchers:
-                if watcher.next < message.compacted:
+                if watcher.next < message.compacted and watcher.state is WatcherState.READING:
                     watcher.owner.cancel_compacted(watcher, message.compacted)
             self._requeue([watcher for watcher in watchers if watcher.state is WatcherState.READING])
             return
@@ -331,9 +444,12 @@ class WatchHub:
             self._stalled = True
             self._requeue(watchers)
             return
-        self._send_read(job, watchers, message)
-        for owner in list(self._pending):
-            owner.on_progress()
+        self._sending_to = watchers
+        try:
+            yield from self._send_read(job, watchers, message)
+        finally:
+            self._sending_to = []
+        yield from self._report_progress()
 
     def on_unreadable(self, message: EventsUnreadable) -> None:
         """Cancel the watcher of the current job; if it has several, try each of them alone."""
@@ -348,7 +464,7 @@ class WatchHub:
         if watcher.state is not WatcherState.READING:
             return
         if is_cause:
-            watcher.owner.cancel_failed(watcher)
+            watcher.owner.cancel(watcher, ErrorCode.INTERNAL)
         else:
             watcher.state = WatcherState.QUEUED
             self._suspects.append(watcher)
@@ -368,69 +484,70 @@ class WatchHub:
     def _end_session(self) -> None:
         self._requested_previous = self._confirmed_previous = None
         self._stalled = False
-        self._queue.clear()
         self._suspects.clear()
         self._job = None
 
-    def _skip(self, revision: int) -> None:
+    def _skip(self, revision: int) -> Task:
         """Make synced watchers read the log, because events up to `revision` were not published to this hub."""
-        for group in self._index.values():
-            for watcher in group:
-                if watcher.state is WatcherState.SYNCED and watcher.next <= revision:
-                    watcher.next = max(watcher.next, self.live + 1)
-                    self._enqueue(watcher)
-        self.live = revision
+        if revision <= self.live:
+            return
+        first, self.live, self._is_delivering = self.live + 1, revision, True
+        try:
+            for group in list(self._index.values()):
+                for watcher in list(group):
+                    if watcher.state is WatcherState.SYNCED and watcher.next <= revision:
+                        self._fall_behind(watcher, first)
+                    yield WATCHER_COST
+        finally:
+            self._is_delivering = False
 
     # --- live --------------------------------------------------------------------------------------
 
-    def _send_live(self, records: tuple[bytes, ...], previous: tuple[bytes, ...], through: int) -> None:
-        match = self._index.match
-        touched: dict[int, tuple[dict[Watcher, None], list[Event]]] = {}
-        for position, record in enumerate(records):
-            groups = match(record_key(record))
-            if not groups:
-                continue
-            event = Event(record, previous[position] if previous else b"")
-            if event.main <= self.live:
-                continue
-            for group in groups:
-                found = touched.get(id(group))
-                if found is None:
-                    touched[id(group)] = (group, [event])
+    def _send_live(self, events: list[Event], through: int) -> Task:
+        # `live` comes first: a watcher that is added between two steps must read these revisions from the log.
+        self.live, self._is_delivering = through, True
+        try:
+            yield from self._deliver(self._index, events, through, WatcherState.SYNCED)
+        finally:
+            self._is_delivering = False
+
+    def _deliver(
+        self, index: KeyRanges[dict[Watcher, None]], events: list[Event], through: int, state: WatcherState
+    ) -> Task:
+        """Send events to the watchers in `index` that are in `state`."""
+        if not events:
+            return
+        delivery = Delivery(events, through)
+        for group, low, high in index.match(delivery.keys):
+            for watcher in list(group):
+                if watcher.state is state and watcher.next <= through:
+                    cost = delivery.cost
+                    self._send(watcher, delivery, low, high)
+                    yield WATCHER_COST + delivery.cost - cost
                 else:
-                    found[1].append(event)
-        for group, events in touched.values():
-            self._send_to_group(group, events, through)
+                    yield 1
 
-    def _send_to_group(self, group: dict[Watcher, None], events: list[Event], through: int) -> None:
-        first = events[0].main
-        by_variant: dict[int, list[Chunk]] = {}
-        for watcher in group:
-            if watcher.state is not WatcherState.SYNCED:
-                continue
-            variant = watcher.flags & VARIANT
-            if watcher.next > first:
-                start = watcher.next
-                chunks = split_events([event for event in events if event.main >= start], variant, through)
-            else:
-                known = by_variant.get(variant)
-                chunks = by_variant[variant] = split_events(events, variant, through) if known is None else known
-            if chunks:
-                self._send_chunks(watcher, chunks)
-
-    def _send_chunks(self, watcher: Watcher, chunks: list[Chunk]) -> bool:
-        """Send responses while the stream is writable; return whether all were sent."""
-        owner = watcher.owner
+    def _send(self, watcher: Watcher, delivery: Delivery, low: int, high: int) -> None:
+        """Send responses while the stream is writable; leave the rest to the log."""
+        stream = watcher.owner.stream
+        chunks = None
+        if stream.is_writable:
+            group = stream.head.credentials.holder.group
+            chunks = delivery.chunks(low, high, watcher.flags & VARIANT, watcher.next, group)
+        if chunks is None:
+            self._fall_behind(watcher, delivery.first)
+            return
         for chunk in chunks:
-            if not owner.stream.can_send():
-                watcher.next = max(watcher.next, chunk.first)
-                watcher.state = WatcherState.BEHIND
-                owner.behind[watcher] = None
-                self._slow.add(watcher)
-                return False
-            owner.send_events(watcher, chunk)
+            if not stream.is_writable:
+                self._fall_behind(watcher, chunk.first)
+                return
+            watcher.owner.send_events(watcher, chunk)
             self.delivered += len(chunk.fields)
-        return True
+
+    def _fall_behind(self, watcher: Watcher, first: int) -> None:
+        """Let a watcher read the log from revision `first` on, or from its later start."""
+        watcher.next = max(watcher.next, first)
+        self._enqueue(watcher)
 
     # --- the log -----------------------------------------------------------------------------------
 
@@ -440,9 +557,10 @@ class WatchHub:
 
     def _enqueue(self, watcher: Watcher) -> None:
         self._slow.add(watcher)
+        watcher.owner.lagging[watcher] = None
         if watcher.owner.stream.can_send():
             watcher.state = WatcherState.QUEUED
-            self._queue.append(watcher)
+            self._queue.append(_path(watcher), watcher)
         else:
             watcher.state = WatcherState.BEHIND
             watcher.owner.behind[watcher] = None
@@ -450,9 +568,9 @@ class WatchHub:
     def _requeue(self, watchers: Iterable[Watcher]) -> None:
         """Put the watchers of a job back at the front of the queue, in their order."""
         again = [watcher for watcher in watchers if watcher.state is WatcherState.READING]
-        for watcher in again:
+        for watcher in reversed(again):
             watcher.state = WatcherState.QUEUED
-        self._queue.extendleft(reversed(again))
+            self._queue.appendleft(_path(watcher), watcher)
 
     def _begin_job(self) -> None:
         """Start a job for the first watcher in the queue, and others with the same or a later cursor."""
@@ -469,8 +587,6 @@ class WatchHub:
         # A million watchers are queued after a reconnect, so a job must not look at all of them.
         while queue and len(batch) < JOB_WATCHERS_MAX and len(skipped) < JOB_SKIPPED_MAX:
             watcher = queue.popleft()
-            if watcher.state is not WatcherState.QUEUED:
-                continue
             if watcher.next > self.live:
                 self._set_synced(watcher)
                 continue
@@ -481,7 +597,8 @@ class WatchHub:
             watcher.state = WatcherState.READING
             batch.append(watcher)
             size = size_with
-        queue.extendleft(reversed(skipped))
+        for watcher in reversed(skipped):
+            queue.appendleft(_path(watcher), watcher)
         if batch:
             self._read(batch, batch[0].next, 0, [])
 
@@ -500,31 +617,18 @@ class WatchHub:
             )
         )
 
-    def _send_read(self, job: _Job, watchers: list[Watcher], message: EventsRead) -> None:
-        ranges: KeyRanges[_Readers] = KeyRanges()
-        for watcher in watchers:
-            found = ranges.get(watcher.key, watcher.end)
-            if found is None:
-                ranges.add(watcher.key, watcher.end, _Readers(watcher))
-            else:
-                found.watchers.append(watcher)
+    def _send_read(self, job: _Job, watchers: list[Watcher], message: EventsRead) -> Task:
         incomplete_revision = job.incomplete_revision
         ended = []
         if incomplete_revision and incomplete_revision[0].main < message.next_main:
             incomplete_revision, ended = [], incomplete_revision
-        for position, record in enumerate(message.records):
-            event = Event(record, message.previous[position] if message.previous else b"")
+        for event in _events_of(message.records, message.previous):
             (incomplete_revision if event.main >= message.next_main else ended).append(event)
-        touched: dict[_Readers, None] = {}
-        for event in ended:
-            for readers in ranges.match(record_key(event.record)):
-                readers.events.append(event)
-                touched[readers] = None
-        through = message.next_main - 1
-        for readers in touched:
-            for watcher in readers.watchers:
-                unsent = [event for event in readers.events if event.main >= watcher.next]
-                self._send_chunks(watcher, split_events(unsent, watcher.flags & VARIANT, through))
+        index: KeyRanges[dict[Watcher, None]] = KeyRanges()
+        for watcher in watchers if ended else []:
+            _group_in(index, watcher)[watcher] = None
+            yield WATCHER_COST
+        yield from self._deliver(index, ended, message.next_main - 1, WatcherState.READING)
         unfinished = []
         for watcher in watchers:
             if watcher.state is not WatcherState.READING:
@@ -546,12 +650,13 @@ class WatchHub:
             assert group, "an empty group is removed"
             for watcher in group:
                 counts[watcher.state] += 1
+                assert self.is_up_to_date(watcher) or watcher in watcher.owner.lagging, "a lagging watcher is listed"
                 waits = watcher in watcher.owner.behind
                 assert waits == (watcher.state is WatcherState.BEHIND), "a stream lists its watchers that are behind"
-        assert sum(counts.values()) == self.watchers, "the number of watchers is wrong"
+        assert sum(counts.values()) == self.watchers == len(self.limit), "the number of watchers is wrong"
         assert self.slow == self.watchers - counts[WatcherState.SYNCED], "the number of slow watchers is wrong"
         queued = sum(watcher.state is WatcherState.QUEUED for watcher in (*self._queue, *self._suspects))
         assert queued == counts[WatcherState.QUEUED], "a queued watcher is in the queue once"
-        reading = len(self._job.watchers) if self._job else 0
+        reading = len(self._job.watchers) if self._job else len(self._sending_to)
         assert counts[WatcherState.READING] <= reading, "a reading watcher belongs to the current job"
         assert not counts[WatcherState.GONE], "a removed watcher is in no group"

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.gateway.open_streams import Stream
-from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
+from actors.gateway.watch.delivery_and_catch_up import WATCHER_COST, Task, Watcher, WatchHub
 from actors.gateway.watch.watch_responses import watch_id_field
 from protocol.types import Millis
 
@@ -46,19 +46,20 @@ class ProgressNotifications:
             _, call_id = heapq.heappop(self.due)
             if call_id in self._streams:
                 stream, watchers = self._streams[call_id]
-                self._notify(stream, watchers)
-                self._plan(call_id, now)
+                self._hub.run(self._notify(stream, watchers, now))
 
-    def _notify(self, stream: Stream, watchers: dict[int, Watcher]) -> None:
+    def _notify(self, stream: Stream, watchers: dict[int, Watcher], now: Millis) -> Task:
         """Send the current revision to each watcher with `progress_notify` that got no events since the last call."""
         hub = self._hub
-        if not stream.is_writable or not hub.live:
-            return
-        for watcher in watchers.values():
+        for watcher in list(watchers.values()):
+            if not stream.is_writable or not hub.live:
+                break
             if watcher.flags & SENT_SINCE_CHECK:
                 watcher.flags &= ~SENT_SINCE_CHECK
             elif watcher.flags & PROGRESS and hub.is_up_to_date(watcher):
                 stream.send(self._header(hub.live) + watch_id_field(watcher.watch_id))
+            yield WATCHER_COST
+        self._plan(stream.call_id, now)
 
     def _plan(self, call_id: int, now: Millis) -> None:
         # Up to a tenth more, different for each stream, so that not all notifications are due at the same time.

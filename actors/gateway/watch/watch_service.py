@@ -15,7 +15,8 @@ from google.protobuf.message import DecodeError
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.internal_requests import OnAnswer
 from actors.gateway.open_streams import Stream, StreamHandler
-from actors.gateway.watch.delivery_and_catch_up import Watcher, WatcherState, WatchHub
+from actors.gateway.sharing.queue import FairQueue
+from actors.gateway.watch.delivery_and_catch_up import WATCHER_COST, Task, Watcher, WatcherState, WatchHub
 from actors.gateway.watch.periodic_progress_notifications import PROGRESS, SENT_SINCE_CHECK, ProgressNotifications
 from actors.gateway.watch.watch_responses import (
     CREATED,
@@ -45,6 +46,7 @@ COPIED_EVENTS_BYTES_MAX: Final = 2048
 """Smaller events are copied for each watcher; larger ones are shared between streams."""
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
+_TOO_MANY: Final = WIRE_ERRORS[ErrorCode.TOO_MANY_REQUESTS].text
 _PENDING: Final = -1
 _REPORTED_UNCHANGED: Final = (
     ErrorCode.INVALID_AUTH_TOKEN,
@@ -101,7 +103,7 @@ class WatchService:
         self.max_response_bytes = max_response_bytes
         self.streams = 0
         self.notifications = ProgressNotifications(hub, header, progress_interval_ms)
-        self._resuming: dict[WatchStream, None] = {}
+        self._resuming: FairQueue[WatchStream] = FairQueue()
         """Streams with waiting requests that can be handled now."""
 
     def open(self, stream: Stream, _now: Millis) -> StreamHandler:
@@ -120,16 +122,14 @@ class WatchService:
     def wake(self, now: Millis) -> None:
         """Handle waiting requests of one stream, and send the progress notifications that are due."""
         if self._resuming:
-            resumed = next(iter(self._resuming))
-            del self._resuming[resumed]
-            resumed.resume()
+            self._resuming.popleft().resume()
         due = self.notifications.due
         if due and due[0][0] <= now:
             self.notifications.send_due(now)
 
     def resume_later(self, stream: "WatchStream") -> None:
         """Have `stream.resume` called in the next turn."""
-        self._resuming[stream] = None
+        self._resuming.append(stream.stream.head.credentials.holder.path, stream)
 
     def closed(self, call_id: int) -> None:
         """Forget a stream that has ended."""
@@ -151,12 +151,14 @@ class WatchStream:
         "_waiting_requests",
         "_watchers",
         "behind",
+        "lagging",
         "stream",
     )
 
     def __init__(self, service: WatchService, stream: Stream) -> None:
         self.stream = stream
         self.behind: dict[Watcher, None] = {}
+        self.lagging: dict[Watcher, None] = {}
         self._service = service
         self._watchers: dict[int, Watcher] = {}
         self._next_id = 0
@@ -185,6 +187,7 @@ class WatchStream:
             return
         self._waiting_requests.append(request)
         self._waiting_bytes += len(body) + REQUEST_OVERHEAD_BYTES
+        self.stream.keep(len(body) + REQUEST_OVERHEAD_BYTES)
         if self._waiting_bytes > WAITING_BYTES_MAX:
             self._close()
             self.stream.end(ErrorCode.TOO_MANY_REQUESTS)
@@ -201,12 +204,17 @@ class WatchStream:
         self._close()
 
     def _close(self) -> None:
-        for watcher in self._watchers.values():
-            self._service.hub.remove(watcher)
-        self._watchers.clear()
+        self._progress_from = 0
         self._waiting_requests.clear()
         self._service.hub.forget(self)
         self._service.closed(self.stream.call_id)
+        if self._watchers:
+            self._service.hub.run(self._remove_watchers())
+
+    def _remove_watchers(self) -> Task:
+        while self._watchers:
+            self._service.hub.remove(self._watchers.popitem()[1])
+            yield WATCHER_COST
 
     def _take(self, request: rpc.WatchRequest) -> bool:
         """Handle a request; return False if it must wait."""
@@ -244,9 +252,16 @@ class WatchStream:
                 return True
             reason = _cancel_reason(permitted) if permitted else self._refusal(request, key, end)
         if reason:
-            refused = canceled_response(self._header(), INVALID_WATCH_ID, created=True, reason=reason)
-            self.stream.send(refused)
-            return True
+            self._refuse(reason)
+        else:
+            self._add(request, key, end)
+        return True
+
+    def _refuse(self, reason: str) -> None:
+        self.stream.send(canceled_response(self._header(), INVALID_WATCH_ID, created=True, reason=reason))
+
+    def _add(self, request: rpc.WatchCreateRequest, key: bytes, end: bytes | None) -> None:
+        hub = self._service.hub
         watch_id = request.watch_id
         if not watch_id:
             while self._next_id in self._watchers:
@@ -256,13 +271,16 @@ class WatchStream:
         flags = WITH_PREVIOUS * request.prev_kv | FRAGMENT * request.fragment | PROGRESS * request.progress_notify
         for filter_type in request.filters:  # one that this build does not know filters nothing, as in etcd
             flags |= _FILTERS.get(filter_type, 0)
-        watcher = self._watchers[watch_id] = Watcher(self, watch_id, key, end, flags)
+        watcher = Watcher(self, watch_id, key, end, flags)
+        if not hub.admit(watcher):
+            self._refuse(_TOO_MANY)
+            return
+        self._watchers[watch_id] = watcher
         current = hub.current
         self.stream.send(self._service.header(current) + watch_id_field(watch_id) + CREATED)
         hub.add(watcher, request.start_revision or current + 1)
         if request.progress_notify:
             self._service.notifications.add(self.stream, self._watchers, self._now)
-        return True
 
     def _check_permission(self, key: bytes, range_end: bytes) -> ErrorCode | None:
         """Return OK or an error code; None if the store is being asked, and `resume` follows."""
@@ -290,8 +308,6 @@ class WatchStream:
             return EMPTY_RANGE
         if request.watch_id and request.watch_id in self._watchers:
             return DUPLICATE_ID
-        if self._service.hub.watchers >= self._service.hub.max_watchers:
-            return WIRE_ERRORS[ErrorCode.TOO_MANY_REQUESTS].text
         return ""
 
     def _end(self, watcher: Watcher, response: bytes) -> None:
@@ -318,6 +334,7 @@ class WatchStream:
         if self._waiting_requests:
             self._service.resume_later(self)
         else:
+            self.stream.keep(-self._waiting_bytes)
             self._waiting_bytes = 0
 
     def send_events(self, watcher: Watcher, chunk: Chunk) -> None:
@@ -337,9 +354,9 @@ class WatchStream:
         """Cancel a watcher whose next events are compacted."""
         self._end(watcher, canceled_response(self._service.header(0), watcher.watch_id, compacted=compacted))
 
-    def cancel_failed(self, watcher: Watcher) -> None:
-        """Cancel a watcher with `Internal`. The stream stays, because Go's client would open it again without end."""
-        reason = _cancel_reason(ErrorCode.INTERNAL)
+    def cancel(self, watcher: Watcher, code: ErrorCode) -> None:
+        """Cancel a watcher with an error. The stream stays, because Go's client would open it again without end."""
+        reason = _TOO_MANY if code is ErrorCode.TOO_MANY_REQUESTS else _cancel_reason(code)
         self._end(watcher, canceled_response(self._header(), watcher.watch_id, reason=reason))
 
     # --- progress ----------------------------------------------------------------------------------
@@ -349,7 +366,7 @@ class WatchStream:
         hub = self._service.hub
         if not self._progress_from or hub.live < self._progress_from:
             return
-        if not all(map(hub.is_up_to_date, self._watchers.values())):
+        if not hub.are_up_to_date(self):
             return
         self._progress_from = 0
         hub.unsubscribe_progress(self)

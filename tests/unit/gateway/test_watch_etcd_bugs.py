@@ -1,11 +1,10 @@
 """Regressions for bugs of etcd's watches, with the numbers of etcd's issues."""
 
-from collections import deque
-
 import pytest
 from watch_world import ALL, WatchClient, WatchWorld
 
 from actors.gateway import open_streams
+from actors.gateway.sharing.queue import FairQueue
 from actors.gateway.watch import delivery_and_catch_up
 from protocol import codec
 from protocol.messages.event_subscription import EventsApplied
@@ -193,7 +192,7 @@ def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
     monkeypatch.setattr(delivery_and_catch_up, "JOB_SKIPPED_MAX", 10)
     taken = []
 
-    class CountingQueue(deque[delivery_and_catch_up.Watcher]):
+    class CountingQueue(FairQueue[delivery_and_catch_up.Watcher]):
         def popleft(self) -> delivery_and_catch_up.Watcher:
             taken.append(super().popleft())
             return taken[-1]
@@ -202,8 +201,7 @@ def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
     client = world.connect()
     for number in range(300):
         world.watch(client, b"k", start_revision=others_start if number else 2)
-    monkeypatch.setattr(delivery_and_catch_up, "deque", CountingQueue)
-    world.hub._queue = CountingQueue(world.hub._queue)
+    world.hub._queue = CountingQueue()
     world.settle()
 
     assert 300 <= len(taken) <= 400

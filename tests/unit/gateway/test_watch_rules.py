@@ -521,7 +521,7 @@ def test_malformed_request_ends_the_stream(world: WatchWorld) -> None:
 
 def test_watchers_over_the_limit_are_refused(world: WatchWorld) -> None:
     """The reason is etcd's text for too many requests."""
-    world.hub.max_watchers = 1
+    world.hub.limit.limit = 1
     client = watching(world, b"k")
     world.watch(client, b"k")
     world.settle()

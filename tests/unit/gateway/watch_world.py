@@ -9,8 +9,10 @@ from collections import deque
 from typing import Any, Final, NamedTuple
 
 from actors.applier.event_publisher import EventPublisher
+from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import WATCH
+from actors.gateway.sharing.holder import NODE, Holder
 from actors.gateway.watch.delivery_and_catch_up import WatchHub
 from actors.gateway.watch.watch_service import WatchService
 from actors.runtime.actor_metrics import ActorMetrics
@@ -276,6 +278,8 @@ class WatchWorld:
 
     def end_gateway_turn(self) -> None:
         """Handle waiting requests, and send what the turn has collected."""
+        if self.hub.tasks:
+            self.hub.work()
         while self.service.deadline == Millis(0):
             self.service.wake(Millis(0))
         self.to_applier += [codec.encode(message) for message in self.hub.take()]
@@ -297,10 +301,10 @@ class WatchWorld:
             if reading:
                 for client in self.clients.values():
                     client.read()
-            busy = self.to_applier or self.to_gateway or self.table.dirty
+            busy = self.to_applier or self.to_gateway or self.table.dirty or self.hub.tasks
             if not busy and not (reading and any(client.waiting for client in self.clients.values())):
                 self.end_gateway_turn()
-                if not self.to_applier and not self.table.dirty:
+                if not self.to_applier and not self.table.dirty and not self.hub.tasks:
                     return
         raise AssertionError("the world does not stop changing")
 
@@ -332,11 +336,11 @@ class WatchWorld:
 
     # --- clients -----------------------------------------------------------------------------------
 
-    def connect(self) -> WatchClient:
+    def connect(self, holder: Holder = NODE) -> WatchClient:
         """Open a watch stream."""
         self._calls += 1
         client = self.clients[self._calls] = WatchClient(self, self._calls)
-        self.table.open(self._calls, WATCH, StreamHead(), self.now)
+        self.table.open(self._calls, WATCH, StreamHead(credentials=Credentials(holder=holder)), self.now)
         return client
 
     def say(self, client: WatchClient, **fields: Any) -> None:

@@ -1,5 +1,7 @@
 """The index of key ranges, compared with a list."""
 
+from typing import Any
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -34,9 +36,16 @@ def test_lookup_returns_same_ranges_as_list(made: list[tuple[bytes, bytes | None
 
     assert len(index) == len(plain)
     assert sorted(index.values(), key=repr) == sorted(plain, key=repr)
-    for key in wanted:
-        found = index.match(key)
-        assert sorted(found, key=repr) == sorted((one for one in plain if contains(one[0], one[1], key)), key=repr)
+    keys = sorted(set(wanted))
+    found = [(one, keys[low:high]) for one, low, high in index.match(keys)]
+    expected = [(one, [key for key in keys if contains(one[0], one[1], key)]) for one in plain]
+    assert sorted(found, key=repr) == sorted((each for each in expected if each[1]), key=repr)
+    assert set(filter(index.contains, keys)) == {key for _, inside in expected for key in inside}
+
+
+def matching(index: KeyRanges[Any], key: bytes) -> list[Any]:
+    """Return the values of the ranges that contain `key`, sorted."""
+    return sorted(value for value, _, _ in index.match([key]))
 
 
 def test_lookup_among_ten_thousand_ranges() -> None:
@@ -46,13 +55,13 @@ def test_lookup_among_ten_thousand_ranges() -> None:
         index.add(b"%05d" % number, b"%05d" % (number + 1), number)
     index.add(b"0", b"9", -1)
 
-    assert index.match(b"01234x") == [1234, -1] or index.match(b"01234x") == [-1, 1234]
+    assert matching(index, b"01234x") == [-1, 1234]
     for number in range(10_000):
         if number != 1234:
             index.remove(b"%05d" % number, b"%05d" % (number + 1))
 
-    assert sorted(index.match(b"01234x")) == [-1, 1234]
-    assert index.match(b"01235") == [-1]
+    assert matching(index, b"01234x") == [-1, 1234]
+    assert matching(index, b"01235") == [-1]
     assert sum(len(tree.ranges) for tree in index._trees) <= 2 + 2 * max(REMOVED_MIN, len(index))
 
 
@@ -63,5 +72,5 @@ def test_removed_range_can_be_added_again() -> None:
     index.remove(b"a", b"c")
     index.add(b"a", b"c", "new")
 
-    assert index.match(b"b") == ["new"]
+    assert matching(index, b"b") == ["new"]
     assert index.get(b"a", b"c") == "new"
