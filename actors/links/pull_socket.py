@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from actors.links.connection_interface import Connection
-from actors.links.socket_options import enable_keepalive
+from actors.links.socket_options import bind_tcp, enable_keepalive
 from actors.links.socket_poller import RECEIVE_BYTES, SocketPoller
 from actors.links.zmtp import ZmtpParser, handshake
 from protocol.errors import PeerFault
@@ -92,14 +92,12 @@ class PullSocket:
             OSError: the address cannot be used.
         """
         family, place = resolve(address)
-        listener = socket.socket(family, socket.SOCK_STREAM)
+        listener = socket.socket(family) if isinstance(place, str) else bind_tcp(family, place)
         try:
-            if family == socket.AF_INET6:
-                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-            if family != socket.AF_UNIX:
-                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if isinstance(place, str):
+                listener.bind(place)
+            else:
                 enable_keepalive(listener)  # accepted connections inherit it
-            listener.bind(place)
             listener.listen(128)
             listener.setblocking(False)
         except OSError:

@@ -1,8 +1,8 @@
-"""Connects the sockets of links, and sets their options: timeouts, TCP keepalive and send buffers."""
+"""Binds and connects the sockets of links, and sets their options: timeouts, TCP keepalive and send buffers."""
 
 import socket
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 DIAL_TIMEOUT_S: Final = 5.0
 USER_TIMEOUT_MS: Final = 5000
@@ -52,6 +52,36 @@ def connect(address: str) -> socket.socket:
         connection.close()
         raise
     return connection
+
+
+def bind_tcp(family: int, place: tuple[Any, ...]) -> socket.socket:
+    """Return a TCP socket that is bound to `place`, for a listener.
+
+    As in Go, the hosts `0.0.0.0` and `::` both mean all addresses of IPv4 and IPv6.
+
+    Raises:
+        OSError: the address is not available.
+    """
+    if place[0] == "0.0.0.0" and socket.has_dualstack_ipv6():  # noqa: S104 - the user's choice
+        family, place = socket.AF_INET6, ("::", place[1])
+    listener = socket.socket(family)
+    try:
+        if family == socket.AF_INET6:
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(place)
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+def describe_address(address: object) -> str:
+    """Return the address of a connection's end as `host:port`, with IPv4 in its own form even on an IPv6 socket."""
+    if not isinstance(address, tuple):
+        return "socket file"
+    host = address[0].removeprefix("::ffff:")
+    return f"[{host}]:{address[1]}" if ":" in host else f"{host}:{address[1]}"
 
 
 def enable_keepalive(connection: socket.socket) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from actors.links.socket_options import bind_tcp, describe_address
 from config.cluster_settings import LimitsConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import StartRefused
@@ -56,11 +57,9 @@ def listen(where: str, limits: LimitsConfig) -> socket.socket:
         listener.bind(str(path))
         return listener
     address = parse_listen_url(f"http://{where}")
-    listener = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    listener = bind_tcp(socket.AF_INET6 if ":" in address.host else socket.AF_INET, (address.host, address.port))
     if limits.keepalive_idle_ms:
         _enable_keepalive(listener, limits)
-    listener.bind((address.host, address.port))
     return listener
 
 
@@ -95,8 +94,8 @@ def remove_socket_file(where: str) -> None:
 def log_free_port(where: str, listener: socket.socket) -> None:
     """Log the port that the kernel has chosen, if `where` has the port 0."""
     if where.endswith(":0") and not where.startswith(UNIX_PREFIX):
-        host, port = listener.getsockname()[:2]
-        structlog.get_logger().info("listening_on_free_port", actor="gateway", address=f"{host}:{port}")
+        address = describe_address(listener.getsockname())
+        structlog.get_logger().info("listening_on_free_port", actor="gateway", address=address)
 
 
 class SharedListener:

@@ -2,6 +2,7 @@
 
 import socket
 
+from actors.links.socket_options import bind_tcp
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ConfigError
 from protocol.urls import Address
@@ -28,12 +29,9 @@ def check_port(name: str, key: str, address: Address) -> None:
     if address.is_unix:
         return
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((address.host, address.port))
-        except OSError as error:
-            raise ConfigError(
-                f"{name}: {key} address {address.host_port}: {error.strerror}; stop what listens there or "
-                "use another port"
-            ) from error
+    try:
+        bind_tcp(family, (address.host, address.port)).close()
+    except OSError as error:
+        raise ConfigError(
+            f"{name}: {key} address {address.host_port}: {error.strerror}; stop what listens there or use another port"
+        ) from error

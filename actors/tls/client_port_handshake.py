@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol, cast
 
 import structlog
 
+from actors.links.socket_options import describe_address
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.connection_errors import run_for
 from actors.tls.certificate_names import CertificateRefused
@@ -107,14 +108,10 @@ class Handshakes:
             self._unlogged += 1
             return
         self._log.warning(
-            "tls_client_refused", reason=reason, detail=detail, client=_address(peer), more=self._unlogged
+            "tls_client_refused", reason=reason, detail=detail, client=describe_address(peer), more=self._unlogged
         )
         self._logged_at = now
         self._unlogged = 0
-
-
-def _address(peer: object) -> str:
-    return f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else str(peer)
 
 
 class TlsConnection(asyncio.Protocol):

@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -15,7 +16,7 @@ import pytest
 from certificate_files import CertificateFiles
 from clusters import START_S, free_ports, wait_until
 from etcd_server import need_etcd
-from flag_nodes import ACTD, FlagNode, etcdctl
+from flag_nodes import ACTD, FlagNode, etcdctl, http_get
 from namespaces import SEPARATE_MACHINE, Namespace
 
 from actors.tls.x509_builder import issue, make_ca, write_pair
@@ -123,3 +124,18 @@ def test_command_line_of_kubeadm_starts_node_unchanged(tmp_path: Path) -> None:
             assert node.stop() == 0
         finally:
             node.close()
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+def test_node_that_listens_on_all_addresses_of_ipv4_answers_on_ipv6_too(tmp_path: Path) -> None:
+    """This holds for clients, members and metrics, as in etcd. Kubernetes relies on it in clusters with IPv6."""
+    ports = dict(zip(("client", "peer", "metrics"), free_ports(3), strict=True))
+    listen = [f"--listen-{kind}-urls=http://0.0.0.0:{port}" for kind, port in ports.items()]
+    node = FlagNode(tmp_path, "node", [*listen, f"--advertise-client-urls=http://[::1]:{ports['client']}"])
+    with contextlib.closing(node):
+        node.start()
+        node.await_ready()
+        for host in ("127.0.0.1", "::1"):
+            assert b"200 OK" in http_get((host, ports["client"]), "/version")
+            assert b"200 OK" in http_get((host, ports["metrics"]), "/version")
+            socket.create_connection((host, ports["peer"]), START_S).close()

@@ -27,6 +27,7 @@ from actors.gateway.listener.protocol_detection import ProtocolDetector
 from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.gateway.sharing.holder import Holder, address_of
+from actors.links.socket_options import describe_address
 from actors.runtime.connection_errors import run_for
 from actors.runtime.listening_sockets import (
     BACKLOG_CONNECTIONS,
@@ -167,8 +168,7 @@ class ClientPort:
                 protocol, name, streams = "HTTP", "", ()
             else:
                 continue
-            peer = connection.peer
-            address = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else "socket file"
+            address = describe_address(connection.peer)
             yield ClientConnection(protocol, address, name, now - since, 0, streams, connection.buffered_bytes)
 
     def buffering_connections(self) -> "dict[Holder, Connection]":
