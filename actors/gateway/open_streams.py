@@ -84,6 +84,7 @@ class Stream:
         "head",
         "is_unary",
         "kept_bytes",
+        "method",
         "outbox",
         "outbox_bytes",
         "outcome",
@@ -92,6 +93,7 @@ class Stream:
     def __init__(self, table: "StreamTable", call_id: int, head: StreamHead) -> None:
         self.call_id = call_id
         self.head = head
+        self.method: StreamMethod
         self.handler: StreamHandler | None = None
         """None until the opener has returned."""
         self.outbox: list[tuple[bytes, ...]] = []
@@ -188,8 +190,8 @@ class StreamTable:
         self.dirty_unary: list[Stream] = []
         self.paused: dict[int, None] = {}
         self.unsent_bytes = 0
-        self.open_refusal: ErrorCode | None = None
-        """The error code for new streams while none can be opened."""
+        self._refusal_of: Callable[[StreamMethod], ErrorCode | None] = lambda _method: None
+        """Returns the error code for streams of a method that is not served now; see `restrict`."""
         self.require_leader = RequireLeader(election_timeout_ms)
         self.identify: Callable[[Credentials, Millis], None] = lambda _credentials, _now: None
         """`Authorization.identify`; set by the core."""
@@ -216,13 +218,14 @@ class StreamTable:
     ) -> None:
         """Open a stream; a refusal is a status like any other, in `dirty` or `dirty_unary`."""
         stream = Stream(self, call_id, head)
+        stream.method = method
         stream.is_unary = is_unary
         opener = self._openers.get(method)
         refusal = None
         if opener is None:
             refusal = ErrorCode.UNIMPLEMENTED
-        elif self.open_refusal is not None:
-            refusal = self.open_refusal
+        elif (code := self._refusal_of(method)) is not None:
+            refusal = code
         elif head.require_leader and self.require_leader.refuses_calls:
             refusal = ErrorCode.NO_LEADER
         else:
@@ -309,6 +312,13 @@ class StreamTable:
             self._abort_id(heapq.heappop(self._deadlines)[1], ErrorCode.DEADLINE_EXCEEDED)
         for call_id in self.require_leader.expired_streams(now):
             self._abort_id(call_id, ErrorCode.NO_LEADER)
+
+    def restrict(self, refusal_of: Callable[[StreamMethod], ErrorCode | None]) -> None:
+        """Abort and refuse the streams of each method for which `refusal_of` returns a status, until the next call."""
+        self._refusal_of = refusal_of
+        for stream in list(self._streams.values()):
+            if (code := refusal_of(stream.method)) is not None:
+                self.abort(stream, code)
 
     def end_all(self, code: ErrorCode) -> None:
         """Abort every stream with this status."""

@@ -3,7 +3,7 @@
 from typing import Final
 
 from actors.gateway.open_streams import StreamTable
-from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, Method
+from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, SNAPSHOT, Method
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind
 
@@ -17,7 +17,5 @@ def learner_refusal(method: Method, kind: int, *, own_state: bool) -> ErrorCode:
 
 
 def restrict_streams(streams: StreamTable, *, is_learner: bool) -> None:
-    """End all streams of a learner and refuse new ones, such as watches; allow them again after its promotion."""
-    streams.open_refusal = ErrorCode.NOT_SUPPORTED_FOR_LEARNER if is_learner else None
-    if is_learner:
-        streams.end_all(ErrorCode.NOT_SUPPORTED_FOR_LEARNER)
+    """End and refuse the streams of a learner, except snapshots; allow them again after its promotion."""
+    streams.restrict(lambda method: ErrorCode.NOT_SUPPORTED_FOR_LEARNER if is_learner and method != SNAPSHOT else None)

@@ -174,3 +174,15 @@ def test_learner_serves_serializable_ranges_and_status_only(gateway: GatewayCore
     lead(gateway, 2)
     ask(gateway, 8, "Put", put())
     assert gateway.answers == [], "promoted, it serves everything"
+
+
+def test_learner_serves_snapshots(gateway: GatewayCore) -> None:
+    """Backups are taken at learners to spare the voters. A new member table does not end the stream."""
+    progress(gateway, 9)
+    members = (view(ME, "n")._replace(is_learner=True), MEMBERS[1])
+    gateway.update_members(members)
+    gateway.streams.open(1, STREAM_METHODS[b"/etcdserverpb.Maintenance/Snapshot"], StreamHead(), Millis(0))
+    gateway.streams.message(1, b"", Millis(0))
+    gateway.update_members(members)
+    assert not gateway.streams.dirty
+    assert [effect.message.kind for effect in gateway.end_turn(Millis(0))] == ["ExportSnapshot"]
