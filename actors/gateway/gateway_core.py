@@ -303,6 +303,8 @@ class GatewayCore:
             kind, body = batcher.as_user, encode_with_identity(identity, kind, body)
         if batcher is self._local_reads and not self.catch_up.done and not credentials.is_node:
             batcher = self._reads
+        elif batcher is self._commands:
+            self._proposed.unapplied.add(call_id)
         if is_long:
             batcher.long_reads.add(credentials.holder, (call_id, kind, body))
         else:
@@ -354,6 +356,8 @@ class GatewayCore:
         elif batcher is not None:
             if call.identity.revision:
                 kind, body = batcher.as_user, encode_with_identity(call.identity, kind, body)
+            if batcher is self._commands:
+                self._proposed.unapplied.add(call.call_id)
             batcher.queue.append((call.call_id, kind, body))
         return not refusal
 
@@ -363,6 +367,7 @@ class GatewayCore:
             self.streams.cancel(call_id)
         elif self._forget_closed_at is None:
             self._forget_closed_at = Millis(self.now + FORGET_CLOSED_MS)
+        self._proposed.call_ended(call_id)
         self._response_steps.pop(call_id, None)
         self._authentication.forget(call_id)
 
@@ -372,6 +377,7 @@ class GatewayCore:
 
     def finish(self, call_id: int, code: int, body: Body) -> None:
         """Pass on the answer of a call that is already closed."""
+        self._proposed.call_ended(call_id)
         self._response_steps.pop(call_id, None)
         if call_id < 0:
             self._internal_requests.answer(call_id, code, join_body(body))
@@ -489,7 +495,9 @@ class GatewayCore:
         in_steps = *self._authentication.workers.calls(), *self._large_txns.waiting(), *self._barriers.deferred
         held = *self._quota.waiting, *self._proposed.deferred_calls(), *in_steps
         check_no_call_is_lost(self._calls.all(), self._batchers, held)
-        self._internal_requests.check([*self._calls.all(), *dict(self._calls.evicted)])
+        unfinished = [*self._calls.all(), *dict(self._calls.evicted)]
+        self._internal_requests.check(unfinished)
+        assert self._proposed.unapplied.issubset(unfinished), "a failed proposal was not counted"
 
     def _send(
         self,
@@ -557,6 +565,7 @@ class GatewayCore:
         self._commands.progressed(batch, now)
         self._commands.done(message.batch_number)
         self._proposed.refused.pop(message.batch_number, None)
+        self._proposed.unapplied.difference_update(batch.ids)
         results = message.results
         if batch.pieces or self._internal_requests.commands or self._authentication.steps or _PENDING in results:
             self._proposed.answer_incomplete_batch(batch, message)

@@ -33,6 +33,8 @@ class ProposedBatches:
     ) -> None:
         self.refused: dict[int, None] = {}
         """Batches to propose again."""
+        self.unapplied: set[int] = set()
+        """The open calls whose command is queued or proposed, but not applied."""
         self._core = core
         self._identity = identity
         self._commands = commands
@@ -45,6 +47,12 @@ class ProposedBatches:
         origin = Origin(self._identity.member, self._identity.incarnation, batch_number)
         data = encode_batch(origin, kinds_and_bodies)
         return Send("raft", ProposeBatch.make(batch_number=batch_number, data=data, after=after))
+
+    def call_ended(self, call_id: int) -> None:
+        """Count a failed proposal if a call has ended before its command was applied, for whatever reason."""
+        if call_id in self.unapplied:
+            self.unapplied.remove(call_id)
+            self._core.metrics.count("etcd_server_proposals_failed_total")
 
     def propose_again(self) -> list[Effect]:
         """Return new proposals of the refused batches that have an open call."""
@@ -76,7 +84,6 @@ class ProposedBatches:
     def _fail(self, batch_number: int, code: ErrorCode) -> None:
         batch = self._commands.done(batch_number)
         if batch is not None:
-            self._core.metrics.count("etcd_server_proposals_failed_total", len(batch.ids))
             for call_id in batch.ids:
                 self._core.answer(call_id, code, b"")
 

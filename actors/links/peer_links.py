@@ -140,6 +140,11 @@ class PeerLinks:
         """Whether the address of this member is known."""
         return member in self._addresses
 
+    def is_connected(self, member: MemberId) -> bool:
+        """Whether the control link to a member has a connection. TCP keepalive ends it if the other side is gone."""
+        link = self._links.get((member, False))
+        return link is not None and link.is_connected
+
     def dial_now(self, member: MemberId) -> None:
         """Connect to a member now, without the pause after a failed attempt."""
         self.unreachable.discard(member)

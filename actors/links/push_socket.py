@@ -124,6 +124,11 @@ class PushSocket:
         return True
 
     @property
+    def is_connected(self) -> bool:
+        """Whether there is a connection whose handshake is done."""
+        return self._parser.established
+
+    @property
     def unsent(self) -> bool:
         """Whether accepted messages are not sent yet."""
         return bool(self._queue)

@@ -66,6 +66,8 @@ class RaftActor(ActorEffects):
     ) -> None:
         """Create the actor; it calls `started` when all entries that the log had at the start are applied."""
         super().__init__(identity)
+        self.is_connected: Callable[[MemberId], bool] = lambda _member: False
+        """Returns whether there is a connection to a member, for the metrics only; set by the process."""
         self.config = config
         self.phase = Phase.READING_LOG
         self.core: Raft | None = None
@@ -172,7 +174,7 @@ class RaftActor(ActorEffects):
     def measure(self) -> None:
         """Update the gauges."""
         if self.core is not None:
-            raft_metrics.measure(self.core, self.metrics)
+            raft_metrics.measure(self.core, self.metrics, self.is_connected)
 
     def check_invariants(self) -> None:
         """Assert the invariants of the core and of snapshots."""
@@ -452,7 +454,6 @@ class RaftActor(ActorEffects):
     def _send_to_gateway(self, core: Raft) -> None:
         if core.proposals.refused:
             for batch_number, code in core.proposals.take_refused():
-                self.metrics.count("etcd_server_proposals_failed_total")
                 self.emit(
                     Send(sender_of(batch_number), gateway_raft.ProposalRefused(batch_number=batch_number, code=code))
                 )

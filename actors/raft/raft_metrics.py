@@ -1,5 +1,6 @@
 """etcd's metrics for raft, the connections to other members, and snapshot transfers."""
 
+from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
@@ -10,8 +11,8 @@ from raft.core import Raft
 SAVED: Final = "etcd_snap_db_save_total_duration_seconds"
 
 
-def measure(core: Raft, metrics: ActorMetrics) -> None:
-    """Update the gauges of raft and its peers."""
+def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId], bool]) -> None:
+    """Update the gauges of raft and its peers; `is_connected` returns whether there is a connection to a member."""
     gauges = metrics.gauges
     gauges["etcd_server_has_leader"] = 1 if core.leader != NO_MEMBER else 0
     gauges["etcd_server_is_leader"] = 1 if core.leading is not None else 0
@@ -19,12 +20,13 @@ def measure(core: Raft, metrics: ActorMetrics) -> None:
     gauges["etcd_server_proposals_committed_total"] = core.commit
     gauges["etcd_server_proposals_pending"] = core.log.last.index - core.commit if core.leading is not None else 0
     metrics.counters["etcd_server_heartbeat_send_failures_total"] = core.replication.heartbeats_late
-    _measure_peers(core, metrics)
+    _measure_peers(core, metrics, is_connected)
 
 
-def _measure_peers(core: Raft, metrics: ActorMetrics) -> None:
-    """Update the gauges for known and active members; a follower only knows whether its leader is active.
+def _measure_peers(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId], bool]) -> None:
+    """Update the gauges for known and active members.
 
+    For the leader, a member is active if it replies. Followers send each other nothing, so they go by the connection.
     As in etcd, a member knows itself, so that a cluster of one member has this metric, too.
     """
     gauges = metrics.gauges
@@ -32,7 +34,7 @@ def _measure_peers(core: Raft, metrics: ActorMetrics) -> None:
     if core.leading is not None:
         active_members = {member: each.replied_since(since) for member, each in core.leading.progress.items()}
     else:
-        active_members = {} if core.leader == NO_MEMBER else {core.leader: True}
+        active_members = {member: is_connected(member) for member in core.configuration.all_members()}
     present = set()
     for member in core.configuration.all_members():
         labels = f'{{Local="{core.member:x}",Remote="{member:x}"}}'

@@ -111,6 +111,7 @@ def run_actor_loop(
     connects_to_peers: bool,
     listens_to_peers: bool,
     is_known_member: Callable[[MemberId, StoreId], bool] = lambda _member, _store: False,
+    on_peer_links: Callable[[PeerLinks], None] = lambda _links: None,
 ) -> int:
     """Run `actor` in this process until it halts; return the exit status, 0 unless it failed.
 
@@ -120,6 +121,7 @@ def run_actor_loop(
         connects_to_peers: whether it sends to other members.
         listens_to_peers: whether it receives from other members.
         is_known_member: whether a member with this data directory belongs to the cluster.
+        on_peer_links: is called with the links to other members, before the actor starts.
     """
     sockets = SocketPoller()
     zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()  # it starts its threads with the first socket
@@ -131,6 +133,7 @@ def run_actor_loop(
         connect = context.connect_to_peers(tls.connect)
         peer_links = PeerLinks(sockets, context.identity, addresses, actor.metrics, context.dial, connect)
         peer_links.connect_all()
+        on_peer_links(peer_links)
     peer_listener = None
     if listens_to_peers:
         listeners = [address.peer_listen() for address in context.node.peer_listeners]
@@ -153,7 +156,12 @@ def run_raft(context: ProcessContext) -> int:
     rng = random.Random(os.urandom(16))
     actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
     return run_actor_loop(
-        context, actor, connects_to_peers=True, listens_to_peers=True, is_known_member=actor.is_known_member
+        context,
+        actor,
+        connects_to_peers=True,
+        listens_to_peers=True,
+        is_known_member=actor.is_known_member,
+        on_peer_links=lambda links: setattr(actor, "is_connected", links.is_connected),
     )
 
 

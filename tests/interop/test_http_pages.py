@@ -7,6 +7,8 @@ import signal
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from contextlib import closing
+from functools import partial
 
 import psutil
 import pytest
@@ -238,3 +240,42 @@ def test_counters_do_not_decrease_when_an_actor_dies(make_cluster: Callable[...,
         wait_until(
             lambda before=before: put_total(read()) >= before + 50, 20, f"puts are counted after {actor}'s death"
         )
+
+
+def test_metrics_show_an_outage_and_no_outage_before(make_cluster: Callable[..., Cluster]) -> None:
+    """All members see each other. Later, each write that its client gives up is a cancelled call and a failed proposal.
+
+    etcd's alerts are built on these metrics.
+    """
+    cluster = make_cluster()
+    cluster.start_separately()
+    alone, *others = sorted(cluster.names, key=cluster.await_leader().__eq__)
+
+    def total(name: str, *labels: str, node: str = alone) -> float:
+        lines = [line for line in page(cluster, "/metrics", node)[1].splitlines() if line.startswith(name)]
+        return sum(float(line.split()[-1]) for line in lines if all(label in line for label in labels))
+
+    def active_peers() -> list[float]:
+        return [total("etcd_network_active_peers", node=name) for name in cluster.names]
+
+    wait_until(lambda: active_peers() == [2, 2, 2], 30, lambda: f"active peers: {active_peers()}")
+    failed_before = total("etcd_server_proposals_failed_total")
+    for name in others:
+        cluster.kill_node(name)
+    wait_until(lambda: not total("etcd_network_active_peers"), 30, "the follower has lost both members")
+    wait_until(lambda: not total("etcd_server_has_leader"), 30, "the follower has no leader")
+    endpoint = GrpcEndpoint(cluster.client_address(alone))
+    calls = [endpoint.ask(request) for request in (rpc.PutRequest(key=b"k"), rpc.RangeRequest(key=b"k"))]
+    with closing(http.client.HTTPConnection(cluster.client_address(alone))) as connection:
+        connection.request("POST", "/v3/kv/deleterange", '{"key":"aw=="}')
+        wait_until(lambda: total("grpc_server_started_total", '"DeleteRange"'), 30, "the JSON call has arrived")
+    wait_until(lambda: total("grpc_server_started_total", '"Range"'), 30, "the gRPC calls have arrived")
+    for call in calls:
+        call.cancel()
+    for method in ('"Put"', '"Range"', '"DeleteRange"'):
+        ended = partial(total, "grpc_server_handling_seconds_count", method)
+        wait_until(ended, 30, f"{method} is in the histogram")
+        # On a busy machine the member's timeout can come first.
+        counts = [total("grpc_server_handled_total", method, code) for code in ('"Canceled"', '"Unavailable"')]
+        assert (sum(counts), ended()) == (1, 1)
+    assert total("etcd_server_proposals_failed_total") >= failed_before + 2

@@ -75,10 +75,10 @@ class GrpcConnection:
     """The `Http2Handler` of one connection."""
 
     __slots__ = (
-        "_call_ids",
         "_calls",
         "_http",
         "_on_output",
+        "_open_calls",
         "_partial_requests",
         "_shared",
         "_streams",
@@ -98,8 +98,8 @@ class GrpcConnection:
         self._calls = shared.calls
         self._http = http
         self._on_output = on_output
-        self._call_ids: dict[int, int] = {}
-        """Call ids by stream id."""
+        self._open_calls: dict[int, tuple[int, GrpcMethod, Millis]] = {}
+        """Id, method and start of each unary call, by stream id."""
         self._partial_requests: dict[int, tuple[GrpcRequestHead, MessageReader]] = {}
         self.unprocessed_streams: dict[int, None] = {}
         """Streams with received messages that are not processed: call `process_more` before reading more."""
@@ -201,9 +201,8 @@ class GrpcConnection:
 
     def on_reset(self, stream_id: int) -> None:
         """Cancel the call of a stream that the client has reset."""
-        call_id = self._call_ids.pop(stream_id, None)
-        if call_id is not None:
-            self._calls.cancel(call_id)
+        if stream_id in self._open_calls:
+            self._cancel(stream_id)
         self._partial_requests.pop(stream_id, None)
         self._streams.cancel(stream_id, GrpcCode.CANCELED)
         self._http.on_reset(stream_id)
@@ -215,9 +214,8 @@ class GrpcConnection:
 
     def on_closed(self) -> None:
         """Cancel all calls: the connection is gone."""
-        for call_id in self._call_ids.values():
-            self._calls.cancel(call_id)
-        self._call_ids.clear()
+        for stream_id in list(self._open_calls):
+            self._cancel(stream_id)
         self._partial_requests.clear()
         for stream_id in list(self._streams.open):
             self._streams.cancel(stream_id, GrpcCode.CANCELED)
@@ -294,17 +292,21 @@ class GrpcConnection:
         now = self._calls.now_ms()
         deadline = Millis(now + grpc_head.timeout_ms) if grpc_head.timeout_ms >= 0 else None
         answer = partial(self._answer, stream_id, entry, now)
-        self._call_ids[stream_id] = self._calls.submit(entry.method, message, deadline, answer, grpc_head.credentials)
+        call_id = self._calls.submit(entry.method, message, deadline, answer, grpc_head.credentials)
+        self._open_calls[stream_id] = (call_id, entry, now)
+
+    def _cancel(self, stream_id: int) -> None:
+        call_id, entry, began = self._open_calls.pop(stream_id)
+        entry.ended(GrpcCode.CANCELED, self._calls.now_ms() - began)
+        self._calls.cancel(call_id)
 
     def _answer(self, stream_id: int, entry: GrpcMethod, began: Millis, code: int, body: Body) -> None:
-        self._call_ids.pop(stream_id, None)
-        entry.record_duration(code, self._calls.now_ms() - began)
+        if self._open_calls.pop(stream_id, None) is not None:  # after an exception here, `INTERNAL` follows
+            entry.ended(_CODE_OF[code] if code else 0, self._calls.now_ms() - began)
         if code:
-            entry.handled[_CODE_OF[code]] += 1
             self.responses.send_headers(stream_id, error_block(code), end_stream=True)
         elif isinstance(body, bytes):
             size = len(body)
-            entry.handled[0] += 1
             entry.sent += 1
             self._shared.sent_bytes += size
             self.responses.respond(stream_id, RESPONSE_BLOCK, MESSAGE_PREFIX.pack(0, size) + body, OK_TRAILERS)
@@ -315,7 +317,6 @@ class GrpcConnection:
     def _answer_in_pieces(self, stream_id: int, entry: GrpcMethod, pieces: tuple[bytes, ...]) -> None:
         """Send a large response in pieces, without copying them."""
         size = sum(map(len, pieces))
-        entry.handled[0] += 1
         entry.sent += 1
         self._shared.sent_bytes += size
         responses = self.responses

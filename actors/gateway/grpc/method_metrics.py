@@ -81,8 +81,9 @@ class GrpcMethod:
         self.succeeded_ms = 0
         self.failed_ms = 0
 
-    def record_duration(self, code: int, elapsed_ms: int) -> None:
-        """Count a unary call that has ended."""
+    def ended(self, code: int, elapsed_ms: int) -> None:
+        """Count a unary call that has ended with the gRPC status `code`, also if its client has cancelled it."""
+        self.handled[code] += 1
         if code:
             self.failed[bisect_left(DURATION_BOUNDS_MS, elapsed_ms)] += 1
             self.failed_ms += elapsed_ms

@@ -174,12 +174,14 @@ class JsonGateway:
         entry = route.entry
         entry.started += 1
         entry.received += 1
-        code, body = await self._call_core(route, fields, message, receive)
+        began, status = self.calls.now_ms(), GrpcCode.CANCELED
+        try:
+            code, body = await self._call_core(route, fields, message, receive)
+            status = fault_of(code).code if code else GrpcCode.OK
+        finally:
+            entry.ended(status, self.calls.now_ms() - began)
         if code:
-            fault = fault_of(code)
-            entry.handled[fault.code] += 1
-            raise fault
-        entry.handled[0] += 1
+            raise fault_of(code)
         entry.sent += 1
         answer = join_body(body)
         del body
@@ -205,11 +207,7 @@ class JsonGateway:
         deadline = None if timeout_ms is None else Millis(self.calls.now_ms() + timeout_ms)
         credentials = read_credentials(fields.metadata.get)
         assert route.entry.method is not None, "streaming methods are served by `_StreamExchange`"
-        try:
-            return await call_core(self.calls, route.entry.method, message, deadline, credentials, receive)
-        except (ClientDisconnected, asyncio.CancelledError):
-            route.entry.handled[GrpcCode.CANCELED] += 1
-            raise
+        return await call_core(self.calls, route.entry.method, message, deadline, credentials, receive)
 
     async def read_request(self, route: JsonRoute, receive: Receive) -> bytes:
         """Return the message of a request as protobuf.

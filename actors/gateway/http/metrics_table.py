@@ -53,7 +53,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "etcd_server_proposals_committed_total": Description(_G, "The last committed raft index."),
     "etcd_server_proposals_applied_total": Description(_G, "The last applied raft index."),
     "etcd_server_proposals_pending": Description(_G, "Proposals waiting to be committed."),
-    "etcd_server_proposals_failed_total": Description(_C, "Proposals that failed."),
+    "etcd_server_proposals_failed_total": Description(
+        _C, "Writes that timed out, were cancelled or failed before they were applied."
+    ),
     "etcd_server_read_indexes_failed_total": Description(_C, "Read index rounds that failed."),
     "etcd_server_slow_read_indexes_total": Description(_C, "Linearizable reads that waited more than 0.5 s."),
     "etcd_server_slow_apply_total": Description(_C, "Log entries that took more than 0.1 s to apply."),
@@ -153,7 +155,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "etcd_network_known_peers": Description(_G, "The members, including this one: always 1.", from_start=False),
     "etcd_network_active_peers": Description(
         _G,
-        "Whether a member has sent a message within an election timeout; on followers, the leader only.",
+        "Whether there is a connection to a member; on the leader, whether it has replied recently.",
         from_start=False,
     ),
     "etcd_network_disconnected_peers_total": Description(_C, "Disconnections, by member.", from_start=False),

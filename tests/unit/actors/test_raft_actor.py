@@ -314,7 +314,6 @@ def test_proposal_without_a_leader_is_refused(driver: RaftDriver) -> None:
     assert [(each.batch_number, each.code) for each in driver.sent(gateway_raft.ProposalRefused)] == [
         (8, ErrorCode.NO_LEADER)
     ]
-    assert driver.actor.metrics.counters["etcd_server_proposals_failed_total"] == 1
 
 
 def test_follower_forwards_proposal_and_returns_the_leaders_refusal(driver: RaftDriver) -> None:

@@ -261,3 +261,19 @@ def test_older_report_does_not_lower_the_revision(gateway: GatewayCore) -> None:
     )
     tell(gateway, "applier", stale)
     assert (gateway.applied, gateway.revision) == (20, 20)
+
+
+def test_each_write_that_ends_before_it_is_applied_is_one_failed_proposal(gateway: GatewayCore) -> None:
+    """It can be cancelled or time out, in a batch or in the queue. Reads are no proposals."""
+    for call_id in (1, 2):
+        ask(gateway, call_id, "Put", put())
+    turn(gateway)
+    gateway.cancel(1)
+    started(gateway, "raft")
+    for call_id in (3, 4):
+        ask(gateway, call_id, "Put", put())
+        ask(gateway, call_id + 2, "Range", get())
+    gateway.cancel(3)
+    gateway.cancel(5)
+    gateway.wake(Millis(2 * TIMEOUT_MS))
+    assert gateway.metrics.counters["etcd_server_proposals_failed_total"] == 4
