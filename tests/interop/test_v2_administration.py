@@ -1,6 +1,7 @@
 """Administration of the v2 API: its switch, allowed hosts and origins, the quota, and changes of members."""
 
 import http.client
+from base64 import b64encode
 from contextlib import closing
 from pathlib import Path
 
@@ -61,3 +62,31 @@ def test_etcdctl_adds_updates_and_removes_a_member(tmp_path: Path) -> None:
         assert added() == [f"{member_id}[unstarted]: peerURLs=http://127.0.0.1:2"]
         assert member("remove", member_id)
         assert not added()
+
+
+def test_pages_of_foreign_origins_do_not_write(tmp_path: Path) -> None:
+    """They can read, because `*` is allowed. Pages of the member's own origin and of a named one can write."""
+    with running(Cluster(tmp_path, nodes=1, http={"allowed_origins": '["*", "http://named"]'})) as cluster:
+        cluster.start()
+        for origin in ("http://foreign", "null", "http://127.0.0.1"):
+            for method in ("POST", "PUT", "DELETE"):
+                for path in ("/v2/keys/a?value=1", "/%762/keys/a?value=1", "/v2/auth/enable", "/v2/members/1"):
+                    assert send(cluster, method, path, origin=origin)[0] == 403, (origin, method, path)
+        assert send(cluster, "GET", "/v2/keys/a", origin="http://foreign")[0] == 404
+        for origin in ("http://named", f"http://{cluster.client_address('n1')}"):
+            assert send(cluster, "POST", "/v2/keys/a?value=1", origin=origin)[0] == 201
+
+
+def test_members_and_stats_need_a_user_if_authentication_is_enabled(tmp_path: Path) -> None:
+    """As for MemberList, the user needs no role."""
+    with running(Cluster(tmp_path, nodes=1, auth={"bcrypt_cost": 4})) as cluster:
+        cluster.start()
+        with cluster.client() as client:
+            for name in ("root", "bob"):
+                client.auth.user_add(name, "secret")
+            client.auth.user_grant_role("root", "root")
+            client.auth.enable()
+        right, wrong = (f"Basic {b64encode(login).decode()}" for login in (b"bob:secret", b"bob:wrong"))
+        for page in ("members", "members/leader", "machines", "stats/self", "stats/leader", "stats/store"):
+            logins = ({}, {"authorization": wrong}, {"authorization": right})
+            assert [send(cluster, "GET", f"/v2/{page}", **login)[0] for login in logins] == [401, 401, 200], page

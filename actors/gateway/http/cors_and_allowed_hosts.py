@@ -1,6 +1,7 @@
 """Access rules of the HTTP pages: allowed origins (CORS) and host names.
 
-The rules are etcd's. Over TLS every host name is allowed, because the certificate has already authenticated the server.
+The rules are etcd's, except `allows_v2_write`. Over TLS every host name is allowed, because the certificate has already
+authenticated the server.
 """
 
 from collections.abc import Collection
@@ -31,6 +32,14 @@ class AccessRules:
         """Return whether a page of the origin in this field is allowed to read responses."""
         return _is_allowed(field.decode("latin-1"), self._origins)
 
+    def allows_v2_write(self, origin: bytes, host: bytes) -> bool:
+        """Return whether a request with these Origin and Host fields is allowed to write through the v2 API.
+
+        A browser sends a form to any site without asking it, and adds the user's password or certificate. So the
+        default `*` is not enough here: a foreign origin must be named.
+        """
+        return not origin or origin.partition(b"://")[2] == host != b"" or origin.decode("latin-1") in self._origins
+
     def cors_fields(self, origin: bytes) -> list[tuple[bytes, bytes]]:
         """Return the CORS fields of the response to a request with this Origin field. Do not change the list."""
         return self._fields_for_all or (_cors(origin) if origin and self.allows_origin(origin) else [])
@@ -57,6 +66,10 @@ def with_allowed_origins_and_hosts(app: AsgiApp, origins: Collection[str], hosts
         cors = rules.cors_fields(origin)
         if scope["method"] == "OPTIONS":
             await send_text(send, 200, b"", cors)
+            return
+        is_v2_write = scope["method"] not in ("GET", "HEAD") and scope["path"].startswith("/v2/")
+        if is_v2_write and not rules.allows_v2_write(origin, host):
+            await send_text(send, 403, b"this origin is not allowed to write: name it in --cors\n", cors)
             return
         await app(scope, receive, _with_fields(send, cors))
 

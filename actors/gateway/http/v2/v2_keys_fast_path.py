@@ -67,6 +67,7 @@ class V2DirectApi:
             and len(named) == len(request.fields)
             and b"authorization" not in named
             and b"expect" not in named
+            and (b"origin" not in named or request.method == b"GET")
         )
 
     def begin(self, request: Http1Request, secure: bool, holder: Holder, respond: Respond) -> int:

@@ -29,6 +29,7 @@ def serve_machines(list_members: ListMembers) -> ServePage:
 
     async def serve(request: PageRequest) -> Response:
         request.allow("GET", "HEAD")
+        await request.require_user()
         return PlainTextResponse(", ".join(url for member in list_members()[0] for url in member.client_urls))
 
     return serve
@@ -41,6 +42,7 @@ def serve_members(list_members: ListMembers) -> ServePage:
         request.allow("GET", "POST", "DELETE", "PUT")
         name = "/".join(request.names[1:])
         if request.method == "GET":
+            await request.require_user()
             request.is_permitted = True
             return _show(name, *list_members())
         await request.require_root()

@@ -18,6 +18,7 @@ from actors.gateway.rpc_table import Route
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.protobuf.auth_pb2 import Permission, Role
+from protocol.protobuf.rpc_pb2 import MemberListRequest
 from protocol.types import ClusterId
 from protocol.v2.v2_command import V2Command, encode_v2_command
 
@@ -78,6 +79,12 @@ class PageRequest:
         """Raise `MethodNotAllowed` for other methods."""
         if self.method not in methods:
             raise MethodNotAllowed(*methods)
+
+    async def require_user(self) -> None:
+        """Raise `CallRefused` unless the client is allowed to list the members: any user, if authentication is on."""
+        if self._calls.must_authorize():
+            self._credentials = await self._calls.authenticate(self._scope, self._receive)
+            await self.call("/etcdserverpb.Cluster/MemberList", MemberListRequest())
 
     async def require_root(self) -> None:
         """Raise `CallRefused` unless the user has the role root, or authentication is disabled."""

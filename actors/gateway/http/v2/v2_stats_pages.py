@@ -36,6 +36,7 @@ def serve_stats(view: NodeView) -> ServePage:
         if page is None:
             return not_found()
         request.allow("GET")
+        await request.require_user()
         return Response(json_text(page()), media_type="application/json")
 
     return serve
