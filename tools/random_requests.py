@@ -1,16 +1,23 @@
 """Sends random requests of every kind to real processes: `python -m tools.random_requests --minutes 30 --seed 7`.
 
-Alternates between two parts. `comparison` sends the same requests to a new node of actd and to a real etcd, and
+Alternates between three parts. `comparison` sends the same requests to a new node of actd and to a real etcd, and
 compares the responses. `survival` sends requests to three members that are killed and restarted. No process may fail
-otherwise, and all stores must be equal at the end.
+otherwise, and all stores must be equal at the end. `bursts` sends many requests with large responses at once.
+With `--small-limits` there is no comparison, because etcd has the real limits.
 
 Stops at the first failure and prints the command that repeats it. `ACTD_TEST_ETCD` is the etcd binary for the
 comparison; default: the one on PATH.
 """
 
+import sys
+
+from testing import small_limits
+
+if __name__ == "__main__":
+    small_limits.use(sys.argv)
+
 import random
 import shutil
-import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -23,12 +30,12 @@ import typer
 from rich.console import Console
 
 from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
-from testing.chaos.random_requests import survival_under_kills
+from testing.chaos.random_requests import burst_load, survival_under_kills
 from testing.chaos.random_requests.comparison_with_etcd import compare, replay, shorten, start_node_pair
 from testing.chaos.random_requests.requests_to_all_rpcs import Step
 from testing.chaos.random_requests.survival_under_kills import command
 
-PARTS: Final = ("comparison", "survival")
+PARTS: Final = ("comparison", "survival", "bursts")
 SURVIVAL_S: Final = 60.0
 SHORTEN_S: Final = 180.0
 """Time limit for the search for a shorter failing sequence. Each attempt starts both servers."""
@@ -46,27 +53,30 @@ def main(
     ] = None,
     part: Annotated[str, typer.Option(help="run only this part: " + " or ".join(PARTS))] = "",
     steps: Annotated[int, typer.Option(help="number of requests per comparison")] = 1000,
+    scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
 ) -> None:
     """Send requests until the time is over. Exit with status 1 if a guarantee was violated."""
-    if part not in ("", *PARTS):
-        raise typer.BadParameter(f"--part must be one of {', '.join(PARTS)}, not {part!r}")
+    parts = PARTS if scale is None else PARTS[1:]
+    if part not in ("", *parts):
+        raise typer.BadParameter(f"--part must be one of {', '.join(parts)}, not {part!r}")
     console = Console(highlight=False, markup=False, soft_wrap=True)
     until = time.monotonic() + minutes * 60
     totals: Counter[str] = Counter()
     for number in count(random.randrange(1, 1 << 31) if seed is None else seed):
-        for name in (part,) if part else PARTS:
+        for name in (part,) if part else parts:
             directory = Path(mkdtemp(prefix="actd-requests-"))
             try:
                 if name == "comparison":
                     failures = _compare(console, number, steps, directory, totals)
                 else:
-                    failures = _survive(console, number, min(SURVIVAL_S, minutes * 60), directory, totals)
+                    failures = _survive(console, name, number, min(SURVIVAL_S, minutes * 60), directory, totals)
             except TargetFailed as error:
                 console.print(f"not run: {error}", style="red")
                 raise typer.Exit(2) from error
             if failures:
                 console.print(*failures, sep="\n", style="red")
-                console.print(f"repeat: python -m tools.random_requests --minutes 0.5 --part {name} --seed {number}")
+                repeat = f"repeat: python -m tools.random_requests --minutes 0.5 --part {name} --seed {number}"
+                console.print(repeat, *small_limits.flags())
                 console.print(f"logs: {directory}")
                 raise typer.Exit(1)
             shutil.rmtree(directory)
@@ -100,13 +110,18 @@ def _compare(console: Console, seed: int, steps: int, directory: Path, totals: C
     return left_out + shortest[-SHOWN_MAX:]
 
 
-def _survive(console: Console, seed: int, seconds: float, directory: Path, totals: Counter[str]) -> list[str]:
-    """Send requests to members that are killed. Return the failures with the latest requests."""
-    verdict = survival_under_kills.run(seed, seconds, directory, console.print)
+def _survive(
+    console: Console, part: str, seed: int, seconds: float, directory: Path, totals: Counter[str]
+) -> list[str]:
+    """Send requests to three members. Return the failures with the latest requests."""
+    if part == "bursts":
+        verdict = burst_load.run(seed, seconds, directory)
+    else:
+        verdict = survival_under_kills.run(seed, seconds, directory, console.print)
     answered = sum(amount for (_, status), amount in verdict.answers.items() if status == "OK")
-    totals["requests to killed members"] += sum(verdict.answers.values())
+    totals[f"requests of {part}"] += sum(verdict.answers.values())
     totals["members killed"] += verdict.kills
-    console.print(f"survival {seed}: {sum(verdict.answers.values())} requests, {answered} successful")
+    console.print(f"{part} {seed}: {sum(verdict.answers.values())} requests, {answered} successful")
     return [*verdict.failures, *verdict.latest_requests]
 
 

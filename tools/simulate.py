@@ -3,9 +3,12 @@
 For every failure it prints the command that replays it. The runs are in `testing.simulator.runs`.
 """
 
+import sys
+
+from testing import small_limits
 from tools.compile import import_compiled
 
-if __name__ == "__main__":
+if __name__ == "__main__" and not small_limits.use(sys.argv):
     import_compiled.use()
 
 import gc
@@ -13,7 +16,6 @@ import math
 import os
 import queue
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -32,6 +34,7 @@ from testing.simulator.faults.fault_kinds_and_rates import FAULT_KINDS
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
 from testing.simulator.runs.auth_run import run_auth_seed
+from testing.simulator.runs.burst_run import run_burst_seed
 from testing.simulator.runs.dashboard_recording import Recording
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.membership_run import run_member_seed
@@ -51,6 +54,7 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "v2": run_v2_seed,
     "auth": run_auth_seed,
     "members": run_member_seed,
+    "bursts": run_burst_seed,
 }
 """Workloads for whole nodes other than keys, by option name."""
 _FAULTS_HELP: Final = f"Kinds: {', '.join(FAULT_KINDS)}."
@@ -78,6 +82,8 @@ def main(
     v2: Annotated[bool, typer.Option(help="Clients of the v2 and the v3 API use the same keys.")] = False,
     auth: Annotated[bool, typer.Option(help="Users log in while root changes users and permissions.")] = False,
     members: Annotated[bool, typer.Option(help="An administrator adds, removes and replaces members.")] = False,
+    bursts: Annotated[bool, typer.Option(help="Bursts of requests have large responses and events.")] = False,
+    _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
     minimize: Annotated[bool, typer.Option(help="Reduce the first failing run to a smaller one.")] = False,
     status: Annotated[bool, typer.Option(help="Print one line per event (only with --seed).")] = False,
     record: Annotated[
@@ -99,6 +105,7 @@ def main(
         v2=v2,
         auth=auth,
         members=members,
+        bursts=bursts,
         nodes=nodes,
         clients=clients,
         ticks=ticks,
@@ -123,6 +130,10 @@ def main(
         until = math.inf if seconds is None else time.monotonic() + seconds
         reports = _run_range(console, _parse_range(seeds or ""), options, jobs, until)
     _print_summary(console, reports, time.perf_counter() - began)
+    _exit_if_failed(console, reports, options, minimize=minimize)
+
+
+def _exit_if_failed(console: Console, reports: list[Report], options: Options, *, minimize: bool) -> None:
     if failed := [report for report in reports if report.failure is not None]:
         for report in failed[:FAILURES_SHOWN_MAX]:
             _print_failure(console, report, options)
@@ -134,10 +145,8 @@ def main(
 def _check_mode(options: Options, *, minimize: bool) -> None:
     if minimize and options.core:
         raise typer.BadParameter("--minimize does not support --core")
-    if sum((options.core, options.leases, options.watches, options.v2, options.auth, options.members)) > 1:
-        raise typer.BadParameter(
-            "--core (or --member-requests), --leases, --watches, --v2, --auth and --members are modes: use only one"
-        )
+    if sum(getattr(options, mode) for mode in ("core", *MODES)) > 1:
+        raise typer.BadParameter(f"--core (or --member-requests), --{', --'.join(MODES)} are modes: use only one")
 
 
 def _names(option: str, text: str, known: Collection[str]) -> frozenset[str] | None:
@@ -251,9 +260,10 @@ def _run(seed: int, options: Options, show: Show | None = None) -> Report:
 
 def _flags(options: Options) -> list[str]:
     """Return the command-line flags for these options."""
+    flags = small_limits.flags()
     if options.core:
-        return ["--core", "--member-requests"] if options.member_requests else ["--core"]
-    flags = [f"--{mode}" for mode in MODES if getattr(options, mode)]
+        return [*flags, "--core", "--member-requests"] if options.member_requests else [*flags, "--core"]
+    flags += [f"--{mode}" for mode in MODES if getattr(options, mode)]
     flags += [] if options.ticks == TICKS else ["--ticks", str(options.ticks)]
     for name in ("nodes", "clients"):
         number = getattr(options, name)

@@ -3,9 +3,12 @@
 Only for tests. `tools.launch` does not support these faults.
 """
 
+import sys
+
+from testing import small_limits
 from tools.compile import import_compiled
 
-if __name__ == "__main__":
+if __name__ == "__main__" and not small_limits.use(sys.argv):
     import_compiled.use()
 
 from pathlib import Path
@@ -31,6 +34,7 @@ def run(
         Path, typer.Option(help="file with the node's fault switches, see testing/chaos/cluster/fault_switches.py")
     ],
     proxy: Annotated[list[str] | None, typer.Option(help="NODE=HOST:PORT: proxy for the link to another node")] = None,
+    _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
 ) -> None:
     """Start one node and keep it running."""
     config = load_config(cluster)

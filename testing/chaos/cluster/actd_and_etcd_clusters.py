@@ -25,6 +25,7 @@ from config.cluster_settings import ClusterConfig
 from config.read_cluster_file import load_config
 from protocol.node_identity import member_id_of
 from protocol.protobuf import rpc_pb2 as rpc
+from testing import small_limits
 from testing.chaos.clients.transports_and_timeouts import call_once
 from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 from testing.chaos.cluster.fault_switches import FaultSwitches
@@ -345,7 +346,7 @@ class ActdTarget(Target):
             f"--proxy={other}=127.0.0.1:{self._proxy_ports[name, other]}" for other in self.names if other != name
         ]
         file = self._joined.get(name, self.file)
-        command = [sys.executable, "-m", "tools.chaos.node", str(file), f"--node={name}"]
+        command = [sys.executable, "-m", "tools.chaos.node", str(file), f"--node={name}", *small_limits.flags()]
         command += [f"--data-dir={self.directory / 'data'}", f"--switches={self._switches_path(name)}", *proxies]
         return self._spawn(name, command)
 

@@ -225,7 +225,8 @@ class Endpoint:
         self._open: dict[tuple[str, str], RawTransport] = {}
         self._tokens: dict[str, str] = {}
 
-    def _transport(self, name: str, user: str) -> RawTransport:
+    def connect(self, name: str, user: str) -> RawTransport:
+        """Return the transport called `name` for a user. Call this first if several threads will share it."""
         key = (name, user if name == "zmq" else "")
         if key not in self._open:
             makers: dict[str, Callable[[], RawTransport]] = {
@@ -243,7 +244,7 @@ class Endpoint:
         if user not in self._tokens:
             method = RPCS["etcdserverpb.Auth/Authenticate"]
             request = rpc.AuthenticateRequest(name=user, password=user)
-            answer = self._transport("grpc", "").send(method, (request,), "", timeout_s)
+            answer = self.connect("grpc", "").send(method, (request,), "", timeout_s)
             self._tokens[user] = "".join(getattr(response, "token", "") for response in answer.responses)
         return self._tokens[user]
 
@@ -252,7 +253,7 @@ class Endpoint:
         transport_name = step.transport
         if transport_name == "zmq" and (not self._zmq or step.user == FORGED):
             transport_name = "grpc"
-        transport = self._transport(transport_name, step.user)
+        transport = self.connect(transport_name, step.user)
         token = "" if transport_name == "zmq" else self.token(step.user, timeout_s)
         answer = transport.send(step.rpc, step.messages, token, timeout_s)
         if answer.text in TOKEN_REFUSED and self._tokens.pop(step.user, None) is not None:

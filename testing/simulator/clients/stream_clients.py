@@ -68,6 +68,7 @@ class StreamClient(ABC):
     """The kind of client, in the trace."""
     method: StreamMethod
     head = StreamHead()
+    read_us_choices: tuple[int, ...] = (100, 2_000, 100_000)
 
     def __init__(self, stream_clients: "StreamClients[Any]", world: "World", number: int, rng: random.Random) -> None:
         self._stream_clients = stream_clients
@@ -79,7 +80,7 @@ class StreamClient(ABC):
         self._unread: deque[bytes] = deque()
         self._unread_bytes = 0
         self._read_planned = False
-        self._read_us_max = rng.choice((100, 2_000, 100_000))
+        self._read_us_max = rng.choice(self.read_us_choices)
         """Maximum time to read one message. Clients with a long time fall behind."""
         self._opened = 0
         self._reopened_after = 0

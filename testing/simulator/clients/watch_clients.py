@@ -30,6 +30,8 @@ class WatchClient(StreamClient):
     name = "watcher"
     method = WATCH
     head = StreamHead(require_leader=True)
+    prefix = PREFIX
+    prefix_end = PREFIX_END
 
     def __init__(
         self, stream_clients: "StreamClients[WatchClient]", world: "World", number: int, rng: random.Random
@@ -44,7 +46,8 @@ class WatchClient(StreamClient):
     def _draw(self, start: int) -> WatchCreateRequest:
         rng = self._rng
         shape = rng.randrange(4)
-        key, end = (PREFIX, PREFIX_END) if shape < 2 else (b"\0", b"\0") if shape == 2 else (PREFIX + b"0", b"")
+        prefix = (self.prefix, self.prefix_end)
+        key, end = (prefix, prefix, (b"\0", b"\0"), (self.prefix + b"0", b""))[shape]
         request = WatchCreateRequest(key=key, range_end=end, start_revision=start)
         request.prev_kv = rng.random() < 0.5
         request.fragment = rng.random() < 0.3

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from actors.links.peer_links import merge_addresses
 from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
-from protocol.codec import decode, encode
+from protocol.codec import MESSAGE_BYTES_MAX, decode, encode
 from protocol.errors import DiskFailed, PeerFault
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted
@@ -292,8 +292,10 @@ class Process:
         for effect in effects:
             if isinstance(effect, Send):
                 self.world.observe_send(self, effect.to, effect.message)
-                batches.setdefault(effect.to, []).append(MailboxItem(self._source, encode(effect.message)))
+                body = self._checked(encode(effect.message))
+                batches.setdefault(effect.to, []).append(MailboxItem(self._source, body))
             elif isinstance(effect, SendPeer):
+                self._checked(effect.body)
                 self.world.logs.on_send_peer(self.node.name, self.actor)
                 self.world.peers.send(self, effect, leave_us)
             elif isinstance(effect, RunInBackground):
@@ -306,6 +308,13 @@ class Process:
                 self.world.observe_log(self, effect)
         for to, batch in batches.items():
             self._send_local(to, batch, leave_us)
+
+    def _checked(self, body: bytes) -> bytes:
+        """Return an encoded message that a real link would deliver."""
+        if len(body) > MESSAGE_BYTES_MAX:
+            text = f"{self!r} sends {len(body)} bytes, the limit is {MESSAGE_BYTES_MAX}: {body[:60]!r}"
+            raise SimulationFailed("no message above its limit", text)
+        return body
 
     def _send_local(self, to: str, batch: list[MailboxItem], leave_us: int) -> None:
         receiver = self.node.processes.get(to)

@@ -68,7 +68,7 @@ class PeerTraffic:
             return
         world.counts["frames"] += 1
         body = effect.body
-        if effect.actor == "snapshot_receiver" and world.fault_plan.chunk_rot:
+        if effect.actor == "snapshot_receiver" and world.fault_plan.chunk_rot and world.faults_active:
             body = self._maybe_flip_bit(body)
         head = process.packed_headers.get((effect.to, effect.actor))
         if head is None:

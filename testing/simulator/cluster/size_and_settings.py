@@ -15,8 +15,10 @@ from config.node_addresses_and_directories import NodeConfig
 
 EXTREME_VALUE_CHANCE: Final = 0.3
 """Probability that a configuration value is extreme."""
-REQUEST_BYTES_MAX: Final = 3000
+REQUEST_BYTES_MAX: Final = min(3000, LimitsConfig().max_request_bytes)
 """Simulated requests are small, so that limits which must admit the largest request can be small, too."""
+_RAFT: Final = RaftConfig()
+_LIMITS: Final = LimitsConfig()
 SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "raft.heartbeat_interval_ms": (100, (10, 30, 500)),
     "raft.election_timeout_ms": (10, (5, 7)),
@@ -24,15 +26,15 @@ SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "raft.lazy_replication_delay_ms": (20, (0, 200)),
     "raft.snapshot_count": (20, (1, 5, 50, 10_000)),
     "raft.snapshot_catchup_entries": (5, (0, 1, 20, 5_000)),
-    "raft.max_append_bytes": (1 << 20, (1, 300)),
-    "raft.max_append_entries": (128, (1, 2)),
-    "raft.max_inflight_appends": (64, (1, 2)),
-    "raft.max_inflight_bytes": (16 << 20, (1, 1000)),
-    "raft.max_unapplied_entries": (5_000, (1, 3)),
-    "raft.max_unapplied_bytes": (64 << 20, (REQUEST_BYTES_MAX, 2 * REQUEST_BYTES_MAX)),
-    "raft.max_uncommitted_bytes": (64 << 20, (REQUEST_BYTES_MAX, 2 * REQUEST_BYTES_MAX)),
-    "limits.max_pending_requests": (20_000, (1, 3)),
-    "limits.max_txn_ops": (128, (3,)),
+    "raft.max_append_bytes": (_RAFT.max_append_bytes, (1, 300)),
+    "raft.max_append_entries": (_RAFT.max_append_entries, (1, 2)),
+    "raft.max_inflight_appends": (_RAFT.max_inflight_appends, (1, 2)),
+    "raft.max_inflight_bytes": (_RAFT.max_inflight_bytes, (1, 1000)),
+    "raft.max_unapplied_entries": (_RAFT.max_unapplied_entries, (1, 3)),
+    "raft.max_unapplied_bytes": (_RAFT.max_unapplied_bytes, (REQUEST_BYTES_MAX, 2 * REQUEST_BYTES_MAX)),
+    "raft.max_uncommitted_bytes": (_RAFT.max_uncommitted_bytes, (REQUEST_BYTES_MAX, 2 * REQUEST_BYTES_MAX)),
+    "limits.max_pending_requests": (_LIMITS.max_pending_requests, (1, 3)),
+    "limits.max_txn_ops": (_LIMITS.max_txn_ops, (3,)),
     "storage.wal_segment_bytes": (65_536, (4096, 8192)),
     "gateways": (1, (2, 3)),
 }

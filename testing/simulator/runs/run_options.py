@@ -26,6 +26,8 @@ class Options:
     members: bool = False
     """An administrator changes the members (`testing.simulator.runs.membership_run`). `nodes` is then the initial
     number."""
+    bursts: bool = False
+    """Bursts of requests have large responses and events (`testing.simulator.runs.burst_run`)."""
     nodes: int | None = None
     ticks: int = 100
     """Length of the fault phase; a tick is a tenth of an election timeout."""

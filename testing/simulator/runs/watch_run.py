@@ -2,14 +2,15 @@
 
 import random
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
-from testing.simulator.checks.log_replay import check_history
+from testing.simulator.checks.log_replay import Replay, check_history
 from testing.simulator.checks.watch_guarantees import check_watches
 from testing.simulator.clients.calls_and_history import SimClient
 from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClients
 from testing.simulator.clients.watch_clients import WatchClient
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config, draw_extreme_settings
+from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_phases import run_seed
@@ -38,25 +39,38 @@ def run_watch_seed(seed: int, options: Options | None = None, *, show: Show | No
     if report.failure is not None or world is None:
         return report
     try:
-        for number in range(RESTS_MAX):
-            # Puts in each round: their events must arrive, too.
-            probe = SimClient(world, FIRST_PROBE + number, world.rng(f"rest:{number}"))
-            probe.probe(world.nodes[number % len(world.nodes)])
-            probe.begin()
-            world.run_until(world.now_us + REST_US)
-            if watchers.settled:
-                break
-        world.run_until(world.now_us + REST_US)  # for the events of the last puts
-        if not world.run_until(world.now_us + REST_US, lambda: watchers.settled):
-            raise SimulationFailed("every watcher is served", "a watch client still waits although the cluster is idle")
-        for watcher in watchers.clients:
-            watcher.mark_complete()
-        records = [record for watcher in watchers.clients for record in watcher.records]
-        model = check_history(world.history, world.logs.committed.entries).model
-        report.counts["watch_events_checked"] = check_watches(records, model.past, model.compacted)
-        report.counts["watches_complete"] = sum(record.is_complete for record in records)
+        serve_watchers(world, watchers)
+        replay = check_history(world.history, world.logs.committed.entries)
+        report.counts["watch_events_checked"] = check_watchers(watchers, replay)
     except SimulationFailed as failure:
         report.failure = failure
         report.last_events = world.trace.last_events()
     report.counts |= {kind: count for kind, count in sorted(world.counts.items()) if kind.startswith("watch")}
     return report
+
+
+def serve_watchers(world: World, watchers: "StreamClients[Any]") -> None:
+    """Wait until every watch client has a watch and has read all its events.
+
+    Raises:
+        SimulationFailed: a time limit has passed.
+    """
+    for number in range(RESTS_MAX):
+        # Puts in each round: their events must arrive, too.
+        probe = SimClient(world, FIRST_PROBE + number, world.rng(f"rest:{number}"))
+        probe.probe(world.nodes[number % len(world.nodes)])
+        probe.begin()
+        world.run_until(world.now_us + REST_US)
+        if watchers.settled:
+            break
+    world.run_until(world.now_us + REST_US)  # for the events of the last puts
+    if not world.run_until(world.now_us + REST_US, lambda: watchers.settled):
+        raise SimulationFailed("every watcher is served", "a watch client still waits although the cluster is idle")
+    for watcher in watchers.clients:
+        watcher.mark_complete()
+
+
+def check_watchers(watchers: "StreamClients[Any]", replay: Replay) -> int:
+    """Check the responses of all watch clients against the log; return the number of their events."""
+    records = [record for watcher in watchers.clients for record in watcher.records]
+    return check_watches(records, replay.model.past, replay.model.compacted)

@@ -1,0 +1,177 @@
+"""Send the bursts of `testing.bursts` to three members while clients watch, and check that each call fails only itself.
+
+Checks: no process ends, no call ends with a bug or with an error that its neighbours have caused, a put that was
+refused is not applied, every watch gets every event, and a snapshot of the store arrives. The simulator checks the
+contents of responses; this run adds the real links, files and transports.
+"""
+
+import http.client
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from random import Random
+from time import monotonic
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message import Message
+
+from protocol.errors import WIRE_ERRORS, ErrorCode
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.v2.v2_command import V2Read
+from testing.bursts import PREFIX, PREFIX_END, REQUEST_BYTES_MAX, Burst, Bursts
+from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
+from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
+from testing.chaos.random_requests.requests_to_all_rpcs import NO_MEMBER, Step
+from testing.chaos.random_requests.rpc_list import RPCS
+from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint
+from testing.chaos.random_requests.survival_under_kills import SurvivalVerdict
+from testing.chaos.verdict.node_log_checks import ended_processes
+
+CALL_S: Final = 60.0
+"""Time limit of a call, and for the last events. Nothing is killed, so only a fault reaches it."""
+CALLS_AT_ONCE: Final = 300
+ROUNDS_PER_SEED: Final = 2
+"""After these, the run takes other sizes and kinds of bursts."""
+SETTINGS: Final[dict[str, dict[str, object]]] = {
+    "limits": {"max_request_bytes": REQUEST_BYTES_MAX},
+    "storage": {"quota_bytes": 0},
+}
+END: Final = PREFIX + b"end"
+_RPC_OF: Final = {method.request: method for method in reversed(RPCS.values()) if not method.is_stream}
+_TOO_LARGE: Final = WIRE_ERRORS[ErrorCode.RESPONSE_TOO_LARGE].text
+"""Only a txn with many ranges has a response that is too large by itself."""
+_DEFINITE: Final = {error.text for error in WIRE_ERRORS.values() if not error.outcome_unknown}
+
+
+def run(seed: int, seconds: float, directory: Path) -> SurvivalVerdict:
+    """Start a cluster, send bursts for `seconds`, and return the verdict.
+
+    Raises:
+        TargetFailed: the cluster did not start.
+    """
+    with cluster_slot(), closing(make_target("actd", directory, 3, seed, SETTINGS)) as target:
+        target.start()
+        await_leader(target, START_S)
+        with closing(_Run(target, Random(seed))) as load:
+            load.run(monotonic() + seconds)
+            load.verdict.failures[:0] = ended_processes(target)
+            return load.verdict
+
+
+class _Watcher(threading.Thread):
+    """Watches all keys of the bursts from the first revision up to the key `END`."""
+
+    def __init__(self, address: str, *, prev_kv: bool, fragment: bool) -> None:
+        super().__init__(name=f"watch at {address} with {prev_kv=}, {fragment=}", daemon=True)
+        self.events: list[tuple[int, bytes, bytes]] = []
+        """Revision, key and value."""
+        self.error = ""
+        self._request = rpc.WatchCreateRequest(key=PREFIX, range_end=PREFIX_END, prev_kv=prev_kv, fragment=fragment)
+        self._channel = grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)])
+        self.start()
+
+    def run(self) -> None:
+        method = RPCS["etcdserverpb.Watch/Watch"]
+        watch: Any = self._channel.stream_stream(
+            method.path, method.request.SerializeToString, method.response.FromString
+        )
+        self._request.start_revision = 1
+        try:
+            for response in watch(iter([rpc.WatchRequest(create_request=self._request)])):
+                self.events += [(each.kv.mod_revision, each.kv.key, each.kv.value) for each in response.events]
+                if self.events and self.events[-1][1] == END:
+                    return
+            self.error = "the stream has ended"
+        except grpc.RpcError as error:
+            self.error = " ".join(str(error).split())
+
+    def close(self) -> None:
+        self._channel.close()
+
+
+class _Run:
+    """One run on a started cluster."""
+
+    def __init__(self, target: Target, rng: Random) -> None:
+        self.verdict = SurvivalVerdict()
+        self._target = target
+        self._rng = rng
+        self._endpoints = {name: Endpoint(target.grpc(name), target.zmq(name)) for name in target.names}
+        self._pool = ThreadPoolExecutor(CALLS_AT_ONCE)
+        self._watchers: list[_Watcher] = []
+        self._refused_values: dict[bytes, str] = {}
+
+    def run(self, until: float) -> None:
+        """Send bursts until the monotonic clock has passed `until`, then check the watches and a snapshot."""
+        self._watch()
+        bursts = Bursts(self._rng)
+        for burst in bursts:
+            self._send(burst, self._rng.choice(self._target.names))
+            if self.verdict.failures or ended_processes(self._target):
+                return
+            if bursts.rounds == ROUNDS_PER_SEED:
+                if monotonic() > until:
+                    break
+                self._send([rpc.DeleteRangeRequest(key=PREFIX, range_end=PREFIX_END)], "n1")
+                bursts.draw_kinds()
+        self._watch()  # These catch up.
+        self._send([rpc.PutRequest(key=END)], "n1")
+        self._check_watchers()
+        snapshot = Step(RPCS["etcdserverpb.Maintenance/Snapshot"], (rpc.SnapshotRequest(),), NO_MEMBER)
+        if (answer := self._endpoints["n1"].send(snapshot, CALL_S)).status != "OK":
+            self.verdict.failures.append(f"Snapshot ended with {answer.status}: {answer.text}")
+
+    def close(self) -> None:
+        """End all calls and close all connections."""
+        for watcher in self._watchers:
+            watcher.close()
+        for endpoint in self._endpoints.values():
+            endpoint.close()
+        self._pool.shutdown()
+
+    def _watch(self) -> None:
+        for name, (prev_kv, fragment) in zip(self._target.names, ((1, 0), (1, 1), (0, 0)), strict=True):
+            self._watchers.append(_Watcher(self._target.grpc(name), prev_kv=bool(prev_kv), fragment=bool(fragment)))
+
+    def _send(self, burst: Burst, name: str) -> None:
+        transport = self._rng.choice(("grpc", "grpc", "zmq", "json"))
+        call = partial(self._call, name, transport)
+        self._endpoints[name].connect(transport, NO_MEMBER)
+        for request, answer in zip(burst, self._pool.map(call, burst), strict=True):
+            kind = type(request).__name__
+            self.verdict.answers[kind, answer.status] += 1
+            if answer.status == "OK":
+                continue
+            self.verdict.texts[f"{answer.status}: {answer.text[:100]}"] += 1
+            if isinstance(request, rpc.PutRequest) and answer.text in _DEFINITE:
+                self._refused_values[request.value] = answer.text
+            if answer.status == "INTERNAL" or (_TOO_LARGE in answer.text and kind != "TxnRequest"):
+                self.verdict.failures.append(f"{kind} at {name} over {transport} got {answer.status}: {answer.text}")
+                return
+
+    def _call(self, name: str, transport: str, request: Message | V2Read) -> CallResult:
+        if not isinstance(request, V2Read):
+            return self._endpoints[name].send(Step(_RPC_OF[type(request)], (request,), NO_MEMBER, transport), CALL_S)
+        with closing(http.client.HTTPConnection(self._target.grpc(name), timeout=CALL_S)) as connection:
+            try:
+                connection.request("GET", f"/v2/keys{request.path.decode()}?recursive={request.recursive}")
+                response = connection.getresponse()
+                text = response.read().decode()
+            except (OSError, http.client.HTTPException) as error:
+                return CallResult("NO_ANSWER", str(error))
+        return CallResult("OK" if response.status in (200, 404) else str(response.status), text)
+
+    def _check_watchers(self) -> None:
+        until = monotonic() + CALL_S
+        for watcher in self._watchers:
+            watcher.join(max(0, until - monotonic()))
+            if watcher.is_alive() or watcher.error or watcher.events != self._watchers[0].events:
+                self.verdict.failures.append(f"{watcher.name} got {len(watcher.events)} events: {watcher.error}")
+        applied = Counter(self._refused_values.get(value) for _, _, value in self._watchers[0].events)
+        self.verdict.failures += [
+            f"{count} puts were applied, but got {text!r}" for text, count in applied.items() if text
+        ]

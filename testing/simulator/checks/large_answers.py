@@ -1,0 +1,88 @@
+"""The rules for the responses to bursts: lists are complete, and no response depends on the calls beside it."""
+
+import json
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from protocol.errors import ErrorCode
+from protocol.protobuf import rpc_pb2 as rpc
+from storage.v2.v2_dispatch import unpack_v2_response
+from storage.v2.v2_index import INDEXES_PER_REVISION
+from testing.bursts import PREFIX
+from testing.simulator.checks.log_replay import MinPositions, Replay, describe_call
+from testing.simulator.checks.store_model import KvModel
+from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.runs.run_failures import SimulationFailed
+
+ESTIMATE_FACTOR: Final = 2
+"""A member may refuse a response that is this much smaller than its limit: it estimates, and v2 answers in JSON."""
+
+
+@dataclass
+class BurstReplay(Replay):
+    """A replay that also checks v2 listings of keys of v3, and leaves lists of leases to `check_large_answers`."""
+
+    lease_sets: list[frozenset[int]] = field(default_factory=lambda: [frozenset()])
+    """The leases after each position."""
+
+    def note_position(self) -> None:
+        """Record the state after one more command."""
+        super().note_position()
+        self.lease_sets.append(frozenset(self.model.leases))
+
+    def check_read(self, call: Call, min_positions: MinPositions) -> None:
+        """Check the response to a read."""
+        least = min_positions.at_begin[call.id]
+        if call.request.method == "leases":
+            listed = [lease.ID for lease in rpc.LeaseLeasesResponse.FromString(call.body).leases]
+            _require(call, len(set(listed)) == len(listed) and set(listed) in self.lease_sets, f"the leases {listed}")
+        elif call.request.method == "v2_read":
+            response = unpack_v2_response(call.body)
+            revision = response.etcd_index // INDEXES_PER_REVISION
+            nodes = json.loads(response.text).get("node", {}).get("nodes", [])
+            shown = sorted((node["key"].encode(), node["value"].encode()) for node in nodes)
+            stored = sorted((key, pair.value) for key, pair in self.model.past[revision].items() if PREFIX in key)
+            is_right = shown == stored and revision >= self.revisions[least]
+            _require(call, is_right, f"{len(shown)} files at revision {revision}, which has {len(stored)}")
+        else:
+            super().check_read(call, min_positions)
+
+
+def check_large_answers(history: History, replay: Replay, response_bytes_max: int) -> None:
+    """Check the keys of leases, and that only a response that is too large by itself is refused as too large.
+
+    Raises:
+        SimulationFailed: a rule is broken.
+    """
+    states = replay.model.past.values()
+    attached: dict[int, list[list[bytes]]] = {}
+    for call in history.calls:
+        request = call.request.message
+        if call.code == ErrorCode.OK and call.request.method == "time_to_live":
+            if request.ID not in attached:
+                attached[request.ID] = [
+                    sorted(k for k, pair in live.items() if pair.lease == request.ID) for live in states
+                ]
+            keys = sorted(rpc.LeaseTimeToLiveResponse.FromString(call.body).keys)
+            _require(call, keys in attached[request.ID], f"{len(keys)} keys, which the lease never had together")
+        elif call.code and "RESPONSE" in ErrorCode(call.code).name:
+            size = _largest_response_bytes(call, replay)
+            if size * ESTIMATE_FACTOR < response_bytes_max:
+                text = f"{describe_call(call)} {ErrorCode(call.code).name}, but its response has at most {size} bytes"
+                raise SimulationFailed("an answer does not depend on its neighbours", text)
+
+
+def _largest_response_bytes(call: Call, replay: Replay) -> int:
+    """Return the size of the response to a write, or a bound for the response to a read at any revision."""
+    if call.request.writes:
+        outcomes = replay.outcomes.get(call.request.body, [])
+        return max((each.response.ByteSize() for each in outcomes if each.response is not None), default=0)
+    request: Any = call.request.message
+    everything = rpc.RangeRequest(key=b"\0", range_end=b"\0")
+    largest = max(replay.model.past.values(), key=lambda live: sum(len(pair.value) for pair in live.values()))
+    return KvModel(live=largest).range(everything).ByteSize() * len(getattr(request, "success", "1"))
+
+
+def _require(call: Call, holds: bool, text: str) -> None:
+    if not holds:
+        raise SimulationFailed("responses match the model", f"{describe_call(call)} {text}")
