@@ -6,9 +6,10 @@ then. Unlike a read, the leader's applier serves the requests of all members.
 
 Invariants: the applier gets a request only after the leader was confirmed since its arrival; every request of this
 node's gateway is answered or refused, unless the gateway restarts. A request may be served twice: a second keep-alive
-does no harm.
+does no harm. But a large reply is sent only once, because on a slow link the retries arrive while it is on its way.
 """
 
+from collections import deque
 from dataclasses import dataclass
 
 from protocol.errors import ErrorCode
@@ -20,6 +21,11 @@ from raft.member_state import FAR_FUTURE, MemberState
 
 LEASE_REQUESTS_QUEUED_MAX = 10_000
 """Limit of batches queued here. The gateway limits its own requests, but forgets them when it restarts."""
+SMALL_REPLY_BYTES_MAX = 32 * 1024
+"""A reply up to this size uses the control link, so keep-alives do not wait behind entries or a snapshot."""
+LARGE_REPLIES_REMEMBERED = 256
+REPEATED_BYTES_PER_MS = 64
+"""A batch is repeated no faster than this, which is half of a link of 1 Mbit/s."""
 
 Results = tuple[tuple[int, bytes], ...]
 """One `ErrorCode` and response body for each request of a batch."""
@@ -48,6 +54,7 @@ class LeaseRequestQueue:
         self.pending: dict[int, PendingLeaseRequests] = {}
         self.forwarded: set[tuple[MemberId, int]] = set()
         """Batches of other members, by requester and context, that this leader has not answered."""
+        self._large_replies: deque[tuple[MemberId, int]] = deque(maxlen=LARGE_REPLIES_REMEMBERED)
         self.answered: list[tuple[int, Results]] = []
         self.refused: list[tuple[int, ErrorCode]] = []
 
@@ -89,7 +96,7 @@ class LeaseRequestQueue:
             return
         give_up_at = Millis(state.now + GIVE_UP_ELECTION_TIMEOUTS * state.config.election_timeout_ms)
         self._context += 1
-        self.pending[self._context] = PendingLeaseRequests(batch_number, data, self._retry_at(), give_up_at)
+        self.pending[self._context] = PendingLeaseRequests(batch_number, data, self._retry_at(data), give_up_at)
         if state.leading is not None:
             self._reads.register_lease_requests(NO_MEMBER, self._context, data)
         else:
@@ -99,8 +106,9 @@ class LeaseRequestQueue:
         state = self._state
         state.send(state.leader, ForwardLeaseRequests(term=state.term, context=context, data=data))
 
-    def _retry_at(self) -> Millis:
-        return Millis(self._state.now + 2 * self._state.config.heartbeat_interval_ms)
+    def _retry_at(self, data: bytes) -> Millis:
+        state = self._state
+        return Millis(state.now + max(2 * state.config.heartbeat_interval_ms, len(data) // REPEATED_BYTES_PER_MS))
 
     def retry(self) -> None:
         """Send unanswered batches again; refuse those that are too old."""
@@ -109,7 +117,7 @@ class LeaseRequestQueue:
             if now >= pending.give_up_at:
                 self._answer(context, ErrorCode.TIMEOUT, ())
             elif now >= pending.retry_at:
-                pending.retry_at = self._retry_at()
+                pending.retry_at = self._retry_at(pending.data)
                 if self._state.leading is None:
                     self._forward(context, pending.data)
 
@@ -143,7 +151,8 @@ class LeaseRequestQueue:
             self._reply(sender, message.context, ErrorCode.NOT_LEADER, ())
             return
         batch = (sender, message.context)
-        if batch not in self.forwarded and len(self.forwarded) < LEASE_REQUESTS_QUEUED_MAX:
+        is_copy = batch in self.forwarded or batch in self._large_replies
+        if not is_copy and len(self.forwarded) < LEASE_REQUESTS_QUEUED_MAX:
             self.forwarded.add(batch)
             self._reads.register_lease_requests(sender, message.context, message.data)
 
@@ -157,4 +166,7 @@ class LeaseRequestQueue:
 
     def _reply(self, to: MemberId, context: int, code: ErrorCode, results: Results) -> None:
         reply = ForwardLeaseRequestsReply(term=self._state.term, context=context, code=code, results=results)
-        self._state.send(to, reply, bulk=True)
+        is_large = sum([len(body) for _, body in results]) > SMALL_REPLY_BYTES_MAX
+        if is_large:
+            self._large_replies.append((to, context))
+        self._state.send(to, reply, bulk=is_large)
