@@ -1,4 +1,4 @@
-"""Creates the keys and certificates of a secured cluster: a CA, server and client certificates, CURVE keys.
+"""Creates the keys and certificates of a secured cluster: two CAs, server and client certificates, CURVE keys.
 
 `actd keygen ca`, then `server n1 --host 10.0.0.1`, `peer n1-peer --host 10.0.0.1`, `client alice`, `curve n1`. The
 files are in `keys/`, or in the directory `--dir`. Only the owner can read private keys. Existing files are kept unless
@@ -27,6 +27,7 @@ from protocol.curve_key_format import key_file_text
 CA_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 365
 REVOKED_DAYS: Final = 30
+PEER_CA: Final = "peer-ca"
 
 app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
 
@@ -62,10 +63,10 @@ def valid_name(name: str) -> str:
     return name
 
 
-def ca_of(directory: Path) -> CertificateAndKey:
-    """Return the CA in a directory."""
+def ca_of(directory: Path, name: str = "ca") -> CertificateAndKey:
+    """Return the CA in the files NAME.pem and NAME-key.pem of a directory."""
     try:
-        return load_pair(directory / "ca.pem", directory / "ca-key.pem")
+        return load_pair(directory / f"{name}.pem", directory / f"{name}-key.pem")
     except OSError as error:
         raise refuse(f"{error.filename}: {error.strerror}; create a CA with actd keygen ca") from error
     except ValueError as error:
@@ -88,8 +89,15 @@ def ca(
     days: Days = CA_DAYS,
     force: Force = False,
 ) -> None:
-    """Create a CA: ca.pem to verify certificates, ca-key.pem to issue them. Do not copy ca-key.pem to the nodes."""
-    write_certificate(make_ca(name, days), directory, "ca", "certificate of the CA", force=force)
+    """Create the CAs that are missing: ca.pem for the client port, and peer-ca.pem for members.
+
+    With one CA for both, every client could pose as a member. Do not copy ca-key.pem and peer-ca-key.pem to the nodes.
+    """
+    cas = {"ca": (name, "the client port"), PEER_CA: (f"{name} for members", "members")}
+    missing = [stem for stem in cas if force or not (directory / f"{stem}.pem").exists()]
+    for stem in missing or cas:
+        common_name, purpose = cas[stem]
+        write_certificate(make_ca(common_name, days), directory, stem, f"the CA for {purpose}", force=force)
 
 
 @app.command()
@@ -113,8 +121,8 @@ def peer(
     days: Days = CERTIFICATE_DAYS,
     force: Force = False,
 ) -> None:
-    """Issue a certificate for connections between members, in both directions: NAME.pem and NAME-key.pem."""
-    pair = issue(ca_of(directory), valid_name(name), host, days, server=True, client=True)
+    """Issue a certificate for connections between members, by peer-ca.pem: NAME.pem and NAME-key.pem."""
+    pair = issue(ca_of(directory, PEER_CA), valid_name(name), host, days, server=True, client=True)
     write_certificate(pair, directory, name, f"certificate for {', '.join(host)}", force=force)
 
 

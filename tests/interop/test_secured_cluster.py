@@ -50,7 +50,7 @@ class Secured:
                 "[nodes.peer_transport_security]",
                 f'cert_file = "{self.keys}/peer.pem"',
                 f'key_file = "{self.keys}/peer-key.pem"',
-                f'trusted_ca_file = "{self.keys}/ca.pem"',
+                f'trusted_ca_file = "{self.keys}/peer-ca.pem"',
                 "client_cert_auth = true",
                 "[nodes.curve]",
                 f'secret_key_file = "{self.keys}/{{name}}.key_secret"',

@@ -69,7 +69,7 @@ def test_certificates_have_requested_names_and_purposes(tmp_path: Path) -> None:
     for certificate, expected in zip((server, client, member), purposes, strict=True):
         usage = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
         assert [one._name for one in usage] == expected
-        assert certificate.issuer.rfc4514_string() == "CN=our CA,O=actd"
+        assert certificate.issuer.rfc4514_string() == f"CN=our CA{' for members' * (certificate is member)},O=actd"
         assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     assert 6 < (server.not_valid_after_utc - server.not_valid_before_utc).total_seconds() / 86400 < 8
 
@@ -82,7 +82,7 @@ def test_only_owner_can_read_private_keys(tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     assert mode(keys) == 0o700
     modes = {path.name: mode(path) for path in keys.iterdir()}
-    secret = {"ca-key.pem", "n1-key.pem", "alice-key.pem", "n1.key_secret"}
+    secret = {"ca-key.pem", "peer-ca-key.pem", "n1-key.pem", "alice-key.pem", "n1.key_secret"}
     assert modes == {name: 0o600 if name in secret else 0o644 for name in modes}
     assert secret < modes.keys()
     assert b"secret" not in (keys / "n1.key").read_bytes()
@@ -125,3 +125,22 @@ def test_invalid_arguments_are_refused_without_writing_files(
     result = keygen(tmp_path, *arguments)
     assert (result.exit_code, expected in result.output) == (2, True), result.output
     assert list(tmp_path.rglob("*.*")) == []
+
+
+def test_members_have_a_ca_of_their_own(tmp_path: Path) -> None:
+    """It does not accept a client's certificate. `ca` adds it to a directory that has only the other CA."""
+    keys = tmp_path / "keys"
+    made(tmp_path, "ca")
+    for name in ("peer-ca.pem", "peer-ca-key.pem"):
+        (keys / name).unlink()
+    made(tmp_path, "client", "alice")
+    assert "actd keygen ca" in keygen(tmp_path, "peer", "n1", "--host", "a").output
+    made(tmp_path, "ca")
+    made(tmp_path, "peer", "n1", "--host", "a")
+    clients, members, alice, member = (
+        load_pair(keys / f"{name}.pem", keys / f"{name}-key.pem").certificate
+        for name in ("ca", "peer-ca", "alice", "n1")
+    )
+    alice.verify_directly_issued_by(clients)
+    member.verify_directly_issued_by(members)
+    assert clients.public_key() != members.public_key()
