@@ -1,4 +1,4 @@
-"""etcd's feature gates. In actd each one has a fixed value."""
+"""etcd's feature gates. In actd all but `LOCAL_ADDRESS_GATE` have a fixed value."""
 
 from typing import Final, NamedTuple
 
@@ -16,6 +16,8 @@ class FeatureGate(NamedTuple):
         return "BETA" if self.default else "ALPHA"
 
 
+LOCAL_ADDRESS_GATE: Final = "SetMemberLocalAddr"
+"""If it is on, connections to other members leave from the address in the advertised peer URLs."""
 FEATURE_GATES: Final = {
     "StopGRPCServiceOnDefrag": FeatureGate(
         default=False, is_enabled=False, why="requests are served during a defragmentation"
@@ -38,9 +40,6 @@ FEATURE_GATES: Final = {
     ),
     "TxnModeWriteWithSharedBuffer": FeatureGate(
         default=True, is_enabled=True, why="transactions read the newest pairs without a copy"
-    ),
-    "SetMemberLocalAddr": FeatureGate(
-        default=False, is_enabled=False, why="the kernel chooses the local address of peer links"
     ),
     "FastLeaseKeepAlive": FeatureGate(default=True, is_enabled=True, why="keep-alives do not wait for the store"),
     "PriorityRequest": FeatureGate(default=False, is_enabled=False, why="requests are served in the order of arrival"),

@@ -42,6 +42,9 @@ class NodeConfig(BaseModel):
     advertise_peer_urls: tuple[str, ...] = Field(
         (), description="URLs to which other members connect; the member id is derived from them; default: `peer`"
     )
+    peer_source_address: str = Field(
+        "", description="local IP address of connections to other members; default: the kernel chooses it"
+    )
     allow_insecure_listen: bool = Field(
         False, description="allow non-loopback addresses without TLS or CURVE: the network can read and write all data"
     )
@@ -55,6 +58,11 @@ class NodeConfig(BaseModel):
         for url in value:
             parse_listen_url(url)
         return value
+
+    @field_validator("peer_source_address")
+    @classmethod
+    def _check_source_address(cls, value: str) -> str:
+        return str(ip_address(value)) if value else value
 
     @field_validator("wal_dir")
     @classmethod
@@ -115,6 +123,12 @@ class NodeConfig(BaseModel):
     def peer_urls(self) -> tuple[str, ...]:
         """URLs to which other members connect."""
         return self.advertise_peer_urls or (self._peer_url,)
+
+    @property
+    def served_peer_urls(self) -> tuple[str, ...]:
+        """`peer_urls` without plain text URLs that remain from the time before this node listened with TLS only."""
+        has_plain_text = any(not address.secure for address in self.peer_listeners)
+        return tuple(url for url in self.peer_urls if has_plain_text or parse_url(url).secure)
 
     @property
     def client_urls(self) -> tuple[str, ...]:

@@ -51,6 +51,8 @@ class NodeIdentity(NamedTuple):
     """The names of this node's gateways."""
     gateway: int = 0
     """In a gateway: its position in `gateways`."""
+    peer_urls: tuple[str, ...] = ()
+    """Where this node is reached according to its own settings. The member table can say something else."""
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

@@ -1,6 +1,6 @@
 """URLs as in etcd's flags, and the socket addresses they stand for.
 
-Parses a URL, and decides which hosts a node can listen on, which peer URLs are valid, and which one other members
+Parses a URL, and decides which hosts a node can listen on, which peer URLs are valid, and which ones other members
 connect to. Opens no socket and resolves no name.
 Invariant: `Address.text` is the URL as given, because member ids are derived from it.
 """
@@ -131,10 +131,10 @@ def parse_peer_urls(urls: Iterable[str]) -> tuple[str, ...] | None:
         return None
 
 
-def connect_url(peer_urls: Iterable[str]) -> str | None:
-    """Return the URL that other members connect to: the first one, socket files last. None: no URL is valid."""
+def connect_urls(peer_urls: Iterable[str]) -> tuple[str, ...]:
+    """Return the valid URLs in the order in which other members try them: as given, but socket files last."""
     valid = []
     for url in peer_urls:
         with suppress(ValueError):
             valid.append(parse_url(url))
-    return min(valid, key=lambda address: address.is_unix).text if valid else None
+    return tuple(dict.fromkeys(address.text for address in sorted(valid, key=lambda address: address.is_unix)))

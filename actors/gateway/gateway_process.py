@@ -107,6 +107,7 @@ def run_gateway(context: ProcessContext) -> int:
         yield from grpc_samples(shared)
 
     view = _node_view(gateway, core, MetricsPage(core.metrics, samples))
+    view.has_peer_source_address = bool(context.node.peer_source_address)
     pages = PortPages(core, view, shared)
     http1 = pages.for_client_ports()
     limits = context.config.limits

@@ -29,13 +29,17 @@ PEER_RETRY_MS: Final = (75, 3000)
 """First and longest pause between attempts to connect to a member. A message from the member ends the pause."""
 
 
-def merge_addresses(before: dict[MemberId, str], members: dict[MemberId, str]) -> dict[MemberId, str]:
+Addresses = dict[MemberId, tuple[str, ...]]
+"""The addresses to try for each member; at least one."""
+
+
+def merge_addresses(before: Addresses, members: Addresses) -> Addresses:
     """Return the addresses of `members` and of former members.
 
-    The address of a removed member is kept, so that the node can notify it, unless a member now uses that address.
+    Those of a removed member are kept, so that the node can notify it, unless a member now uses one of them.
     """
-    taken = set(members.values())
-    gone = {member: address for member, address in before.items() if member not in members and address not in taken}
+    taken = {address for addresses in members.values() for address in addresses}
+    gone = {member: each for member, each in before.items() if member not in members and taken.isdisjoint(each)}
     return {**dict(list(gone.items())[-FORMER_MEMBERS_MAX:]), **members}
 
 
@@ -55,7 +59,7 @@ class PeerLinks:
         self,
         sockets: SocketPoller,
         identity: NodeIdentity,
-        addresses: dict[MemberId, str],
+        addresses: Addresses,
         metrics: ActorMetrics,
         dial: Callable[[str], str] = str,
         connect_to: Connect | None = None,
@@ -116,22 +120,23 @@ class PeerLinks:
         return made
 
     def _open(self, to: MemberId, *, bulk: bool) -> PushSocket | None:
-        address = self._addresses.get(to)
-        if address is None:
+        addresses = self._addresses.get(to)
+        if addresses is None:
             return None
         first_message = self._head(to, "raft")[0]
         queued_max = BULK_QUEUE_MESSAGES_MAX if bulk else PEER_QUEUE_MESSAGES_MAX
         link = self._links[to, bulk] = PushSocket(
-            self._sockets, address, queued_max, PEER_RETRY_MS, first_message, self._connect_to, yielding=bulk
+            self._sockets, addresses, queued_max, PEER_RETRY_MS, first_message, self._connect_to, yielding=bulk
         )
         return link
 
-    def update_peers(self, peers: dict[MemberId, str]) -> None:
+    def update_peers(self, peers: Addresses) -> None:
         """Replace the members' URLs and connect to them. Former members keep their addresses (`merge_addresses`)."""
-        addresses = {member: self._dial(url) for member, url in peers.items()}
-        for member, bulk in list(self._links):
-            if addresses.get(member) != self._addresses[member]:
-                # Packets that are already queued should still arrive, such as the notice of the member's removal.
+        self.flush()  # what was sent before should still arrive, such as the notice of a member's removal
+        addresses = {member: tuple([self._dial(url) for url in urls]) for member, urls in peers.items()}
+        for (member, bulk), link in list(self._links.items()):
+            new = addresses.get(member)
+            if new != self._addresses[member] and (new is None or not link.change_addresses(new)):
                 self._links.pop((member, bulk)).close(drain=True)
         self._addresses = merge_addresses(self._addresses, addresses)
         self.connect_all(addresses)

@@ -1,6 +1,6 @@
 """`PushSocket`, a PUSH socket without libzmq: the thread that uses it writes to the connection.
 
-The reason is in `actors.links.pull_socket`. A socket has one connection to one address and reconnects after a loss.
+The reason is in `actors.links.pull_socket`. A socket has one connection and reconnects after a loss.
 Invariants: only the threads that connect and resolve names block; accepted messages arrive complete and in order, or
 the connection is lost.
 """
@@ -39,7 +39,8 @@ class PushSocket:
 
     Args:
         sockets: the process's sockets.
-        address: `ipc://path`, or what `connect_to` accepts, such as `tcp://host:port`.
+        address: `ipc://path`, or what `connect_to` accepts, such as `tcp://host:port`. Several addresses of one
+            receiver are tried in turn.
         queued_max: limit of queued messages. More messages, and messages without a connection, are not accepted.
             None: all messages are accepted and kept until they are sent, or until the reader's process ends.
         retry_ms: the first and the longest pause between two attempts. Pauses grow until a connection lasts longer
@@ -52,7 +53,7 @@ class PushSocket:
     def __init__(
         self,
         sockets: SocketPoller,
-        address: str,
+        address: str | tuple[str, ...],
         queued_max: int | None,
         retry_ms: tuple[int, int],
         first_message: bytes | None = None,
@@ -61,7 +62,11 @@ class PushSocket:
         yielding: bool = False,
     ) -> None:
         self._sockets = sockets
-        self._address = address
+        self._addresses = (address,) if isinstance(address, str) else address
+        self._address = self._addresses[0]
+        """That of the connection, or of the last one."""
+        self._attempts = 0
+        """Selects the address of the next attempt."""
         self._queued_max = queued_max
         self._first_pause_ms, self._longest_pause_ms = retry_ms
         self._pause_ms = self._first_pause_ms
@@ -137,6 +142,13 @@ class PushSocket:
     def unsent_bytes(self) -> int:
         """The number of accepted bytes that are not sent yet."""
         return sum(map(len, self._queue))
+
+    def change_addresses(self, addresses: tuple[str, ...]) -> bool:
+        """Use `addresses` from now on if the socket is connected to one of them; return whether it is."""
+        if not self._parser.established or self._address not in addresses:
+            return False
+        self._addresses = addresses
+        return True
 
     def close(self, *, drain: bool) -> None:
         """Accept no more messages. With `drain`, accepted ones are still sent while `SocketPoller.wait` is called."""
@@ -238,6 +250,7 @@ class PushSocket:
             return
         if was_established and time.monotonic() - self._established_at > self._longest_pause_ms / 1000:
             self._pause_ms = self._first_pause_ms
+            self._attempts = self._addresses.index(self._address)  # it has worked, so it is the first to try
         self._queue.clear()
         self._disconnect()
         if self._queued_max is not None:
@@ -263,9 +276,11 @@ class PushSocket:
         if not self._address.startswith("ipc://"):
             return None
         try:
-            return connect(self._address)
+            connection = connect(self._address)
         except OSError:
             return None
+        self._attempts = 1
+        return connection
 
     def dial_now(self) -> None:
         """Connect now instead of after the retry pause: a message from the other side has arrived.
@@ -306,20 +321,25 @@ class PushSocket:
                 cancelled.wait(self._pause_ms * self._rng.uniform(0.75, 1.25) / 1000)
                 self._pause_ms = min(2 * self._pause_ms, self._longest_pause_ms)
             pause_first = True
-            if cancelled.is_set():
+            for _ in self._addresses:
+                if cancelled.is_set():
+                    return
+                dial.attempt_began_at = time.monotonic()
+                # Counted before it ends: the address after one that hangs, or belongs to another member, is the next.
+                address = self._addresses[self._attempts % len(self._addresses)]
+                self._attempts += 1
+                try:
+                    connection = self._connect_to(address)
+                except OSError:
+                    continue
+                self._sockets.hand_over(connection, partial(self._on_dialled, dial, address))
                 return
-            dial.attempt_began_at = time.monotonic()
-            try:
-                connection = self._connect_to(self._address)
-            except OSError:
-                continue
-            self._sockets.hand_over(connection, partial(self._on_dialled, dial))
-            return
 
-    def _on_dialled(self, dial: "_Dial", connection: Connection) -> None:
+    def _on_dialled(self, dial: "_Dial", address: str, connection: Connection) -> None:
         if dial.cancelled.is_set():
             connection.close()
         else:
+            self._address = address
             self.use_connection(connection)
             if self._connection is not None:
                 self._on_ready(_IN)  # the end of a TLS handshake and the first data can have arrived together

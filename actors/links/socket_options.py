@@ -19,10 +19,11 @@ _SO_SNDBUFFORCE: Final = 32
 _TCP_RTO_MAX_MS: Final = 44
 
 
-def connect(address: str) -> socket.socket:
+def connect(address: str, source_ip: str | None = None) -> socket.socket:
     """Return a new connection to `ipc://path` or `tcp://host:port`, or the one on which TLS begins for `tls://`.
 
-    With TCP this resolves the name at each attempt, and blocks up to `DIAL_TIMEOUT_S`.
+    With TCP this resolves the name at each attempt, and blocks up to `DIAL_TIMEOUT_S`. The connection leaves from
+    `source_ip`; None: the kernel chooses.
 
     Raises:
         OSError: the connection fails.
@@ -32,7 +33,8 @@ def connect(address: str) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     else:
         host, _, port = rest.rpartition(":")
-        connection = socket.create_connection((host.strip("[]"), int(port)), DIAL_TIMEOUT_S)
+        source = None if source_ip is None else (source_ip, 0)
+        connection = socket.create_connection((host.strip("[]"), int(port)), DIAL_TIMEOUT_S, source)
     try:
         if scheme == "ipc":
             connection.setblocking(False)  # a blocking connect would wait while the listener's queue is full

@@ -15,7 +15,7 @@ from protocol.gateway_numbers import sender_of
 from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from raft.core import Raft
 from raft.membership import configuration_changes
 
@@ -103,7 +103,7 @@ class MembershipRequests:
         wanted = (identity.name, identity.client_urls)
         if self._publishing or record is None or not identity.client_urls or core.leader == NO_MEMBER:
             return
-        if (record.name, record.client_urls) == wanted:
+        if (record.name, record.client_urls) == wanted or record.store == NO_STORE:  # the leader would drop it
             return
         self._publishing = True
         change = MemberChange(ChangeKind.PUBLISH, core.member, name=identity.name, client_urls=identity.client_urls)

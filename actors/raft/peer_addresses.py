@@ -1,69 +1,132 @@
 """The peer URLs that this node connects to: those in its log, and those that other members have sent.
 
-A member whose log is behind does not know new members or new addresses, so leaders and candidates send them.
+A member whose log is behind does not know new members or new addresses, so leaders and candidates send them. A member
+moves either before or after `member update`, and in between it is not where the member table says. So it announces
+where it is, and the others try those URLs after the table's.
 """
 
 from collections.abc import Iterable
+from typing import Final
 
+from actors.links.peer_links import Addresses
 from actors.raft.actor_effects import ActorEffects
 from actors.runtime.effects import Send, SendPeer, UpdatePeers
 from protocol import codec
 from protocol.messages import peer, raft_wal
 from protocol.messages.membership import MemberView
-from protocol.types import NO_MEMBER, MemberId, Millis
-from protocol.urls import connect_url
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
+from protocol.urls import connect_urls, parse_url
 from raft.core import Raft
-from raft.membership.configuration import Configuration
+from raft.member_state import FAR_FUTURE
+from raft.membership.configuration import Configuration, MemberRecord
+
+ANNOUNCED_ELECTION_TIMEOUTS: Final = 10
+"""How long a URL that is not in the member table is used, unless its member announces it again."""
+ANNOUNCED_URLS_MAX: Final = 16
+"""Limit of such URLs of one member."""
 
 
 class PeerAddresses:
-    """The address of each member, and when to send the addresses to silent members."""
+    """The addresses of each member, and when to send addresses to other members."""
 
     def __init__(self, actor: ActorEffects) -> None:
         self._actor = actor
         self._describe_at = Millis(0)
         """When this member next sends `ClusterDescription` to silent members, unless it follows a leader."""
-        self._described: dict[MemberId, str] = {}
+        self.announce_at = FAR_FUTURE
+        """When this member next tells the others where it is."""
+        self._described: Addresses = {}
         """Addresses that other members have sent, for members whose address is not in this log."""
-        initial_members = actor.identity.initial_members
-        self._dialled: dict[MemberId, str | None] = {
-            initial_member.member: connect_url(initial_member.peer_urls) for initial_member in initial_members
-        }
+        self._announced: dict[MemberId, dict[str, Millis]] = {}
+        """Further URLs of members, each with the end of its use."""
+        self.leaving: dict[MemberId, MemberRecord] = {}
+        """Members whose removal is not committed yet. Their links stay open for the notice."""
+        self._dialled = {each.member: connect_urls(each.peer_urls) for each in actor.identity.initial_members}
         self._known: Configuration | None = None
 
     def end_turn(self, core: Raft) -> None:
         """Update the links if the configuration has changed; called before messages are sent under it."""
-        if core.configuration is not self._known:
-            members = core.configuration.members
-            self._described = {member: url for member, url in self._described.items() if member not in members}
-            self.update_peers(core)
+        if core.configuration is self._known:
+            return
+        members = core.configuration.members
+        for member, before in (self._known.members if self._known is not None else {}).items():
+            if member not in members:
+                self.leaving[member] = before
+            elif before.peer_urls != members[member].peer_urls and before.store != NO_STORE:
+                # It must get the entry with its new URLs before it can know that it has to announce the old ones.
+                self._note_announced(core, member, before.peer_urls)
+        self._known = core.configuration
+        self._described = {member: urls for member, urls in self._described.items() if member not in members}
+        self._announced = {member: urls for member, urls in self._announced.items() if member in members}
+        own = members.get(core.member)
+        is_elsewhere = own is not None and not set(self._actor.identity.peer_urls).issubset(own.peer_urls)
+        self.announce_at = core.now if is_elsewhere else FAR_FUTURE
+        self.update_peers(core)
 
     def wake(self, core: Raft, now: Millis) -> None:
-        """Describe the cluster to silent members once per election timeout, unless this member follows a leader."""
+        """Describe the cluster to silent members unless this member follows a leader; announce where it is."""
         if core.leader not in (NO_MEMBER, core.member):
             self._describe_at = Millis(now + core.config.election_timeout_ms)
         elif now >= self._describe_at:
             self._describe(core, now)
+        if now >= self.announce_at:
+            self._announce(core, now)
+        if self._announced:
+            self.update_peers(core)
 
     def update_peers(self, core: Raft) -> None:
         """Connect this actor and the WAL actor to the current peer addresses."""
-        self._known = core.configuration
+        for member, urls in list(self._announced.items()):
+            self._announced[member] = {url: until for url, until in urls.items() if until > core.now}
+            if not self._announced[member]:
+                del self._announced[member]
         peers = self.addresses(core)
         if peers != self._dialled:
             self._dialled = {**peers}
             self._actor.emit(UpdatePeers(peers))
             self._actor.emit(Send("wal", raft_wal.PeersChanged(peers=tuple(peers.items()))))
 
-    def addresses(self, core: Raft) -> dict[MemberId, str]:
-        """Return the URL of each member."""
-        members = core.configuration.members
-        urls = {member: connect_url(record.peer_urls) for member, record in sorted(members.items())}
-        return {member: url for member, url in urls.items() if url is not None} | self._described
+    def addresses(self, core: Raft) -> Addresses:
+        """Return the URLs to try for each member."""
+        records = self.leaving | core.configuration.members
+        urls = {member: connect_urls(record.peer_urls) for member, record in sorted(records.items())} | self._described
+        taken = {url for each in urls.values() for url in each}
+        for member, announced in self._announced.items():
+            urls[member] = urls.get(member, ()) + tuple([url for url in announced if url not in taken])
+        return {member: each for member, each in urls.items() if each}
 
     def address_of(self, core: Raft, member: MemberId) -> dict[str, object]:
-        """Return the `peer_url` argument for a helper that connects to `member`; empty if the address is unknown."""
-        url = self.addresses(core).get(member)
-        return {} if url is None else {"peer_url": url}
+        """Return the `peer_urls` argument for a helper that connects to `member`; empty if none is known."""
+        urls = self.addresses(core).get(member)
+        return {} if urls is None else {"peer_urls": urls}
+
+    # --- members that are not where the table says --------------------------------------------------
+
+    def _announce(self, core: Raft, now: Millis) -> None:
+        config = core.config
+        pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
+        self.announce_at = Millis(now + pause_ms)
+        body = codec.encode(peer.ConfirmMembership(term=core.term, peer_urls=self._actor.identity.peer_urls))
+        for member in sorted(core.configuration.members):
+            if member != core.member:
+                self._actor.emit(SendPeer(member, body))
+
+    def on_announced(self, core: Raft, sender: MemberId, peer_urls: tuple[str, ...]) -> None:
+        """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
+        self._note_announced(core, sender, peer_urls)
+        self.update_peers(core)
+
+    def _note_announced(self, core: Raft, member: MemberId, peer_urls: tuple[str, ...]) -> None:
+        in_table = connect_urls(core.configuration.members[member].peer_urls)
+        # A member that was restarted without its initial flags advertises their default, which is localhost.
+        is_local = any(map(_is_local, in_table))
+        announced = self._announced.setdefault(member, {})
+        for url in connect_urls(peer_urls[:ANNOUNCED_URLS_MAX]):
+            has_room = url in announced or len(announced) < ANNOUNCED_URLS_MAX
+            if has_room and (is_local or not _is_local(url)):
+                announced[url] = Millis(core.now + ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+
+    # --- members whose log is behind ----------------------------------------------------------------
 
     def _describe(self, core: Raft, now: Millis) -> None:
         """Send the member list with all addresses to members that do not reply.
@@ -91,6 +154,10 @@ class PeerAddresses:
         self._add_peer_urls(core, [view for view in members if view.member not in core.configuration.members])
 
     def _add_peer_urls(self, core: Raft, members: Iterable[MemberView]) -> None:
-        urls = {view.member: connect_url(view.peer_urls) for view in members}
-        self._described |= {member: url for member, url in urls.items() if url is not None}
+        urls = {view.member: connect_urls(view.peer_urls) for view in members}
+        self._described |= {member: each for member, each in urls.items() if each}
         self.update_peers(core)
+
+
+def _is_local(url: str) -> bool:
+    return parse_url(url).is_local

@@ -7,7 +7,9 @@ directory: 62 random bits, which only the log and packets between members contai
 * A sender that is not in this log may still be the leader, because this member was down when the sender was added
   (thesis, section 4.1). It must first send a `ClusterDescription` with the id of *this* member's data directory: a
   leader or candidate has the log with that id. Other messages of unknown senders are dropped.
-* A removed member gets `PeerRefused`, and its messages are dropped.
+* A member that is not bound to a directory yet has only its id, which every member list shows. So its requests are
+  dropped, and as a leader it must introduce itself like an unknown one. The leader binds it when it replies.
+* A removed member gets `PeerRefused` when its removal is committed, and its messages are dropped.
 
 Invariant: a refused message changes nothing except this object, whose size is bounded.
 """
@@ -25,7 +27,7 @@ from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import peer
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, StoreId
-from protocol.urls import connect_url
+from protocol.urls import connect_urls
 from raft.core import Raft
 from raft.membership import configuration_changes
 from raft.membership.configuration import MemberRecord
@@ -34,6 +36,9 @@ REMOVAL_INTERVAL_MS: Final = 1000
 """Minimum time between refusals to a removed member; shorter, because the member waits for them."""
 REASON_CHARS_MAX: Final = 500
 """Limit of the logged part of another member's refusal."""
+_REQUESTS: Final = frozenset({"ForwardProposal", "ProbeProposal", "ForwardLeaseRequests", "ForwardMemberChange"})
+"""The kinds with which a member acts in the name of users."""
+_OF_LEADERS: Final = frozenset({"AppendEntries", "Heartbeat", "OfferSnapshot"})
 
 
 class PeerAdmission:
@@ -44,7 +49,7 @@ class PeerAdmission:
         self._addresses = addresses
         self._removal = removal
         self._introduced: set[MemberId] = set()
-        """Accepted members that are not in this log yet."""
+        """Accepted members that this log does not contain, or does not bind to a directory, yet."""
         self._reported_at: dict[tuple[str, MemberId], Millis] = {}
 
     # --- accepted senders ---------------------------------------------------------------------------
@@ -63,16 +68,30 @@ class PeerAdmission:
             self._tell_removed(core, member, message, now)
             return False
         record = _record(core, member)
+        can_bind = self._actor.identity.store != NO_STORE  # the nodes of scenario tests have no directories
+        if can_bind and (record is None or record.store == NO_STORE) and message.kind in _REQUESTS:
+            self._actor.metrics.count("actd_peer_refused_total")
+            return False
         if record is None:
             return member in self._introduced or self._introduces(core, member, message, now)
-        if record.store == source.store:
-            return True
         if record.store == NO_STORE:
-            if configuration_changes.should_bind_store(core, member):
-                configuration_changes.bind_store(core, member, source.store)
+            return self._admits_unbound(core, message, source, now)
+        if record.store == source.store:
             return True
         self._refuse_store(member, source.store, now)
         return False
+
+    def _admits_unbound(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
+        member = source.member
+        if isinstance(message, peer.HeartbeatReply | peer.AppendEntriesReply):
+            can_bind = message.term == core.term and source.store != NO_STORE
+            if can_bind and configuration_changes.should_bind_store(core, member):
+                configuration_changes.bind_store(core, member, source.store)
+        elif isinstance(message, peer.ClusterDescription) and message.store == self._actor.identity.store:
+            self._introduced.add(member)
+        elif message.kind in _OF_LEADERS and member not in self._introduced and _is_bound(core):
+            return self._introduces(core, member, message, now)
+        return True
 
     def _introduces(self, core: Raft, member: MemberId, message: Message, now: Millis) -> bool:
         """Whether an unknown sender proves with this message that it has the cluster's log."""
@@ -89,9 +108,7 @@ class PeerAdmission:
 
     def _is_own_store(self, core: Raft, store: StoreId) -> bool:
         """Whether `store` is our data directory, or NO_STORE while no committed entry binds us to one."""
-        own = configuration_changes.committed_configuration(core).members.get(core.member)
-        bound = own is not None and own.store != NO_STORE
-        return store == self._actor.identity.store or (store == NO_STORE and not bound)
+        return store == self._actor.identity.store or (store == NO_STORE and not _is_bound(core))
 
     def _refuse_store(self, member: MemberId, store: StoreId, now: Millis) -> None:
         self._actor.metrics.count("actd_peer_refused_total")
@@ -110,14 +127,27 @@ class PeerAdmission:
         peer_urls = message.peer_urls if isinstance(message, peer.ConfirmMembership) else ()
         if not self._may_report("removed, asked" if peer_urls else "removed", member, now, REMOVAL_INTERVAL_MS):
             return
-        if (url := connect_url(peer_urls)) is not None:
+        if urls := connect_urls(peer_urls):
             # The member table has no address of a removed member any more.
-            self._actor.emit(UpdatePeers({**self._addresses.addresses(core), member: url}))
+            self._actor.emit(UpdatePeers({**self._addresses.addresses(core), member: urls}))
+        self._send_removal(member)
+
+    def tell_leaving_members(self, core: Raft) -> None:
+        """Send the notice to members whose removal is committed now, and close their links."""
+        leaving, removed = self._addresses.leaving, configuration_changes.committed_configuration(core).removed
+        for member in list(leaving):
+            if member in removed and member != core.member:
+                self._send_removal(member)
+            if member in removed or member not in core.configuration.removed:
+                del leaving[member]
+                self._addresses.update_peers(core)
+
+    def _send_removal(self, member: MemberId) -> None:
         refused = peer.PeerRefused(reason=f"member {member:x} was removed from this cluster", removed=True)
         self._actor.emit(SendPeer(member, codec.encode(refused)))
 
     def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:
-        """Log why another member refuses this one; stop this member if a majority confirms its removal."""
+        """Log why another member refuses this one; stop this member if it was removed."""
         if refused.store not in (NO_STORE, self._actor.identity.store):
             return
         if self._may_report("refused", sender, now):
@@ -144,6 +174,12 @@ class PeerAdmission:
             return False
         self._reported_at[topic, member] = now
         return True
+
+
+def _is_bound(core: Raft) -> bool:
+    """Whether a committed entry binds this member to its data directory: every later leader knows it."""
+    own = configuration_changes.committed_configuration(core).members.get(core.member)
+    return own is not None and own.store != NO_STORE
 
 
 def _record(core: Raft, member: MemberId) -> MemberRecord | None:

@@ -103,6 +103,8 @@ class RaftActor(ActorEffects):
         due = core.now if core.can_apply_more() and not snapshots.installing else core.deadline
         if snapshots.waiting:
             due = min(due, snapshots.deadline)
+        if self.addresses.announce_at < due:
+            due = self.addresses.announce_at
         if self.members.publish_at is not None:
             due = min(due, self.members.publish_at)
         if self.removal.stop_at is not None:
@@ -162,6 +164,8 @@ class RaftActor(ActorEffects):
         self.addresses.end_turn(core)
         if ready is not NOTHING_READY:
             self._emit_ready(ready)
+        if self.addresses.leaving:
+            self.admission.tell_leaving_members(core)
         if self._tracing_gateways:
             self._report_trace(core, ready)
         if not self.snapshots.installing:
@@ -275,6 +279,8 @@ class RaftActor(ActorEffects):
                 if check is not None:
                     check(source.member, message)
                 core.step(source.member, message, now)
+                if known and isinstance(message, peer.ConfirmMembership):
+                    self.addresses.on_announced(core, source.member, message.peer_urls)
             elif isinstance(message, peer.OfferSnapshot):
                 self.snapshots.on_offer(core, source.member, message)
             elif isinstance(message, peer.ProbeSnapshot):

@@ -57,9 +57,9 @@ class SendPeer:
 
 @dataclass(frozen=True, slots=True)
 class UpdatePeers:
-    """Replace the members and the peer URLs to connect to."""
+    """Replace the members and the peer URLs to try for each."""
 
-    peers: dict[MemberId, str]
+    peers: dict[MemberId, tuple[str, ...]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from config.cluster_settings import ClusterConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import Incarnation, MemberId, Millis, StoreId
-from protocol.urls import connect_url, parse_url
+from protocol.urls import connect_urls, parse_url
 
 if TYPE_CHECKING:
     from storage.engine.posix_disk import PosixDisk
@@ -54,16 +54,13 @@ class ProcessContext:
     shared_listeners: SharedListeners = field(default_factory=SharedListeners)
     """The listening sockets for clients if the node has several gateways; otherwise it has none."""
 
-    def peer_addresses(self) -> dict[MemberId, str]:
+    def peer_addresses(self) -> dict[MemberId, tuple[str, ...]]:
         """Return the addresses of the initial members, and of the member that a helper sends to."""
-        urls = {
-            initial_member.member: connect_url(initial_member.peer_urls)
-            for initial_member in self.identity.initial_members
-        }
-        if "peer_url" in self.arguments:
+        urls = {each.member: connect_urls(each.peer_urls) for each in self.identity.initial_members}
+        if "peer_urls" in self.arguments:
             other = cast("MemberId", self.arguments["to"] if "to" in self.arguments else self.arguments["sender"])
-            urls[other] = str(self.arguments["peer_url"])
-        return {member: self.dial(url) for member, url in urls.items() if url is not None}
+            urls[other] = cast("tuple[str, ...]", self.arguments["peer_urls"])
+        return {member: tuple(map(self.dial, each)) for member, each in urls.items() if each}
 
     def dial(self, peer_url: str) -> str:
         """Return the address of a peer URL for links: `tls://` for https, `tcp://` for http, `ipc://` for a file."""
@@ -126,7 +123,8 @@ def run_actor_loop(
     sockets = SocketPoller()
     zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()  # it starts its threads with the first socket
     links = context.open_links(sockets, zmq_context, actor.name)
-    tls = PeerTls(context.node.peer_transport_security, context.data_dir, actor.metrics)
+    node = context.node
+    tls = PeerTls(node.peer_transport_security, context.data_dir, actor.metrics, node.peer_source_address or None)
     peer_links = None
     if connects_to_peers:
         addresses = context.peer_addresses()

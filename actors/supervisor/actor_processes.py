@@ -146,6 +146,7 @@ class ActorProcesses:
             self._node.client_urls,
             GATEWAY_NAMES[: self._config.gateways],
             GATEWAY_BY_NAME.get(role, 0),
+            self._node.served_peer_urls,
         )
         directory = self._directory
         return ProcessContext(

@@ -38,7 +38,7 @@ from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft
 from protocol.node_identity import InitialCluster
 from protocol.types import Incarnation
-from protocol.urls import connect_url
+from protocol.urls import connect_urls
 
 WATCH_INTERVAL_S: Final = 0.5
 
@@ -122,11 +122,13 @@ class Supervisor:
     def _join(self) -> JoinedCluster:
         """Ask the members of the cluster for this node's member id."""
         node = self._node
-        contacts = [url for urls in self._other_peer_urls if (url := connect_url(urls)) is not None]
+        contacts = [url for urls in self._other_peer_urls for url in connect_urls(urls)]
         self._log.info("joining", peer_urls=node.peer_urls, contacts=contacts)
 
         self._make_peer_certificate()
-        tls = PeerTls(node.peer_transport_security, self._directory.path, ActorMetrics())
+        tls = PeerTls(
+            node.peer_transport_security, self._directory.path, ActorMetrics(), node.peer_source_address or None
+        )
         answer = run_in_child_process(
             lambda: ask_members(node.peer_urls, node.peer_listeners, contacts, tls).pack(), lambda: self._stopping
         )

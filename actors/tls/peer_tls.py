@@ -45,9 +45,13 @@ class PeerTls:
         config: the settings of this node.
         data_dir: the data directory, which contains the certificate of `auto_tls`.
         metrics: counts failed handshakes and reloads.
+        source_ip: the local address of connections that this node opens; None: the kernel chooses it.
     """
 
-    def __init__(self, config: PeerTlsConfig, data_dir: Path, metrics: ActorMetrics) -> None:
+    def __init__(
+        self, config: PeerTlsConfig, data_dir: Path, metrics: ActorMetrics, source_ip: str | None = None
+    ) -> None:
+        self.source_ip = source_ip
         self._config = config
         self._metrics = metrics
         self._data_dir = data_dir
@@ -68,7 +72,7 @@ class PeerTls:
         Raises:
             OSError: the connection or the handshake fails. A failed handshake is logged.
         """
-        connection = connect(address)
+        connection = connect(address, self.source_ip)
         if not address.startswith("tls://"):
             return connection
         host = address.removeprefix("tls://").rpartition(":")[0].strip("[]")

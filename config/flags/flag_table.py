@@ -299,7 +299,7 @@ MAINTENANCE_FLAGS: Final = (
         Kind.TEXT,
         "",
         _S,
-        "NAME=true|false, separated by commas; each gate has a fixed value in actd, and other values cause a warning",
+        "NAME=true|false, separated by commas; only SetMemberLocalAddr can be changed, other changes cause a warning",
     ),
     Flag(
         "force-new-cluster",

@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from config.cluster_settings import ClusterConfig
 from config.flags.given_values import Settings, data_dir_of
 from config.flags.translation.auto_compaction_flags import compaction_table
-from config.flags.translation.feature_gate_flags import check_feature_gates
+from config.flags.translation.feature_gate_flags import feature_gates_table
 from config.flags.translation.flag_names_in_errors import error_text
 from config.flags.translation.http_and_watch_flags import http_table, watch_table
 from config.flags.translation.ignored_and_refused_flags import check_support
@@ -53,7 +53,7 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
     check_support(settings, has_data=has_data)
     check_timing(settings)
     check_advertised_urls(settings)
-    check_feature_gates(settings)
+    gates = feature_gates_table(settings)
     name, urls = settings.text("name"), advertised_peer_urls(settings)
     if has_data and "initial-cluster" in settings.given:
         # The stored identity is used. `founding_of` only needs an initial cluster that contains this node.
@@ -63,7 +63,7 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
         "token": settings.text("initial-cluster-token"),
         "initial_cluster_state": settings.text("initial-cluster-state"),
         "gateways": settings.number("gateways"),
-        "nodes": [node_table(settings)],
+        "nodes": [node_table(settings) | gates],
         "raft": raft_table(settings),
         "compaction": compaction_table(settings),
         "limits": limits_table(settings),

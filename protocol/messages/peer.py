@@ -185,9 +185,9 @@ class TimeoutNow(PeerMessage):
 class ConfirmMembership(PeerMessage):
     """Ask another member whether the sender still belongs to the cluster. Has no effect on consensus.
 
-    A member sends it when it has no leader and cannot campaign or has campaigned without success. A removed member
-    learns of its removal only this way, because leaders send nothing to it. `peer_urls` are the sender's: a receiver
-    that was started after the removal does not know them.
+    A member sends it when it has no leader and cannot campaign or has campaigned without success: it may have missed
+    the notice of its removal. It also sends it while it is not where the member table says. `peer_urls` are the
+    sender's, and the receiver tries them too.
     """
 
     peer_urls: tuple[str, ...] = ()

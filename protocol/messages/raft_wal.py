@@ -37,7 +37,7 @@ class PersistEntries(LocalMessage):
 class PeersChanged(LocalMessage):
     """Members or peer URLs have changed: `peers` has the URL to connect to for each member that has one."""
 
-    peers: tuple[tuple[MemberId, str], ...]
+    peers: tuple[tuple[MemberId, tuple[str, ...]], ...]
 
 
 class EntriesPersisted(LocalMessage):

@@ -15,7 +15,7 @@ from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http.health_checks import CheckFailed, HealthChecks
 from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.services.cluster_service import MembershipCalls
-from config.feature_gates import FEATURE_GATES
+from config.feature_gates import FEATURE_GATES, LOCAL_ADDRESS_GATE
 from protocol.messages.actor_lifecycle import MetricsReported
 from protocol.messages.membership import MemberView
 from protocol.node_identity import NodeIdentity
@@ -46,6 +46,7 @@ class NodeView:
         self.identity = identity
         self._page = page
         self.server_version, self.storage_version = versions
+        self.has_peer_source_address = False
         self._scrapes = 0
         self._metrics_requests = 0
         self._missing_reports: set[str] = set()
@@ -101,6 +102,8 @@ class NodeView:
         yield "etcd_server_go_version", {"server_go_version": f"none (Python {platform.python_version()})"}, 1
         for name, gate in FEATURE_GATES.items():
             yield "etcd_server_feature_enabled", {"name": name, "stage": gate.stage}, float(gate.is_enabled)
+        labels = {"name": LOCAL_ADDRESS_GATE, "stage": "ALPHA"}
+        yield "etcd_server_feature_enabled", labels, float(self.has_peer_source_address)
         yield "promhttp_metric_handler_requests_total", {"code": "200"}, self._scrapes
         yield "promhttp_metric_handler_requests_in_flight", {}, 1
         yield from self.health_checks.samples()

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from actors.links.peer_links import merge_addresses
+from actors.links.peer_links import Addresses, merge_addresses
 from actors.runtime.actor_interface import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
 from protocol.codec import MESSAGE_BYTES_MAX, decode, encode
@@ -53,7 +53,7 @@ class Process:
 
     def __init__(self, node: "SimNode", actor: Actor, incarnation: Incarnation, links: dict[str, Incarnation]) -> None:
         self.node = node
-        self.addresses: dict[MemberId, str] = {}
+        self.addresses: Addresses = {}
         """The peer URLs at which it connects to members."""
         self.links = links
         """The incarnation of each sibling that it is connected to. `ActorStarted` connects it to another one."""

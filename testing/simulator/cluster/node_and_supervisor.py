@@ -19,7 +19,7 @@ from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.messages.actor_lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
 from protocol.node_identity import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId, StoreId
-from protocol.urls import connect_url
+from protocol.urls import connect_urls
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 from testing.simulator.cluster.joining_node import JoiningNode
 from testing.simulator.cluster.node_clock import NodeClock
@@ -390,9 +390,9 @@ class SimNode:
         assert isinstance(request, SpawnRequested), "what is encoded is decoded"
         actor = self.world.actor_factory.make_helper(self, self._identity(incarnation), request)
         process = self._spawn(actor, incarnation)
-        if "peer_url" in request.arguments:
+        if "peer_urls" in request.arguments:
             other = request.arguments["to" if "to" in request.arguments else "sender"]
-            process.addresses[cast("MemberId", other)] = str(request.arguments["peer_url"])
+            process.addresses[cast("MemberId", other)] = cast("tuple[str, ...]", request.arguments["peer_urls"])
         self._announce(process.name, incarnation, requester)
         process.start()
 
@@ -419,8 +419,7 @@ class SimNode:
     def _spawn(self, actor: Actor, incarnation: Incarnation) -> Process:
         links = {name: sibling.incarnation for name, sibling in self.processes.items()}
         process = Process(self, actor, incarnation, links)
-        urls = {initial_member.member: connect_url(initial_member.peer_urls) for initial_member in self.initial_members}
-        process.addresses = {member: url for member, url in urls.items() if url is not None}
+        process.addresses = {each.member: connect_urls(each.peer_urls) for each in self.initial_members}
         assert process.name not in self.processes, f"{process.name} of {self.name} runs already"
         self.processes[process.name] = process
         return process
@@ -436,6 +435,7 @@ class SimNode:
             self.initial_members,
             self.advertised_client_urls,
             world.gateways,
+            peer_urls=self.reachable_peer_urls[:1],
         )
 
     def _announce(self, actor: str, incarnation: Incarnation, receiver: Process) -> None:

@@ -62,7 +62,10 @@ class PeerTraffic:
         world = self._world
         sender = process.node.member
         assert effect.to != sender, f"{process!r} sends itself a peer message"
-        receiver = self._node_by_url.get(process.addresses.get(effect.to, ""))
+        receiver = None
+        for url in process.addresses.get(effect.to, ()):
+            if receiver is None or receiver.member != effect.to:  # a link goes on to the next address
+                receiver = self._node_by_url.get(url, receiver)
         if receiver is None:
             world.counts["frames_to_unknown_address"] += 1
             return

@@ -97,7 +97,7 @@ class LoopHarness:
         self.address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
         identity = NodeIdentity(ClusterId(5), ME, "n2", StoreId(2), ONE, ())
         self.peer_address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
-        self.peers = PeerLinks(sockets, identity, {PEER: self.peer_address}, actor.metrics)
+        self.peers = PeerLinks(sockets, identity, {PEER: (self.peer_address,)}, actor.metrics)
         self.peer_listener = PeerListener(sockets, identity, self.address, actor.metrics)
         self.loop = ActorLoop(actor, self._theirs, self.links, self.peers, self.peer_listener, clock)
 
@@ -150,7 +150,7 @@ class LoopHarness:
     def other_member(self) -> PeerLinks:
         """Return another member's links to this one."""
         identity = NodeIdentity(ClusterId(5), PEER, "n1", StoreId(1), ONE, ())
-        return PeerLinks(self.sockets, identity, {ME: self.address}, ActorMetrics())
+        return PeerLinks(self.sockets, identity, {ME: (self.address,)}, ActorMetrics())
 
 
 @pytest.fixture
@@ -516,7 +516,7 @@ def test_refused_member_receives_one_answer(make_harness: MakeHarness) -> None:
     identity = NodeIdentity(ClusterId(5), PEER, "n1", StoreId(1), ONE, ())
     peer_listener = PeerListener(harness.sockets, identity, harness.peer_address, ActorMetrics())
     other_cluster = PeerLinks(
-        harness.sockets, identity._replace(cluster=ClusterId(6)), {ME: harness.address}, ActorMetrics()
+        harness.sockets, identity._replace(cluster=ClusterId(6)), {ME: (harness.address,)}, ActorMetrics()
     )
 
     def is_connected_back() -> bool:

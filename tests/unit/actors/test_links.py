@@ -16,7 +16,7 @@ from zmq_sockets import WAIT_MS, Context, arrives
 from actors.links import local_links, pyzmq_sockets
 from actors.links.local_links import PACKET_BYTES_MAX, RELAYED_BYTES_MAX, LinkBroken, LocalLinks, local_address
 from actors.links.packets import pack_packet
-from actors.links.peer_links import PeerLinks
+from actors.links.peer_links import PACKET_BYTES, PeerLinks
 from actors.links.peer_listener import PeerListener
 from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
@@ -292,7 +292,7 @@ class PeerPair:
         self.sockets = sockets
         self.listener_metrics, self.link_metrics = ActorMetrics(), ActorMetrics()
         self.peer_listener = PeerListener(sockets, identity(TWO), self.address, self.listener_metrics)
-        self.links = PeerLinks(sockets, identity(ONE), {ONE: "", TWO: self.address}, self.link_metrics)
+        self.links = PeerLinks(sockets, identity(ONE), {TWO: (self.address,)}, self.link_metrics)
 
     def send_message(self, *bodies: bytes, bulk: bool = False, actor: str = "raft") -> None:
         """Send until the link accepts the packet: it drops packets before it is connected."""
@@ -343,7 +343,7 @@ def test_packets_for_an_unreachable_member_are_dropped_and_counted(sockets: Sock
     """Packets for an unknown member are dropped without a count."""
     metrics = ActorMetrics()
     address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
-    links = PeerLinks(sockets, identity(ONE), {ONE: "", TWO: address}, metrics)
+    links = PeerLinks(sockets, identity(ONE), {TWO: (address,)}, metrics)
     links.connect_all()
     for _ in range(5):
         links.stage(TWO, b"x", bulk=False, actor="raft")
@@ -429,20 +429,45 @@ def test_links_use_new_addresses_and_keep_those_of_former_members(sockets: Socke
     first, second = PeerPair(sockets), PeerPair(sockets)
     links = first.links = PeerLinks(sockets, identity(ONE), {}, first.link_metrics, lambda url: f"tcp://{url}")
     here, there = first.address.removeprefix("tcp://"), second.address.removeprefix("tcp://")
-    links.update_peers({TWO: here})
+    links.update_peers({TWO: (here,)})
     first.send_message(b"here")
     assert first.receive_packets()[0][1] == [b"here"]
-    links.update_peers({TWO: there})
+    links.update_peers({TWO: (there,)})
     first.send_message(b"there")
     assert second.receive_packets()[0][1] == [b"there"]
     links.update_peers({})
     first.send_message(b"removed")
     assert second.receive_packets()[0][1] == [b"removed"]
-    links.update_peers({MemberId(0x77): there})
+    links.update_peers({MemberId(0x77): (there,)})
     before = dict(first.link_metrics.counters)
     links.stage(TWO, b"x", bulk=False, actor="raft")
     links.flush()
     assert first.link_metrics.counters == before, "another member uses the address"
+
+
+def test_link_tries_all_addresses_and_keeps_its_connection_when_others_change(sockets: SocketPoller) -> None:
+    """Nothing listens at the first address."""
+    pair = PeerPair(sockets)
+    closed = f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    pair.links.close()
+    pair.links = PeerLinks(sockets, identity(ONE), {TWO: (closed, pair.address)}, pair.link_metrics)
+    pair.send_message(b"second")
+    assert pair.receive_packets()[0][1] == [b"second"]
+    pair.links.update_peers({TWO: (f"tcp://127.0.0.1:{free_ports(1)[0]}", pair.address)})
+    pair.links.stage(TWO, b"at once", bulk=False, actor="raft")
+    pair.links.flush()
+    assert pair.receive_packets()[0][1] == [b"at once"]
+
+
+def test_large_messages_of_one_turn_arrive_in_packets_of_their_own(sockets: SocketPoller) -> None:
+    """On a slow link the receiver sees progress. All of them pass the send window of the bulk link."""
+    pair = PeerPair(sockets)
+    bodies = [bytes([number]) * PACKET_BYTES for number in range(8)]
+    pair.send_message(*bodies, bulk=True)
+    packets: list[list[bytes]] = []
+    while len(packets) < len(bodies):
+        packets += [each for _, each in pair.receive_packets()]
+    assert packets == [[body] for body in bodies]
 
 
 def test_packet_of_a_joining_node_is_accepted(context: Context, sockets: SocketPoller) -> None:
@@ -475,7 +500,7 @@ def test_link_resolves_the_name_again_when_another_member_answers(
         return resolve(addresses.get(host, host), *rest, **more)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve_name)
-    links = PeerLinks(sockets, identity(ONE), {three: f"tcp://three.example:{port}"}, ActorMetrics())
+    links = PeerLinks(sockets, identity(ONE), {three: (f"tcp://three.example:{port}",)}, ActorMetrics())
 
     def send_hello() -> None:
         links.stage(three, b"hello", bulk=False, actor="raft")

@@ -10,13 +10,15 @@ import pytest
 from forged_packets import NAMES, STRANGER, forged
 from test_raft_actor import N1, N2, N3, STORES, RaftDriver
 
-from actors.runtime.effects import SpawnHelper, UpdatePeers
+from actors.raft.peer_addresses import ANNOUNCED_ELECTION_TIMEOUTS
+from actors.runtime.effects import SendPeer, SpawnHelper, UpdatePeers
 from protocol import codec
 from protocol.errors import PeerFault
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.message import REGISTRY, Message
-from protocol.messages import peer
+from protocol.messages import gateway_raft, peer
+from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.msgpack_packer import pack
 from protocol.types import NO_STORE, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
@@ -32,14 +34,17 @@ def raft_of(driver: RaftDriver) -> Raft:
     return driver.actor.core
 
 
-def bound_driver() -> RaftDriver:
-    """Return member 1 of three, a follower of member 2. The log contains the store ids of all members."""
+def bound_driver(learner: MemberRecord | None = None) -> RaftDriver:
+    """Return member 1 of three, a follower of member 2. The log contains the store ids of all three."""
     driver = RaftDriver()
     members = {
         member: MemberRecord(f"n{member}", (f"http://n{member}:2380",), (f"http://n{member}:2379",), store)
         for member, store in STORES.items()
     }
-    configuration = Configuration((N1, N2, N3), members=members, removed=(MemberId(7),))
+    learners = {} if learner is None else {STRANGER: learner}
+    configuration = Configuration(
+        (N1, N2, N3), learners=tuple(learners), members=members | learners, removed=(MemberId(7),)
+    )
     entries = (
         Entry(Term(1), Index(1), EntryKind.CONFIGURATION, configuration.encode()),
         Entry(Term(1), Index(2), EntryKind.COMMANDS, b"committed"),
@@ -115,6 +120,92 @@ def test_messages_of_unknown_senders_change_nothing(role: str, name: str, sender
     assert not driver.actor.is_known_member(sender, store)
 
 
+def with_added_member(role: str) -> RaftDriver:
+    """Return member 1 of three that knows of `STRANGER` as a member that was added and has not started."""
+    added = MemberRecord("", ("http://new:2380",), (), NO_STORE)
+    driver = bound_driver(added)
+    if role == "leader":
+        driver.lead()
+        driver.persist()
+    return driver
+
+
+@pytest.mark.parametrize("store", [NO_STORE, StoreId(5)])
+def test_member_that_is_not_bound_cannot_propose_however_often_it_tries(store: StoreId) -> None:
+    """Its id is in every member list. Only after a reply has bound it does the leader accept its batches."""
+    driver = with_added_member("leader")
+    core, before = raft_of(driver), protected_state(driver)
+    data = batch(CommandKind.PUT, b"x", member=STRANGER)
+    change = MemberChange(ChangeKind.REMOVE, N3)
+    for context in range(1, 4):
+        driver.turn(
+            peer.ForwardProposal(term=core.term, context=context, data=data),
+            peer.ForwardMemberChange(term=core.term, context=context, change=change),
+            peer.ForwardLeaseRequests(
+                term=core.term, context=context, data=batch(ReadKind.LEASE_KEEP_ALIVE, b"x", member=STRANGER)
+            ),
+            sender=STRANGER,
+            store=store,
+        )
+    assert protected_state(driver) == before
+    assert not core.lease_requests.forwarded
+    reply = peer.HeartbeatReply(term=core.term, round=0)
+    driver.turn(reply, peer.ForwardProposal(term=core.term, context=4, data=data), sender=STRANGER, store=store)
+    assert (core.log.slice(core.log.last.index, 1, 1)[0].data == data) == (store != NO_STORE)
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_member_that_is_not_bound_leads_only_after_it_names_this_nodes_store_id(role: str) -> None:
+    """Otherwise it could append what it cannot propose. A real leader was bound while this member was down."""
+    driver = with_added_member(role)
+    core = raft_of(driver)
+    term, last = Term(core.term + 1), core.log.last
+    entry = Entry(term, Index(last.index + 1), EntryKind.COMMANDS, b"as root")
+    append = peer.AppendEntries(term=term, previous=last, entries=(entry,), commit=entry.index, commit_only=False)
+    for store, believed in ((NO_STORE, False), (STORES[N1], True)):
+        described = peer.ClusterDescription(members=core.configuration.views(), refusal="", store=store)
+        driver.turn(described, append, sender=STRANGER, store=StoreId(5))
+        assert (core.log.last != last) == believed
+
+
+def test_member_stops_at_its_leaders_notice_of_removal() -> None:
+    """The notice of one follower is not enough."""
+    for sender in (N2, N3):
+        driver = bound_driver()
+        driver.turn(peer.PeerRefused(reason="removed", removed=True), sender=sender)
+        assert len(driver.halts()) == (sender == N2)
+
+
+def test_leader_tells_a_removed_member_at_the_commit_and_then_closes_its_link() -> None:
+    """The member has sent nothing since."""
+    driver = as_leader()
+    driver.acknowledge_all()
+    driver.forget()
+    driver.turn(gateway_raft.ChangeMembers(batch_number=1, change=MemberChange(ChangeKind.REMOVE, N3)))
+    while not driver.sent(gateway_raft.MembersAnswered):
+        assert not driver.to_peers(peer.PeerRefused)
+        assert not [effect for effect in driver.effects if isinstance(effect, UpdatePeers)]
+        driver.persist()
+        driver.acknowledge_all(N2)
+    notice, update = [effect for effect in driver.effects if isinstance(effect, SendPeer | UpdatePeers)][-2:]
+    assert isinstance(notice, SendPeer)
+    assert [(to, each.removed) for to, each in driver.to_peers(peer.PeerRefused)] == [(notice.to, True)] == [(N3, True)]
+    assert isinstance(update, UpdatePeers)
+    assert N3 not in update.peers
+
+
+def test_announced_url_is_tried_after_the_tables_until_it_expires() -> None:
+    """Not used are localhost, the URL of another member, and what a sender without the store id announces."""
+    driver = as_leader()
+    core = raft_of(driver)
+    urls = ("http://localhost:2380", "http://n2:2380", "http://moved:2380")
+    driver.turn(peer.ConfirmMembership(term=core.term, peer_urls=("http://evil:1",)), sender=N3, store=StoreId(5))
+    driver.turn(peer.ConfirmMembership(term=core.term, peer_urls=urls), sender=N3)
+    assert driver.actor.addresses.addresses(core)[N3] == ("http://n3:2380", "http://moved:2380")
+    driver.wait(Millis(driver.now + ANNOUNCED_ELECTION_TIMEOUTS * driver.config.election_timeout_ms))
+    assert driver.actor.addresses.addresses(core)[N3] == ("http://n3:2380",)
+
+
 HARMFUL = {
     "follower": ("far term", "no configuration", "unknown kind", "rewritten history", "snapshot"),
     "leader": (
@@ -151,7 +242,7 @@ def test_unknown_leader_is_accepted_after_it_names_this_nodes_store_id() -> None
         driver.turn(described, heartbeat, sender=new, store=StoreId(108))
         assert (raft_of(driver).leader == new) == believed
         assert driver.actor.is_known_member(new, StoreId(108)) == believed
-    assert driver.actor.addresses.address_of(raft_of(driver), new) == {"peer_url": "http://n8:2380"}
+    assert driver.actor.addresses.address_of(raft_of(driver), new) == {"peer_urls": ("http://n8:2380",)}
 
 
 def _views_of(member: MemberId) -> tuple[peer.MemberView, ...]:
@@ -287,7 +378,7 @@ def test_no_message_of_a_member_ends_another(role: str, seed: int) -> None:
         for index, term in committed.items():
             assert core.log.term_at(Index(index)) in (term, None), "committed entries are not replaced"
         for halt in driver.halts():
-            assert "was removed from the cluster" in halt.reason, "both other members confirmed it"
+            assert "was removed from the cluster" in halt.reason, "its leader or both other members confirmed it"
             driver = ROLES[role]()
         driver.now = Millis(driver.now + rng.choice((0, 0, 1, 50)))
     assert handled > 200

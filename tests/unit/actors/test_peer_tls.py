@@ -66,7 +66,7 @@ class Pair:
         self.links = PeerLinks(
             sockets,
             identity(ONE),
-            {TWO: f"{schemes[0]}://127.0.0.1:{port}"},
+            {TWO: (f"{schemes[0]}://127.0.0.1:{port}",)},
             self.link_metrics,
             connect_to=PeerTls(one, Path(), self.link_metrics).connect,
         )
@@ -274,7 +274,7 @@ def test_auto_tls_encrypts_without_authentication(sockets: SocketPoller, tmp_pat
     tls = PeerTls(node.peer_transport_security, tmp_path, ActorMetrics())
     address = node.peer_listeners[0].peer_listen()
     listener = PeerListener(sockets, identity(TWO), address, ActorMetrics(), accept_tls=tls.accept_from)
-    links = PeerLinks(sockets, identity(ONE), {TWO: address}, ActorMetrics(), connect_to=tls.connect)
+    links = PeerLinks(sockets, identity(ONE), {TWO: (address,)}, ActorMetrics(), connect_to=tls.connect)
     with contextlib.closing(listener), contextlib.closing(links):
 
         def arrived() -> bool:
@@ -356,3 +356,14 @@ def test_names_are_resolved_in_both_directions(monkeypatch: pytest.MonkeyPatch) 
     assert names_host(["x.org", "b.example.org"], "10.0.0.1")
     assert not names_host(["*.org.example", "c.example.org"], "10.0.0.1")
     assert not names_host([], "10.0.0.1")
+
+
+def test_connection_leaves_from_the_source_address() -> None:
+    """Other members compare this address with the certificate."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        tls = PeerTls(PeerTlsConfig(), Path(), ActorMetrics(), "127.0.0.5")
+        connection = tls.connect(f"tcp://127.0.0.1:{server.getsockname()[1]}")
+        accepted, (host, _) = server.accept()
+        accepted.close()
+        connection.close()
+    assert host == "127.0.0.5"

@@ -134,6 +134,11 @@ class RaftDriver:
         self.turn(peer.Heartbeat(term=Term(term), commit=Index(0), round=0), sender=N2)
         self.persist()
 
+    def lose_leadership_to(self, member: MemberId) -> None:
+        """Receive a heartbeat of a later term. Its sender may not be bound in this log, so it introduces itself."""
+        introduction = peer.ClusterDescription(members=(), refusal="", store=STORES[N1])
+        self.turn(introduction, peer.Heartbeat(term=Term(9), commit=Index(0), round=0), sender=member)
+
     # --- inspecting ----------------------------------------------------------------------------------
 
     def forget(self) -> None:
@@ -407,7 +412,7 @@ def test_unconfirmed_reads_are_refused_when_leadership_is_lost(driver: RaftDrive
     driver.acknowledge_all()
     driver.turn(gateway_raft.RequestReads(batch_number=2, data=b"r"))
     driver.forget()
-    driver.turn(peer.Heartbeat(term=Term(9), commit=Index(0), round=0), sender=N3)
+    driver.lose_leadership_to(N3)
     kinds = [effect.message.kind for effect in driver.effects if isinstance(effect, Send) and effect.to == "gateway"]
     assert kinds == ["ReadsRefused", "LeadershipChanged"]
     assert driver.actor.metrics.counters["etcd_server_read_indexes_failed_total"] == 1
@@ -449,7 +454,7 @@ def test_leadership_transfer_ends_with_an_answer(driver: RaftDriver) -> None:
     driver.turn(gateway_raft.TransferLeadership(batch_number=3, target=N2))
     driver.acknowledge_all()
     assert {to for to, _ in driver.to_peers(peer.TimeoutNow)} == {N2}
-    driver.turn(peer.Heartbeat(term=Term(9), commit=Index(0), round=0), sender=N2)
+    driver.lose_leadership_to(N2)
     assert [(each.batch_number, each.code) for each in driver.sent(gateway_raft.LeadershipTransferEnded)] == [
         (1, ErrorCode.NOT_LEADER),
         (2, ErrorCode.BAD_LEADER_TRANSFEREE),
@@ -499,7 +504,7 @@ def test_stopping_leader_transfers_leadership_first(driver: RaftDriver) -> None:
     driver.turn(actor_lifecycle.StopActor())
     driver.acknowledge_all()
     assert not driver.halts()
-    driver.turn(peer.Heartbeat(term=Term(9), commit=Index(0), round=0), sender=N3)
+    driver.lose_leadership_to(N3)
     assert [halt.failed for halt in driver.halts()] == [False]
 
 

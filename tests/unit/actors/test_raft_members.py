@@ -66,8 +66,9 @@ def test_node_publishes_its_name_and_client_urls_until_they_are_committed() -> N
         ("http://c:1",),
     )
     driver.actor = RaftActor(identity, driver.config, random.Random(1))
-    driver.open()
-    driver.follow()
+    bound = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, configuration_of(1, 2, 3, stores=STORES).encode())
+    driver.open((bound,), term=Term(1))
+    driver.follow(2)
     ((to, request),) = driver.to_peers(peer.ForwardMemberChange)
     assert to == N2
     assert request.change == MemberChange(ChangeKind.PUBLISH, MemberId(1), name="renamed", client_urls=("http://c:1",))
@@ -111,7 +112,7 @@ def opened_with(configuration: Configuration, *, committed: bool = True) -> Raft
 def test_new_configuration_updates_the_links_of_raft_and_wal() -> None:
     """It applies when it is appended, so that messages of the same turn reach new members."""
     driver = opened_with(configuration_of(1, 2, 5), committed=False)
-    peers = {MemberId(1): "http://m1:1", MemberId(2): "http://m2:1", MemberId(5): "http://m5:1"}
+    peers = {MemberId(1): ("http://m1:1",), MemberId(2): ("http://m2:1",), MemberId(5): ("http://m5:1",)}
     assert [effect for effect in driver.effects if isinstance(effect, UpdatePeers)] == [UpdatePeers(peers)]
     (changed,) = driver.sent(raft_wal.PeersChanged, "wal")
     assert dict(changed.peers) == peers
@@ -175,12 +176,14 @@ def test_member_uses_the_leaders_addresses_until_its_log_has_newer_ones() -> Non
     assert not [effect for effect in driver.effects if isinstance(effect, UpdatePeers)], "only the leader's list counts"
     driver.turn(peer.ClusterDescription(members=views, refusal=""), sender=seven, store=StoreId(0))
     (known,) = [effect for effect in driver.effects if isinstance(effect, UpdatePeers)]
-    assert known.peers[seven] == "http://m7:1"
-    assert known.peers[N2] == "http://m2:1"
+    assert known.peers[seven] == ("http://m7:1",)
+    assert known.peers[N2] == ("http://m2:1",)
     assert dict(driver.sent(raft_wal.PeersChanged, "wal")[0].peers) == known.peers
     core = driver.actor.core
     assert core is not None
-    assert driver.actor.addresses.address_of(core, seven) == {"peer_url": "http://m7:1"}, "helpers use the same address"
+    assert driver.actor.addresses.address_of(core, seven) == {"peer_urls": ("http://m7:1",)}, (
+        "helpers use the same address"
+    )
     later = Configuration(configuration_of(1, 2).voters, members=configuration_of(1, 2).members)
     moved = later.with_member(N2, later.members[N2]._replace(peer_urls=("http://moved:1",)))
     entry = Entry(Term(2), Index(1), EntryKind.CONFIGURATION, moved.encode())
@@ -188,8 +191,8 @@ def test_member_uses_the_leaders_addresses_until_its_log_has_newer_ones() -> Non
         term=Term(2), previous=LogPosition(Term(0), Index(0)), entries=(entry,), commit=Index(0), commit_only=False
     )
     driver.turn(append, sender=seven, store=StoreId(0))
-    assert driver.actor.addresses.address_of(core, N2) == {"peer_url": "http://moved:1"}
-    assert driver.actor.addresses.address_of(core, seven) == {"peer_url": "http://m7:1"}
+    assert driver.actor.addresses.address_of(core, N2) == {"peer_urls": ("http://moved:1",)}
+    assert driver.actor.addresses.address_of(core, seven) == {"peer_urls": ("http://m7:1",)}
 
 
 def test_removed_member_is_refused_after_its_removal_is_committed() -> None:
@@ -224,7 +227,9 @@ def test_confirm_membership_is_answered_at_the_address_in_the_request() -> None:
     driver.forget()
     driver.turn(peer.ConfirmMembership(term=Term(9), peer_urls=("http://m9:1",)), sender=MemberId(9))
     (known,) = [effect for effect in driver.effects if isinstance(effect, UpdatePeers)]
-    assert known == UpdatePeers({MemberId(1): "http://m1:1", MemberId(2): "http://m2:1", MemberId(9): "http://m9:1"})
+    assert known == UpdatePeers(
+        {MemberId(1): ("http://m1:1",), MemberId(2): ("http://m2:1",), MemberId(9): ("http://m9:1",)}
+    )
     assert [(to, refused.removed) for to, refused in driver.to_peers(peer.PeerRefused)] == [(9, True)]
 
 
@@ -262,4 +267,4 @@ def test_member_stops_when_a_majority_of_the_others_confirms_its_removal() -> No
         driver.wait()
     assert driver.halts()[0].fatal
     assert "3 of 4 other voters confirm it" in driver.halts()[0].reason
-    assert driver.now - began == driver.config.election_timeout_ms
+    assert driver.now == began

@@ -239,11 +239,11 @@ def test_stop_persists_waiting_requests() -> None:
 def test_peer_changes_of_raft_update_the_links() -> None:
     """`PeerReached` ends the pause between attempts to connect."""
     wal = started(SimDisk(random.Random(1)))
-    moved = raft_wal.PeersChanged(peers=((MemberId(2), "http://n2:1"),))
+    moved = raft_wal.PeersChanged(peers=((MemberId(2), ("http://n2:1",)),))
     effects = [
         effect for each in (moved, PeerReached(member=MemberId(2))) for effect in wal.handle(each, RAFT, Millis(1))
     ]
-    assert effects == [UpdatePeers({MemberId(2): "http://n2:1"}), DialPeer(MemberId(2))]
+    assert effects == [UpdatePeers({MemberId(2): ("http://n2:1",)}), DialPeer(MemberId(2))]
 
 
 def test_damaged_log_halts_the_node_fatally() -> None:

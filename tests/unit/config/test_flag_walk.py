@@ -215,6 +215,22 @@ def test_feature_gate_with_other_value_causes_warning(gate: str) -> None:
         planned("--feature-gates=Colour=true")
 
 
+@pytest.mark.parametrize(
+    ("urls", "on", "source"),
+    [
+        ("http://127.0.0.1:2380,http://localhost:2380,http://192.0.2.7:2380", "true", "192.0.2.7"),
+        ("http://[2001:db8::7]:2380", "true", "2001:db8::7"),
+        ("http://192.0.2.7:2380", "false", ""),
+        ("http://127.0.0.1:2380", "true", ""),
+    ],
+)
+def test_local_address_gate_takes_the_first_advertised_ip_address(urls: str, on: str, source: str) -> None:
+    """As in etcd, names and loopback addresses do not count."""
+    initial = ",".join(f"default={url}" for url in urls.split(","))
+    flags = (f"--initial-advertise-peer-urls={urls}", f"--initial-cluster={initial}")
+    assert planned(*flags, f"--feature-gates=SetMemberLocalAddr={on}").node.peer_source_address == source
+
+
 def test_help_contains_all_flags() -> None:
     """The text contains the default and the meaning of each flag."""
     text = help_text()

@@ -3,7 +3,7 @@
 import pytest
 
 from protocol.node_identity import member_id_of
-from protocol.urls import connect_url, parse_peer_urls
+from protocol.urls import connect_urls, parse_peer_urls
 
 
 @pytest.mark.parametrize(
@@ -27,11 +27,11 @@ def test_urls_are_trimmed_and_sorted() -> None:
     assert member_id_of(["http://b:1", "http://a:1"], "7") == member_id_of(["http://a:1", "http://b:1"], "7")
 
 
-def test_connect_url_returns_first_url_and_prefers_tcp() -> None:
-    """Members on other machines cannot use a socket file."""
-    assert connect_url(["unix://x", "nonsense", "https://a:1", "http://b:2"]) == "https://a:1"
-    assert connect_url(["unix://x"]) == "unix://x"
-    assert connect_url(["nonsense"]) is None
+def test_connect_urls_returns_all_valid_urls_with_socket_files_last() -> None:
+    """The others keep their order."""
+    given = ["unix://x", "nonsense", "https://a:1", "http://b:2"]
+    assert connect_urls(given) == ("https://a:1", "http://b:2", "unix://x")
+    assert connect_urls(["nonsense"]) == ()
 
 
 def test_repeated_url_is_stored_once() -> None:

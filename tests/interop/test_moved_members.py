@@ -1,0 +1,99 @@
+"""Real members that have several peer URLs, change their address, or are removed."""
+
+import contextlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from clusters import free_ports
+from etcd_server import need_etcd
+from flag_nodes import FlagNode, etcdctl
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+def url(port: int) -> str:
+    """Return the URL of a port on loopback."""
+    return f"http://127.0.0.1:{port}"
+
+
+class Members:
+    """Three members. Each advertises two peer URLs, and listens only on the second."""
+
+    def __init__(self, directory: Path) -> None:
+        ports = sorted(free_ports(11))
+        closed, peer, self.client, self.unused = ports[:3], ports[3:6], ports[6:9], ports[9:]
+        self.initial = ",".join(f"s{at}={url(port)}" for at in range(3) for port in (closed[at], peer[at]))
+        self.nodes = [FlagNode(directory, f"s{at}", self.arguments(at, closed[at], peer[at])) for at in range(3)]
+
+    def arguments(self, at: int, *peer_ports: int) -> list[str]:
+        """Return the flags of a member that advertises `peer_ports` and listens on the last one."""
+        return [
+            f"--name=s{at}", f"--data-dir=s{at}", f"--initial-cluster={self.initial}", "--election-timeout=3000",
+            f"--listen-client-urls={url(self.client[at])}", f"--advertise-client-urls={url(self.client[at])}",
+            f"--listen-peer-urls={url(peer_ports[-1])}",
+            f"--initial-advertise-peer-urls={','.join(map(url, peer_ports))}",
+        ]  # fmt: skip
+
+    def etcdctl(self, at: int, *words: str) -> str:
+        """Run etcdctl at a member; return its output."""
+        return etcdctl(url(self.client[at]), *words)
+
+    def follower(self) -> tuple[int, str]:
+        """Return the number and the id of a follower."""
+        for at in range(3):
+            status = json.loads(self.etcdctl(at, "endpoint", "status", "-w", "json"))[0]["Status"]
+            if status["leader"] != status["header"]["member_id"]:
+                return at, f"{status['header']['member_id']:x}"
+        raise AssertionError("there is no follower")
+
+    def move(self, at: int, peer_port: int) -> None:
+        """Restart a member at another peer address, and wait until it serves."""
+        node = self.nodes[at]
+        assert node.stop() == 0
+        node.arguments = self.arguments(at, peer_port)
+        node.start()
+        node.await_ready()
+
+
+@pytest.fixture
+def members(tmp_path: Path) -> Iterator[Members]:
+    """The running cluster."""
+    need_etcd("etcdctl")
+    made = Members(tmp_path)
+    with contextlib.ExitStack() as stack:
+        for node in made.nodes:
+            stack.callback(node.close)
+            node.start()
+        for node in made.nodes:
+            node.await_ready()
+        yield made
+
+
+def test_follower_updates_its_own_peer_url_before_or_after_it_moves(members: Members) -> None:
+    """It serves all the time in between."""
+    at, member = members.follower()
+    first, second = members.unused
+    members.etcdctl(at, "member", "update", member, f"--peer-urls={url(first)}")
+    members.etcdctl(at, "put", "updated", "but not moved")
+    members.move(at, first)
+    members.move(at, second)
+    members.etcdctl(at, "put", "moved", "but not updated")
+    members.etcdctl(at, "member", "update", member, f"--peer-urls={url(second)}")
+    assert f"{member}, started, s{at}, {url(second)}," in members.etcdctl(at, "member", "list")
+
+
+@pytest.mark.parametrize("through_itself", [False, True])
+def test_removed_member_stops_although_the_others_end_right_after_the_commit(
+    members: Members, through_itself: bool
+) -> None:
+    """A removal through the member itself gets its response."""
+    at, member = members.follower()
+    members.etcdctl(at if through_itself else (at + 1) % 3, "member", "remove", member)
+    removed = members.nodes[at]
+    for node in members.nodes:
+        if node is not removed:
+            node.close()
+    removed.await_end()
+    assert "was removed from the cluster" in removed.log
