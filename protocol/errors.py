@@ -267,6 +267,10 @@ class PeerFault(ActdError):
     """Data from outside is malformed or impossible: drop it, count it, log it, continue."""
 
 
+class EntriesLost(ActdError):
+    """This member lacks log entries that it has acknowledged: it must stop."""
+
+
 class ConfigError(ActdError):
     """The configuration is invalid; the text names the file, the key and the remedy."""
 

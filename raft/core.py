@@ -122,6 +122,7 @@ class Raft(MemberState):
         Raises:
             PeerFault: the message is malformed or contradicts Raft's guarantees; role, term, log and commit are
                 unchanged.
+            EntriesLost: the message proves that this member's log is incomplete.
         """
         self._advance(now)
         handler = self._handlers.get(message.kind)

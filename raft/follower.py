@@ -7,7 +7,7 @@ nothing (`peer_message_checks`).
 
 from typing import Final
 
-from protocol.errors import PeerFault
+from protocol.errors import EntriesLost, PeerFault
 from protocol.log_entries.entry_and_hard_state import LOG_START, LogPosition
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
 from protocol.types import Index, MemberId
@@ -108,12 +108,18 @@ class Follower:
             return
 
     def on_heartbeat(self, sender: MemberId, message: PeerMessage) -> None:
-        """Answer a heartbeat, unless our disk is stuck: the leader then does not count this member as active."""
+        """Answer a heartbeat, unless our disk is stuck: the leader then does not count this member as active.
+
+        Raises:
+            EntriesLost: the commit index is beyond our log, although a leader sends none that we have not acknowledged.
+        """
         assert isinstance(message, Heartbeat), f"{message.kind} reached on_heartbeat"
         if not self._accept_leader(sender, message):
             return
         state = self._state
-        state.commit_to(Index(min(message.commit, state.log.last.index)))
+        if message.commit > state.log.last.index:
+            raise EntriesLost(f"it has acknowledged entry {message.commit}, and its log ends at {state.log.last.index}")
+        state.commit_to(message.commit)
         if not state.disk_stuck:
             reply = HeartbeatReply.make(term=state.term, round=message.round, serving_clients=state.serving_clients)
             state.send(sender, reply)

@@ -34,7 +34,7 @@ PURE = ("raft", "storage", "actors", "testing.checker")
 AT_THE_EDGE = {
     "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/actor_loop.py",
     "actors/runtime/process_entry_points.py", "actors/runtime/log_format_and_output.py",
-    "actors/runtime/joining_node.py", "actors/runtime/listening_sockets.py",
+    "actors/runtime/joining_node.py", "actors/runtime/inquiry.py", "actors/runtime/listening_sockets.py",
     "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
     "storage/engine/posix_disk.py", "storage/engine/rocksdb_engine.py",
 }  # fmt: skip

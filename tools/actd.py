@@ -58,6 +58,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "launch": "tools.launch",
         "restore": "tools.restore",
         "skip-entry": "tools.skip_entry",
+        "snapshot": "tools.snapshot",
         "takeover": "tools.takeover.__main__",
     }
 )
@@ -82,7 +83,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 0
         settings = read_settings(arguments, os.environ, lambda path: Path(path).read_text())
         etcd_directory = data_dir_of(settings)
-        takes_over = needs_takeover(etcd_directory, settings.text("wal-dir"))
+        takes_over = needs_takeover(
+            etcd_directory, settings.text("wal-dir"), force=settings.boolean("force-new-cluster")
+        )
         directory = node_directory(etcd_directory)
         settings.given["data-dir"] = str(directory)
         has_data = takes_over or (directory / IDENTITY_FILE).exists()

@@ -8,7 +8,7 @@ Existing files are not changed.
 import hashlib
 import mmap
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeVar
@@ -49,18 +49,22 @@ class Restored(NamedTuple):
     hash_kv: int
 
 
-def check_digest(data: mmap.mmap, *, skip: bool) -> memoryview:
+def has_digest(data: Sized) -> bool:
+    """Return whether the size is that of a snapshot with a digest. A database of etcd has none."""
+    return len(data) % SECTOR_BYTES == DIGEST_BYTES
+
+
+def check_digest(data: mmap.mmap | memoryview, *, skip: bool) -> memoryview:
     """Return the snapshot without the SHA-256 digest at its end.
 
     Raises:
         Corruption: the digest is missing or does not match.
     """
     view = memoryview(data)
-    has_digest = len(view) % SECTOR_BYTES == DIGEST_BYTES
-    body = view[: len(view) - DIGEST_BYTES] if has_digest else view
+    body = view[: len(view) - DIGEST_BYTES] if has_digest(view) else view
     if skip:
         return body
-    if not has_digest:
+    if not has_digest(view):
         raise Corruption(
             "the snapshot has no SHA-256 digest at its end: it is truncated, or was copied from a data directory; "
             "--skip-hash-check accepts it"
@@ -85,6 +89,18 @@ def restore_node(
     fresh = target.with_name(target.name + SUFFIX)
     shutil.rmtree(fresh, ignore_errors=True)
     directory = DataDirectory(fresh, config, node.name)
+    restored = write_restored(file, directory, config.storage, bump=bump, mark_compacted=mark_compacted)
+    if target.exists():
+        target.rmdir()
+    fresh.rename(target)
+    PosixDisk(target.parent).sync_dir(".")
+    return restored
+
+
+def write_restored(
+    file: BoltFile, directory: DataDirectory, config: StorageConfig, *, bump: int = 0, mark_compacted: bool = False
+) -> Restored:
+    """Create the files of a node in a new directory, with the content of a snapshot as its store."""
     term, index = FIRST_POSITION
     mark = LogMark(index, term, founding_configuration(directory.founding.initial_members).encode(), "")
 
@@ -92,12 +108,7 @@ def restore_node(
         built = StoreBuilder(engine, term, index).build(file, bump=bump, mark_compacted=mark_compacted)
         return Restored(built, _hash(engine, built))
 
-    restored = write_directory(directory, config.storage, term, mark, fill)
-    if target.exists():
-        target.rmdir()
-    fresh.rename(target)
-    PosixDisk(target.parent).sync_dir(".")
-    return restored
+    return write_directory(directory, config, term, mark, fill)
 
 
 def write_directory(

@@ -5,17 +5,14 @@ The changes of the entry are lost, even if they were acknowledged. Run the comma
 otherwise their stores differ.
 """
 
-import fcntl
 import os
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from actors.supervisor.data_directory import IDENTITY_FILE, LOCK_FILE
+from actors.supervisor.data_directory import stopped_member
 from config.cluster_settings import StorageConfig
 from protocol.errors import ActdError, Corruption, StartRefused
 from protocol.log_entries.command_batch import CommandKind, decode_batch
@@ -39,14 +36,12 @@ def skip_entry(directory: Path, index: int) -> str:
         StartRefused: the directory is in use, or the entry is not waiting to be applied.
         Corruption: the log or the store is damaged.
     """
-    if not (directory / IDENTITY_FILE).is_file():
-        raise StartRefused(f"{directory}: is not a data directory of actd")
-    owner = directory.stat().st_uid
-    if owner != os.geteuid():
-        raise StartRefused(
-            f"{directory}: belongs to user {owner}, who could not read the new files; run this command as that user"
-        )
-    with _locked(directory):
+    with stopped_member(directory):
+        owner = directory.stat().st_uid
+        if owner != os.geteuid():
+            raise StartRefused(
+                f"{directory}: belongs to user {owner}, who could not read the new files; run this command as that user"
+            )
         reader, _ = read_log(directory)
         if reader.problems:
             raise Corruption(reader.problems[0])
@@ -64,19 +59,6 @@ def skip_entry(directory: Path, index: int) -> str:
         finally:
             engine.close()
     return describe(entry)
-
-
-@contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Hold the lock of the data directory, so that no node can run. Refuse if one runs."""
-    lock = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        yield
-    except BlockingIOError:
-        raise StartRefused(f"{directory}: in use by a running node; stop it first") from None
-    finally:
-        os.close(lock)
 
 
 def describe(entry: Entry) -> str:

@@ -24,6 +24,21 @@ UNKNOWN_SENDER_BYTES_MAX: Final = 65_536
 """Packet limit for unknown senders. They only introduce themselves or ask to join."""
 
 
+def listen_to_peers(pull_socket: PullSocket, address: str) -> None:
+    """Let a socket listen on an address of the peer port.
+
+    Raises:
+        StartRefused: the address cannot be used.
+    """
+    file = Path(address.removeprefix("ipc://"))
+    if file.is_socket() and not has_listener(address):
+        file.unlink()  # of a process that was killed
+    try:
+        pull_socket.listen(address)
+    except OSError as error:
+        raise StartRefused(f"peer address {address}: {error.strerror}") from error
+
+
 class PeerListener:
     """Receives the packets of other members; used by the raft process."""
 
@@ -64,18 +79,8 @@ class PeerListener:
         """Cache of valid headers, with the counter of the bytes received. Members repeat their headers."""
 
     def listen(self, address: str) -> None:
-        """Listen on another address.
-
-        Raises:
-            StartRefused: the address cannot be used.
-        """
-        file = Path(address.removeprefix("ipc://"))
-        if file.is_socket() and not has_listener(address):
-            file.unlink()  # of a process that was killed
-        try:
-            self.pull_socket.listen(address)
-        except OSError as error:
-            raise StartRefused(f"peer address {address}: {error.strerror}") from error
+        """Listen on another address. Raises as `listen_to_peers`."""
+        listen_to_peers(self.pull_socket, address)
 
     def _on_fault(self, reason: str) -> None:
         self._metrics.count("actd_peer_faults_total")

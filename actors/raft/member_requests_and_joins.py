@@ -7,19 +7,21 @@ every `ChangeMembers` and `ListMembers` of a gateway is answered once, unless th
 
 from typing import Final
 
+from actors.links.peer_listener import PEER_WARNING_INTERVAL_MS
 from actors.raft.actor_effects import ActorEffects
-from actors.runtime.effects import Send, SendPeer
+from actors.raft.lost_data import empty_directory
+from actors.runtime.effects import DialPeer, Log, Send, SendPeer
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.gateway_numbers import sender_of
 from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, Millis
 from raft.core import Raft
 from raft.membership import configuration_changes
 
-JOIN_ANSWER_INTERVAL_MS: Final = 100
+JOIN_ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers to one joining node: anyone can send such requests."""
 OWN_BATCH_NUMBER: Final = -1
 """The batch number of this node's own requests; a gateway's numbers are positive."""
@@ -34,27 +36,51 @@ class MembershipRequests:
         self.publish_at: Millis | None = None
         """When to publish again after a refusal."""
         self._join_answered_at: dict[MemberId, Millis] = {}
+        self._log_refusal_at: dict[MemberId, Millis] = {}
 
     def on_join_request(self, core: Raft, request: peer.JoinRequest) -> None:
-        """Tell a joining node its member id; the answer goes to the peer URLs in the member table.
+        """Tell a node without data its member id, or why it must not start. The answer goes to that member's URL.
 
         Only the committed table is used: a node keeps its id even if the change that added it is rolled back.
         """
         configuration = configuration_changes.committed_configuration(core)
-        for member, record in sorted(configuration.members.items()):
-            if set(record.peer_urls) != set(request.peer_urls):
-                continue
-            if core.now < self._join_answered_at.get(member, core.now):
-                continue
-            self._join_answered_at[member] = Millis(core.now + JOIN_ANSWER_INTERVAL_MS)
-            refusal = ""
-            if record.store:
-                refusal = (
-                    f"member {member:x} at {', '.join(record.peer_urls)} has had a data directory, and this is empty: "
-                    f"bring the old one back, or remove the member (`etcdctl member remove {member:x}`) and add it anew"
-                )
-            described = peer.ClusterDescription(members=configuration.views(), refusal=refusal)
-            self._actor.emit(SendPeer(member, codec.encode(described), actor="joiner"))
+        peer_urls = {member: record.peer_urls for member, record in configuration.members.items()}
+        if request.founds is not None:
+            initial = self._actor.identity.initial_members
+            peer_urls |= {each.member: each.peer_urls for each in initial if each.member in configuration.removed}
+        found = [member for member, urls in peer_urls.items() if set(urls) == set(request.peer_urls)]
+        if not found or core.now < self._join_answered_at.get(found[0], core.now):
+            return
+        member = found[0]
+        self._join_answered_at[member] = Millis(core.now + JOIN_ANSWER_INTERVAL_MS)
+        refusal = self._refusal(core, member, request.founds)
+        if refusal and core.now >= self._log_refusal_at.get(member, core.now):
+            self._log_refusal_at[member] = Millis(core.now + PEER_WARNING_INTERVAL_MS)
+            self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": refusal}))
+        described = peer.ClusterDescription(members=configuration.views(), refusal=refusal)
+        self._actor.emit(DialPeer(member))
+        self._actor.emit(SendPeer(member, codec.encode(described), actor=peer.JOINER))
+
+    def _refusal(self, core: Raft, member: MemberId, founds: ClusterId | None) -> str:
+        """Return why a node without data must not start as `member`; "" if it can."""
+        # The latest table: after a restart this member may not know that it is committed.
+        members = core.configuration.members
+        if member in members and members[member].store:
+            return empty_directory(member)
+        if founds is None or core.log.last.index == 0:
+            return ""
+        if member not in members or founds != self._actor.identity.cluster:
+            return (
+                f"cluster {self._actor.identity.cluster:x} has started, and this node without data would found "
+                "another one. Start it with the initial cluster state `existing`, after `etcdctl member add` if "
+                "`etcdctl member list` does not show it"
+            )
+        if core.log.mark.index > 0 and {record.store for record in members.values()} == {NO_STORE}:
+            return (
+                f"member {core.member:x} was restored from a backup or taken over from etcd, and this node has no "
+                "data. Give every member its directory from the same source"
+            )
+        return ""
 
     # --- requests of the gateway --------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from actors.raft.actor_effects import ActorEffects
 from actors.raft.fitness_to_lead import NodeHealth
 from actors.raft.forwarded_batch_checks import CHECKS
 from actors.raft.log_replay import LogReplay
+from actors.raft.lost_data import LostData
 from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.peer_addresses import PeerAddresses
 from actors.raft.peer_admission import PeerAdmission
@@ -28,7 +29,7 @@ from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
 from protocol import codec
-from protocol.errors import Corruption, ErrorCode, PeerFault
+from protocol.errors import Corruption, EntriesLost, ErrorCode, PeerFault
 from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
@@ -76,7 +77,8 @@ class RaftActor(ActorEffects):
         self.removal = OwnRemoval(self)
         self.snapshots = SnapshotScheduler(self, self.addresses)
         self.health = NodeHealth(self)
-        self.admission = PeerAdmission(self, self.addresses, self.removal)
+        self.lost_data = LostData(self)
+        self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
         self._trace = RaftTrace(identity)
         self._tracing_gateways: list[str] = []
         """The gateways at which a client watches Raft."""
@@ -268,6 +270,9 @@ class RaftActor(ActorEffects):
         core = self.core
         if core is None:
             return
+        if isinstance(message, peer.ClusterDescription) and message.store not in (NO_STORE, self.identity.store):
+            # Before the admission: the only member with the data may have been added later, and be unknown here.
+            self.lost_data.on_known_with_other_directory(core, source.member, now)
         record = core.configuration.members.get(source.member)
         # This cheap check is for the hot path: a member that sends from the data directory it is bound to.
         known = record is not None and record.store == source.store and source.store != NO_STORE
@@ -291,6 +296,8 @@ class RaftActor(ActorEffects):
                 self.admission.on_refused(core, source.member, message, now)
         except PeerFault as error:
             self.admission.on_fault(source.member, error, now)
+        except EntriesLost as lost:
+            self.lost_data.on_entries_lost(core, lost, now)
 
     def is_known_member(self, member: MemberId, store: StoreId) -> bool:
         """Whether `member` belongs to the cluster and uses the data directory `store`."""

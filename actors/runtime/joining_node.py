@@ -8,11 +8,13 @@ It runs in a forked process before the actors start, so that the supervisor has 
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from typing import Final
 
 from actors.links.packets import pack_packet, unpack_packet
 from actors.links.peer_links import PEER_RETRY_MS
+from actors.links.peer_listener import listen_to_peers
 from actors.links.pull_socket import PullSocket
 from actors.links.push_socket import PushSocket
 from actors.links.socket_poller import SocketPoller
@@ -26,7 +28,9 @@ from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeade
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, MemberId
 from protocol.urls import Address, parse_url
 
-JOINER: Final = "joiner"
+ANONYMOUS_HEADER: Final = PeerHeader(
+    PEER_WIRE_VERSION, ClusterId(0), NO_MEMBER, NO_MEMBER, NO_STORE, Incarnation(0), "raft"
+).pack()
 JOIN_RETRY_INTERVAL_MS: Final = 300
 JOIN_POLL_MS: Final = 50
 """Longest pause until a request is sent on a new connection."""
@@ -72,6 +76,20 @@ class JoinedCluster:
         return cls(InitialCluster(ClusterId(cluster), members), MemberId(member))
 
 
+@contextmanager
+def open_peer_port(sockets: SocketPoller, listeners: Sequence[Address], tls: PeerTls) -> Iterator[PullSocket]:
+    """Return a context with the peer port of a node whose actors do not run yet.
+
+    Raises:
+        StartRefused: an address cannot be used.
+    """
+    port = PullSocket(sockets, MESSAGE_BYTES_MAX, message_bytes_min=PEER_HEADER_BYTES, accept_tls=tls.accept_from)
+    with closing(port):
+        for listener in listeners:
+            listen_to_peers(port, listener.peer_listen())
+        yield port
+
+
 def ask_members(
     peer_urls: tuple[str, ...],
     listeners: Sequence[Address],
@@ -91,15 +109,8 @@ def ask_members(
     Raises:
         StartRefused: no member answers in time, or a member refuses; the text says what to do.
     """
-    sockets = SocketPoller()
-    pull_socket = PullSocket(
-        sockets, MESSAGE_BYTES_MAX, message_bytes_min=PEER_HEADER_BYTES, accept_tls=tls.accept_from
-    )
-    try:
-        for listener in listeners:
-            pull_socket.listen(listener.peer_listen())
-        header = PeerHeader(PEER_WIRE_VERSION, ClusterId(0), NO_MEMBER, NO_MEMBER, NO_STORE, Incarnation(0), "raft")
-        request = pack_packet(header.pack(), [codec.encode(peer.JoinRequest(peer_urls=peer_urls))])
+    request = pack_packet(ANONYMOUS_HEADER, [codec.encode(peer.JoinRequest(peer_urls=peer_urls))])
+    with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as pull_socket:
         push_sockets = [
             PushSocket(sockets, parse_url(url).peer_connect(), 1, PEER_RETRY_MS, connect_to=tls.connect)
             for url in contacts
@@ -115,9 +126,6 @@ def ask_members(
                 joined = parse_join_reply(packet)
                 if joined is not None:
                     return joined
-    finally:
-        pull_socket.close()
-        sockets.close()
     raise StartRefused(
         f"no member at {', '.join(contacts) or 'any address'} knows a new member at {', '.join(peer_urls)}: add it "
         "first, `etcdctl member add` with exactly these peer URLs, and see that members can reach them"
@@ -132,7 +140,7 @@ def parse_join_reply(packet: bytes) -> JoinedCluster | None:
     """
     try:
         header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
-        if header.version != PEER_WIRE_VERSION or header.actor != JOINER:
+        if header.version != PEER_WIRE_VERSION or header.actor != peer.JOINER:
             return None
         for body in unpack_packet(packet, PEER_HEADER_BYTES):
             description = codec.decode(body, ("ClusterDescription",))

@@ -20,6 +20,7 @@ from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_interface import Actor
 from actors.runtime.actor_loop import ActorLoop, now_ms
 from actors.runtime.listening_sockets import SharedListeners
+from actors.supervisor.refusal import remember_refusal
 from actors.supervisor.supervisor_link import SupervisorLink
 from actors.tls.peer_tls import PeerTls
 from config.cluster_settings import ClusterConfig
@@ -153,7 +154,7 @@ def run_raft(context: ProcessContext) -> int:
 
     rng = random.Random(os.urandom(16))
     actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
-    return run_actor_loop(
+    status = run_actor_loop(
         context,
         actor,
         connects_to_peers=True,
@@ -161,6 +162,9 @@ def run_raft(context: ProcessContext) -> int:
         is_known_member=actor.is_known_member,
         on_peer_links=lambda links: setattr(actor, "is_connected", links.is_connected),
     )
+    if actor.lost_data.reason is not None:
+        remember_refusal(context.data_dir, context.identity.store, actor.lost_data.reason)
+    return status
 
 
 def run_wal(context: ProcessContext) -> int:

@@ -13,6 +13,7 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,20 +21,23 @@ import structlog
 
 from actors.links.local_links import RUN_DIR
 from actors.runtime.joining_node import JoinedCluster
+from actors.supervisor.member_path import MEMBER_PATH, MemberPath, check_unused, guard
+from actors.supervisor.refusal import REFUSAL_FILE, earlier_refusal
 from config.cluster_settings import ClusterConfig
-from protocol.errors import StartRefused
+from protocol.errors import Corruption, DiskFailed, StartRefused
 from protocol.node_identity import InitialCluster, InitialMember
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
+from storage.engine.posix_disk import PosixDisk
 from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
 from storage.wal.wal_reader_and_checks import WAL_DIR
-from storage.wal.wal_writer_and_repair import PARTIAL_DIR
+from storage.wal.wal_writer_and_repair import PARTIAL_DIR, Wal, WalOwner
 
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
 NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset(
     (IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR)
-) | {"fixtures", "lost+found"}
+) | {REFUSAL_FILE, "fixtures", "lost+found"}
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
@@ -52,6 +56,25 @@ def sockets_directory(data_dir: Path) -> Path:
     return Path(directory) if directory and owner == _file_id(lock) else data_dir / RUN_DIR
 
 
+@contextmanager
+def stopped_member(data_dir: Path) -> Iterator[None]:
+    """Return a context in which no node can use a member's data directory.
+
+    Raises:
+        StartRefused: a node runs, or it is not the directory of a member.
+    """
+    if not (data_dir / IDENTITY_FILE).is_file():
+        raise StartRefused(f"{data_dir}: is not a data directory of actd")
+    lock = os.open(data_dir / LOCK_FILE, os.O_RDONLY | os.O_CREAT, 0o600)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    except BlockingIOError:
+        raise StartRefused(f"{data_dir}: in use by a running node; stop it first") from None
+    finally:
+        os.close(lock)
+
+
 def _file_id(path: Path) -> str:
     status = path.stat()
     return f"{status.st_dev}:{status.st_ino}"
@@ -67,6 +90,7 @@ class DataDirectory:
         name: str,
         founding: InitialCluster | None = None,
         join: Callable[[], JoinedCluster] | None = None,
+        inquire: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the object; no file is touched before `open`.
 
@@ -76,17 +100,21 @@ class DataDirectory:
             name: the node's name.
             founding: the initial cluster of a new directory. An existing one keeps its own, as with etcd's flags.
             join: returns the initial cluster and member id of a new directory. An existing one keeps its own.
+            inquire: called before a new directory founds a cluster; raises `StartRefused` if it must not.
         """
         self.path = path
         self.founding = founding or config.founding()
         """The initial cluster; after `open`, the one of the directory."""
         self._prefers_stored_identity = founding is not None or join is not None
         self._join = join
+        self._inquire = inquire
+        self._segment_bytes = config.storage.wal_segment_bytes
         self._name = name
         self._wal_dir = next((node.wal_dir for node in config.nodes if node.name == name), "")
         self.member: MemberId = NO_MEMBER if join is not None else self.founding.member_id(name)
         self.store = StoreId(0)
         self._incarnation = 0
+        self._member_path = MemberPath.NOTHING
         self._lock: int | None = None
         self.sockets = Path(RUN_DIR)
         """After `open`: the directory of the sockets between the node's processes, which run in the data directory."""
@@ -116,16 +144,50 @@ class DataDirectory:
         identity = self.path / IDENTITY_FILE
         if identity.exists():
             self._read(identity)
+            self._check_complete()
             self._check_log_place()
         else:
-            if self._join is not None:
+            self._check_empty()
+            if self._join is None:
+                self._inquire()
+            else:
                 joined = self._join()
                 self.founding, self.member = joined.founding, joined.member
             self.store = StoreId(secrets.randbits(62) | 1)
             self._link_log()
             self._write()
+        (self.path / REFUSAL_FILE).unlink(missing_ok=True)
+        if not (self.path / WAL_DIR).exists():
+            self._create_log()
         self._remove_sockets()
         self._make_sockets_directory()
+
+    def _check_empty(self) -> None:
+        """Refuse a directory without an identity if it has other parts of a member."""
+        check_unused(self.path)
+        if left := [name for name in (WAL_DIR, STORE_DIR) if (self.path / name).exists()]:
+            raise StartRefused(
+                f"{self.path}: has {' and '.join(left)} but no {IDENTITY_FILE}, so a part of this member's data is "
+                "missing. Restore the whole directory; or empty it to start without its data"
+            )
+
+    def _check_complete(self) -> None:
+        """Refuse a directory with an identity if the member has lost its log, or other members have said so."""
+        if (refusal := earlier_refusal(self.path, self.store)) is not None:
+            raise StartRefused(refusal)
+        if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
+            raise StartRefused(
+                f"{(self.path / WAL_DIR).resolve()} is missing, so this member has lost its votes and entries. Mount "
+                "or restore it; or remove the member and add it again with an empty directory"
+            )
+
+    def _create_log(self) -> None:
+        """Create the log before the first incarnation, so that a missing log is a lost one from then on."""
+        owner = WalOwner(self.founding.cluster, self.member, self.store)
+        try:
+            Wal.open(PosixDisk(self.path), owner, self._segment_bytes).close()
+        except (Corruption, DiskFailed) as error:
+            raise StartRefused(f"{self.path}: {error}") from error
 
     @property
     def _log_parent(self) -> Path:
@@ -169,6 +231,7 @@ class DataDirectory:
             initial_members = tuple(_founder(entry) for entry in known.get("founders", ()))
             self.store = StoreId(int(known["store"], 16))
             self._incarnation = int(known["incarnation"])
+            self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
         except (ValueError, KeyError, TypeError, OSError) as error:
             raise StartRefused(f"{identity}: not readable as an identity: {error}; restore it from a backup") from error
         if self._prefers_stored_identity and initial_members:
@@ -179,6 +242,17 @@ class DataDirectory:
                 f"{self._name} is member {self.member:x} of cluster {self.founding.cluster:x}. Use the file this "
                 "directory was made with, or another data_dir"
             )
+
+    def guard_member_path(self) -> None:
+        """Protect the directory from tools for etcd, or warn of them. `next_incarnation` stores the result.
+
+        Raises:
+            StartRefused: such a tool has tried to reset the member, or the directory cannot be written.
+        """
+        try:
+            self._member_path = guard(self.path, self._member_path)
+        except (OSError, DiskFailed) as error:
+            raise StartRefused(f"{self.path}: cannot be written: {error}") from error
 
     def next_incarnation(self) -> Incarnation:
         """Return a new incarnation number. It is on disk when this returns."""
@@ -194,6 +268,7 @@ class DataDirectory:
                 "name": self._name,
                 "store": f"{self.store:x}",
                 "incarnation": self._incarnation,
+                "member_path": self._member_path,
                 "founders": [
                     {
                         "member": f"{initial_member.member:x}",
@@ -263,7 +338,7 @@ class DataDirectory:
         log = structlog.get_logger().bind(node=self._name, actor="supervisor")
         try:
             open_paths = [path for path in self._node_paths() if path.stat().st_mode & PRIVATE_UMASK]
-            foreign = sorted({path.name for path in self.path.iterdir()} - NODE_FILE_NAMES)
+            foreign = sorted({path.name for path in self.path.iterdir()} - self._own_names)
             if foreign and self.path in open_paths:
                 # It can be a home directory or /tmp.
                 open_paths.remove(self.path)
@@ -277,10 +352,15 @@ class DataDirectory:
             if open_paths:
                 log.warning("data_dir_permissions_restricted", path=str(self.path), files=len(open_paths))
 
+    @property
+    def _own_names(self) -> frozenset[str]:
+        """The node's files and folders. A folder `member` is etcd's."""
+        return NODE_FILE_NAMES | {MEMBER_PATH} if (self.path / MEMBER_PATH).is_file() else NODE_FILE_NAMES
+
     def _node_paths(self) -> Iterator[Path]:
         """Yield the directory and all files of the node. Symbolic links are followed on the top level only."""
         yield self.path
-        for top in sorted(NODE_FILE_NAMES):
+        for top in sorted(self._own_names):
             if not (self.path / top).exists():
                 continue
             yield self.path / top

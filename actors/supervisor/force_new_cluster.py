@@ -11,7 +11,6 @@ from protocol.types import Index, MemberId, Term
 from raft.membership.configuration import Configuration, founding_configuration
 from raft.membership.logged_configurations import LoggedConfigurations
 from storage.engine.posix_disk import PosixDisk
-from storage.wal.wal_reader_and_checks import WAL_DIR
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
 
 
@@ -29,19 +28,19 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
     directory = DataDirectory(path, config, name, founding)
     directory.open()
     try:
-        if not (path / WAL_DIR).exists():
-            return ()  # it was killed before its first start was finished
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
         wal = Wal.open(PosixDisk(path), owner, config.storage.wal_segment_bytes)
         first = founding_configuration(directory.founding.initial_members)
         _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
         alone = _with_only(latest, directory.member, first)
+        if wal.last_index == 0:
+            alone = latest  # it has no data, and would serve an empty store
         if alone != latest:
             term = Term(wal.hard_state.term + 1)
             entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
             wal.append(HardState(term, directory.member, wal.hard_state.commit), (entry,))
         wal.close()
-        return tuple(member for member in latest.all_members() if member != directory.member)
+        return tuple(member for member in latest.all_members() if member not in alone.members)
     finally:
         directory.close()
 

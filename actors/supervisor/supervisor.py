@@ -19,6 +19,7 @@ import structlog
 from setproctitle import setproctitle
 
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.inquiry import ClusterStarted, Inquiry, inquire
 from actors.runtime.joining_node import JoinedCluster, ask_members
 from actors.runtime.process_entry_points import Role
 from actors.runtime.process_tuning import raise_open_files_limit
@@ -27,6 +28,7 @@ from actors.supervisor.child_process import EXIT_FAILED, run_in_child_process
 from actors.supervisor.data_directory import DataDirectory
 from actors.supervisor.gateway_processes import GatewayProcesses
 from actors.supervisor.hang_detection import PAUSE_S_MIN, STALLED_S_MIN
+from actors.supervisor.refusal import earlier_refusal, remember_refusal
 from actors.supervisor.restart_policy import RESTART_GROUP, RestartPolicy
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from actors.tls.auto_tls import is_self_signed, make_client_certificate, make_peer_certificate
@@ -37,7 +39,7 @@ from protocol.errors import PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft
 from protocol.node_identity import InitialCluster
-from protocol.types import Incarnation
+from protocol.types import NO_STORE, Incarnation
 from protocol.urls import connect_urls
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -77,7 +79,7 @@ class Supervisor:
             initial_member.peer_urls for initial_member in members if initial_member.name != node.name
         ]
         join = self._join if config.initial_cluster_state == "existing" else None
-        self._directory = DataDirectory(data_dir, config, node.name, founding, join)
+        self._directory = DataDirectory(data_dir, config, node.name, founding, join, self._inquire)
         self._log = structlog.get_logger().bind(node=node.name, actor="supervisor")
         self._children = ActorProcesses(config, node, self._directory, roles, launcher)
         self._gateways = GatewayProcesses(config, self._children, self._directory)
@@ -96,6 +98,7 @@ class Supervisor:
         try:
             self._catch_signals()
             self._directory.open()
+            self._directory.guard_member_path()
             self._make_peer_certificate()
             self._make_client_certificate()
             self._gateways.listen(self._node)
@@ -124,15 +127,41 @@ class Supervisor:
         node = self._node
         contacts = [url for urls in self._other_peer_urls for url in connect_urls(urls)]
         self._log.info("joining", peer_urls=node.peer_urls, contacts=contacts)
-
-        self._make_peer_certificate()
-        tls = PeerTls(
-            node.peer_transport_security, self._directory.path, ActorMetrics(), node.peer_source_address or None
-        )
+        tls = self._peer_tls()
         answer = run_in_child_process(
             lambda: ask_members(node.peer_urls, node.peer_listeners, contacts, tls).pack(), lambda: self._stopping
         )
         return JoinedCluster.unpack(answer)
+
+    def _inquire(self) -> None:
+        """Ask the other initial members whether this node can start without data; remember a refusal."""
+        node, directory = self._node, self._directory
+        earlier = earlier_refusal(directory.path, NO_STORE)
+        inquiry = Inquiry(directory.founding, directory.member, earlier)
+        if not inquiry.unanswered:
+            return
+        names = [each.name for each in inquiry.unanswered]
+        self._log.info("asking_whether_cluster_has_started", members=names, earlier_refusal=earlier)
+        tls = self._peer_tls()
+
+        def ask() -> bytes:
+            try:
+                inquire(inquiry, node.peer_listeners, tls)
+            except ClusterStarted as refused:
+                remember_refusal(directory.path, NO_STORE, str(refused))
+                raise
+            self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
+            return b""
+
+        run_in_child_process(ask, lambda: self._stopping)
+
+    def _peer_tls(self) -> PeerTls:
+        """Return what connects this node to other members before its actors run."""
+        self._make_peer_certificate()
+        node = self._node
+        return PeerTls(
+            node.peer_transport_security, self._directory.path, ActorMetrics(), node.peer_source_address or None
+        )
 
     def _make_peer_certificate(self) -> None:
         """Create the certificate of `auto_tls` before the first process needs it."""

@@ -72,7 +72,10 @@ class PeerTls:
         Raises:
             OSError: the connection or the handshake fails. A failed handshake is logged.
         """
-        connection = connect(address, self.source_ip)
+        return self.secure(connect(address, self.source_ip), address)
+
+    def secure(self, connection: socket.socket, address: str) -> Connection:
+        """Do the part of `connect` that follows the TCP connection: the handshake, if `address` is `tls://`."""
         if not address.startswith("tls://"):
             return connection
         host = address.removeprefix("tls://").rpartition(":")[0].strip("[]")

@@ -19,6 +19,9 @@ USAGE: Final = """Usage:
   actd keygen ca|server|peer|client|curve|revoke
     Create keys and certificates.
 
+  actd snapshot DATA_DIR FILE
+    Save the data of a stopped member as a snapshot.
+
   actd restore SNAPSHOT CLUSTER_FILE
     Create the data directories of a new cluster from a snapshot.
 

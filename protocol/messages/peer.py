@@ -11,7 +11,7 @@ from protocol.errors import ErrorCode
 from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
-from protocol.types import NO_STORE, Count, Index, StoreId, Term
+from protocol.types import NO_STORE, ClusterId, Count, Index, StoreId, Term
 
 
 def _known_code(number: int) -> int:
@@ -207,9 +207,13 @@ class PeerRefused(Message):
 
 
 class JoinRequest(Message):
-    """A node that knows neither its cluster nor its id asks for them; its packet header has zeros for both."""
+    """A node without data asks for its cluster and its id; its packet header has zeros for both.
+
+    `founds`: the node is an initial member of this cluster, and asks only whether it must not start as such.
+    """
 
     peer_urls: tuple[str, ...]
+    founds: ClusterId | None = None
 
 
 class ClusterDescription(Message):
@@ -278,5 +282,7 @@ PEER_KINDS: Final = frozenset(
     | {"SnapshotChunk", "SnapshotProgress", "ProbeSnapshot", "ProbeSnapshotReply"}
 )
 """The kinds that a node accepts from other members."""
+JOINER: Final = "joiner"
+"""The actor in the packet header of an answer to `JoinRequest`."""
 JOINING_NODE_KINDS: Final = frozenset({"JoinRequest"})
 """The kinds that a node accepts with a header without cluster."""

@@ -52,7 +52,7 @@ def remove_the_newest_segment(node: Path) -> str:
 def remove_the_log(node: Path) -> str:
     """Remove the log; without its hard state, the node must not vote."""
     shutil.rmtree(node / "wal")
-    return "wal/ is missing although store/ is there"
+    return "wal is missing, so this member has lost its votes"
 
 
 def damage_the_store(node: Path) -> str:

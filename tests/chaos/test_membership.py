@@ -186,7 +186,7 @@ def _add_learner_and_promote(growing: GrowingCluster) -> None:
 def _check_wiped_member_is_refused(growing: GrowingCluster) -> None:
     growing.first.kill_node("n3")
     growing.join("n3", data="-wiped")
-    assert "has had a data directory, and this is empty" in growing.await_end("n3")
+    assert "has already been bootstrapped" in growing.await_end("n3")
     growing.join("n3")
     with growing.first.client("n3") as client:
         put_until_acknowledged(client, "through", "n3")  # with its own data the node continues

@@ -9,6 +9,8 @@ from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, 
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.read_answers_and_slow_reads import ReadBatches
+from actors.raft.lost_data import LostData
+from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.peer_admission import PeerAdmission
 from actors.runtime.actor_interface import Actor
 from config.cluster_settings import RaftConfig
@@ -334,3 +336,18 @@ EMPTY_DIRECTORIES = Nodes(
 def accepts_empty_directories(monkeypatch: pytest.MonkeyPatch) -> None:
     """The member votes and acknowledges although it has lost its earlier votes and entries."""
     monkeypatch.setattr(PeerAdmission, "admits", lambda *_arguments: True)
+    monkeypatch.setattr(LostData, "_halt", lambda *_arguments: None)
+
+
+LOST_DISKS = Nodes(
+    "nodes of which a majority lose their disks",
+    options=Options(nodes=3, ticks=80, faults=frozenset({"lost_disks", "loss"})),
+)
+
+
+@planted(
+    "a member with data that lets nodes without data found its cluster", LOST_DISKS, {"no cluster starts empty"}, 20
+)
+def lets_empty_nodes_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They elect a leader, and serve an empty store."""
+    monkeypatch.setattr(MembershipRequests, "_refusal", lambda *_arguments: "")

@@ -128,7 +128,7 @@ def read_member(source: EtcdDirectory) -> EtcdMember:
         Corruption: the data is damaged.
     """
     path = source.path
-    log = EtcdLog([LogFile(file.name, _mapped(file)) for file in source.log_files()])
+    log = EtcdLog([LogFile(file.name, mapped(file)) for file in source.log_files()])
     position, snapshot = _newest_snapshot(path, log)
     # A complete log also has the names of members that have never run.
     first = 0 if log.first == 1 else position.index
@@ -140,13 +140,13 @@ def read_member(source: EtcdDirectory) -> EtcdMember:
             voters = [members.voters]
         elif members.voters != voters[-1]:
             voters.append(members.voters)
-    database = BoltFile(_mapped(path / DATABASE))
+    database = BoltFile(mapped(path / DATABASE))
     if position.index > consistent_index(database):
         # etcd was stopped after it had received the leader's database, and before it replaced its own.
         received = path / SNAPSHOT_DIR / f"{position.index:016x}.snap.db"
         if not received.exists():
             raise Corruption(f"{path / DATABASE}: is older than etcd's last snapshot, and {received.name} is missing")
-        database = BoltFile(_mapped(received))
+        database = BoltFile(mapped(received))
     return EtcdMember(path, database, log, members, position, tuple(voters), log_end(source, log.end))
 
 
@@ -161,7 +161,7 @@ def _newest_snapshot(path: Path, log: EtcdLog) -> tuple[LogPosition, MemberSnaps
     return LOG_START, None
 
 
-def _mapped(path: Path) -> memoryview:
+def mapped(path: Path) -> memoryview:
     """Return the content of a file, which is read only where it is used."""
     with path.open("rb") as file:
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))

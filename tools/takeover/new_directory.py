@@ -21,6 +21,7 @@ from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
 from actors.gateway.services.lease_grants import lease_ttl_s_min
 from actors.runtime.joining_node import JoinedCluster
 from actors.supervisor.data_directory import IDENTITY_FILE, DataDirectory
+from actors.supervisor.member_path import NESTED_DIR
 from config.cluster_settings import ClusterConfig
 from protocol.errors import StartRefused
 from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
@@ -31,10 +32,12 @@ from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.etcd_log.store_from_etcd import AppliedRules, build_store
 from storage.etcd_log.v2_takeover import V2Takeover
+from storage.snapshots.bbolt_file import BoltFile
 from storage.snapshots.snapshot_directories import STORE_DIR
 from storage.wal.wal_reader_and_checks import WAL_DIR
-from tools.restore import write_directory
+from tools.restore import check_digest, has_digest, write_directory, write_restored
 from tools.takeover.etcd_directory import (
+    DATABASE,
     EtcdDirectory,
     EtcdMember,
     LogEnd,
@@ -42,12 +45,12 @@ from tools.takeover.etcd_directory import (
     has_etcd_log,
     locked,
     log_end,
+    mapped,
     read_member,
 )
 
 PARTIAL_DIR: Final = "etcd-takeover.partial"
 COMPLETE_DIR: Final = "etcd-takeover"
-NESTED_DIR: Final = "actd"
 LOG_END_FILE: Final = "etcd-log-end.json"
 """Where etcd's log ended when it was taken over."""
 
@@ -72,15 +75,17 @@ def node_directory(directory: Path) -> Path:
     return nested if (nested / IDENTITY_FILE).exists() or has_etcd_log(directory / WAL_DIR) else directory
 
 
-def needs_takeover(directory: Path, wal_dir: str = "") -> bool:
+def needs_takeover(directory: Path, wal_dir: str = "", *, force: bool = False) -> bool:
     """Return whether a data directory has data of etcd and none of actd.
+
+    A database without its log can lack the last writes, so it counts only with `force` (--force-new-cluster).
 
     Raises:
         StartRefused: it has both, and it is not clear which is newer.
     """
     source, node = find_etcd_data(directory, wal_dir), node_directory(directory)
     if source is None:
-        return False
+        return force and (directory / DATABASE).exists() and not (node / IDENTITY_FILE).exists()
     if not (node / IDENTITY_FILE).exists():
         return True
     if not _is_current(source, node / LOG_END_FILE):
@@ -114,11 +119,12 @@ def take_over(directory: Path, config: ClusterConfig, options: TakeoverOptions =
         DiskFailed: the directory cannot be written.
     """
     source, node = find_etcd_data(directory, config.nodes[0].wal_dir), node_directory(directory)
-    assert source is not None, "`needs_takeover` has found it"
     complete = node / COMPLETE_DIR
     with locked(directory):
-        if (complete / IDENTITY_FILE).exists() and not any(
-            _is_current(source, each / LOG_END_FILE) for each in (complete, node)
+        if (
+            source is not None
+            and (complete / IDENTITY_FILE).exists()
+            and not any(_is_current(source, each / LOG_END_FILE) for each in (complete, node))
         ):
             # etcd ran again after the interruption. What was moved up is part of the old takeover.
             for name in (WAL_DIR, STORE_DIR):
@@ -130,13 +136,32 @@ def take_over(directory: Path, config: ClusterConfig, options: TakeoverOptions =
 
 
 def _write_complete_directory(
-    source: EtcdDirectory, node: Path, config: ClusterConfig, options: TakeoverOptions
+    source: EtcdDirectory | None, node: Path, config: ClusterConfig, options: TakeoverOptions
 ) -> None:
+    """Without `source`, etcd has left only its database."""
     if foreign := [name for name in (WAL_DIR, STORE_DIR) if (node / name).exists()]:
         raise StartRefused(
             f"{node}: contains {' and '.join(foreign)} without {IDENTITY_FILE}; move them away to take over the "
             "data of etcd"
         )
+    _remove(node / COMPLETE_DIR)
+    partial = node / PARTIAL_DIR
+    try:
+        if source is None:
+            _remove(partial)
+            _write_database(node / DATABASE, config, partial)
+        else:
+            member = _only_member(source, config, options)
+            write_node(partial, config, member, config.nodes[0].name, with_v2=options.with_v2)
+            write_log_end(partial, member)
+    except BaseException:
+        _remove(partial)  # the disk can be full, and etcd needs the space if it is started again
+        raise
+    partial.rename(node / COMPLETE_DIR)
+
+
+def _only_member(source: EtcdDirectory, config: ClusterConfig, options: TakeoverOptions) -> EtcdMember:
+    """Return the content of etcd's directory if no other member can have newer data, or the options say so."""
     member = read_member(source)
     others = len(member.members.members.keys() - {member.log.member})
     if options.force_new_cluster:
@@ -147,15 +172,14 @@ def _write_complete_directory(
             "data; stop all members and run `actd takeover` with the data directories of most of them, or start with "
             "--force-new-cluster if they are lost"
         )
-    _remove(node / COMPLETE_DIR)
-    partial = node / PARTIAL_DIR
-    try:
-        write_node(partial, config, member, config.nodes[0].name, with_v2=options.with_v2)
-        write_log_end(partial, member)
-    except BaseException:
-        _remove(partial)  # the disk can be full, and etcd needs the space if it is started again
-        raise
-    partial.rename(node / COMPLETE_DIR)
+    return member
+
+
+def _write_database(database: Path, config: ClusterConfig, target: Path) -> None:
+    """Create the directory of a new cluster's only member from etcd's database, or from a backup in its place."""
+    data = mapped(database)
+    file = BoltFile(check_digest(data, skip=not has_digest(data)))
+    write_restored(file, DataDirectory(target, config, config.nodes[0].name), config.storage)
 
 
 def _add_removed_member(source: EtcdMember, config: ClusterConfig) -> None:

@@ -86,6 +86,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_curve_refused_total": Description(
         _C, "Refused CURVE handshakes of ZeroMQ clients, by reason.", from_start=False
     ),
+    "actd_peer_two_clusters_total": Description(
+        _C, "Messages that show a second cluster with the same member ids and other data. Alert if it grows."
+    ),
     "actd_peer_tls_failures_total": Description(
         _C, "Failed TLS handshakes with other members, by direction and reason.", from_start=False
     ),

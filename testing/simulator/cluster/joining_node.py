@@ -5,24 +5,29 @@ request's header names no member; the identity is on disk before the actors star
 machine ends and is started again.
 """
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from actors.links.packets import pack_packet
-from actors.runtime.joining_node import JOIN_RETRY_INTERVAL_MS, JOIN_TIMEOUT_S, JOINER, JoinedCluster, parse_join_reply
+from actors.runtime.inquiry import Inquiry, Reach
+from actors.runtime.joining_node import (
+    ANONYMOUS_HEADER,
+    JOIN_RETRY_INTERVAL_MS,
+    JOIN_TIMEOUT_S,
+    JoinedCluster,
+    parse_join_reply,
+)
 from protocol.codec import encode
 from protocol.errors import StartRefused
-from protocol.messages.peer import JoinRequest
-from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
-from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation
+from protocol.messages.peer import JOINER, JoinRequest
+from protocol.node_identity import InitialCluster
+from testing.simulator.runs.run_failures import SimulationFailed
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.node_and_supervisor import SimNode
 
 ASK_INTERVAL_US: Final = JOIN_RETRY_INTERVAL_MS * 1000
 JOIN_TIMEOUT_US: Final = int(JOIN_TIMEOUT_S * 1_000_000)
-ANONYMOUS_HEADER: Final = PeerHeader(
-    PEER_WIRE_VERSION, ClusterId(0), NO_MEMBER, NO_MEMBER, NO_STORE, Incarnation(0), "raft"
-).pack()
 
 
 class JoiningNode:
@@ -68,3 +73,40 @@ class JoiningNode:
         self._world.counts["join_failed"] += 1
         self._world.note(self._node.name, JOINER, f"failed:{reason}")
         self._node.lose_power("not_joined")
+
+
+class InquiringNode:
+    """An initial member that has lost its disk, and asks the others whether it can found the cluster.
+
+    Every machine counts as reachable, even while it is off: two clusters are the only possible result otherwise. So
+    the node must never start.
+    """
+
+    def __init__(self, node: "SimNode") -> None:
+        self._node = node
+        self._world = node.world
+        self._began_us = self._world.now_us
+        self._inquiry = Inquiry(InitialCluster(self._world.cluster, node.initial_members), node.member)
+
+    def ask(self) -> None:
+        """Send the question to the other members, every `ASK_INTERVAL_US`."""
+        node, world = self._node, self._world
+        if node.joining_node is not self:
+            return
+        try:
+            if self._inquiry.allows_start((world.now_us - self._began_us) / 1000, defaultdict(lambda: Reach.NODE)):
+                raise SimulationFailed("no cluster starts empty", f"{node.name} has lost its disk, and starts")
+        except StartRefused:
+            node.lose_power("unanswered")
+            return
+        for other in node.initial_members:
+            world.peers.ask_to_join(node, other.peer_urls[0], (ANONYMOUS_HEADER, self._inquiry.request))
+        world.at(world.now_us + ASK_INTERVAL_US, self.ask)
+
+    def receive(self, head: bytes, body: bytes) -> None:
+        """Handle a packet that arrives at the machine's peer port."""
+        try:
+            self._inquiry.receive(pack_packet(head, [body]))
+        except StartRefused:
+            self._world.counts["empty_start_refused"] += 1
+            self._node.lose_power("refused")

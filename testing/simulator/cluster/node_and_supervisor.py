@@ -21,7 +21,7 @@ from protocol.node_identity import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId, StoreId
 from protocol.urls import connect_urls
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
-from testing.simulator.cluster.joining_node import JoiningNode
+from testing.simulator.cluster.joining_node import InquiringNode, JoiningNode
 from testing.simulator.cluster.node_clock import NodeClock
 from testing.simulator.cluster.watchdog import StallReason, Watchdog
 from testing.simulator.runs.run_failures import SimulationFailed
@@ -55,7 +55,7 @@ class SimNode:
         self.initial_members = () if contacts is not None else world.initial_members
         """The initial members, which it uses until its log has a configuration."""
         self.contacts = contacts or ()
-        self.joining_node: JoiningNode | None = None
+        self.joining_node: JoiningNode | InquiringNode | None = None
         """The join request in progress, if there is one."""
         self.peer_urls = initial_member.peer_urls
         """The peer URLs in its configuration file."""
@@ -76,6 +76,8 @@ class SimNode:
         """A bit of the disk that was flipped while the machine was off. The actor that reads it must detect it."""
         self.own_disk: tuple[SimDisk, StoreId] | None = None
         """The member's own disk and store id while an empty disk is in its place."""
+        self._inquires = False
+        """With an empty disk, it asks the other members before it starts."""
         self.boot_count = 0
         self.watchdog = Watchdog(self)
         self.slowdown_factor: dict[str, int] = {}
@@ -113,14 +115,15 @@ class SimNode:
             self.world.counts["bit_rot_noticed"] += 1
             self._repair_bit_rot()
             return True
-        return self.faulty_disk.failed
+        return self.faulty_disk.failed or (self.own_disk is not None and process.name == "raft")
 
-    def insert_empty_disk(self) -> None:
-        """Replace the disk by an empty one: the machine then starts under the member's name without its data."""
+    def insert_empty_disk(self, *, inquires: bool = False) -> None:
+        """Replace the disk by an empty one. Unless it `inquires`, the machine starts as if it had reached no member."""
         assert not self.powered, f"{self.name} is on"
         assert self.own_disk is None, f"{self.name} has an empty disk already"
         self._repair_bit_rot()
         self.own_disk = (self.disk, self.store)
+        self._inquires = inquires
         self.disk = self.world.actor_factory.make_disk(random.Random(self.rng.getrandbits(64)))
         self.store = StoreId(self.rng.getrandbits(63))
         self.world.logs.replace_log(self.name)
@@ -163,8 +166,8 @@ class SimNode:
         self.clock.set(ahead_us=self.rng.randrange(10**9))
         self.faulty_disk = FaultyDisk(self.disk, self.sync_latency_us)
         self.world.note(self.name, "supervisor", "boot")
-        if self.member == NO_MEMBER:
-            self.joining_node = JoiningNode(self)
+        if self.member == NO_MEMBER or (self.own_disk is not None and self._inquires):
+            self.joining_node = JoiningNode(self) if self.member == NO_MEMBER else InquiringNode(self)
             self.joining_node.ask()
             return
         self._start_all()

@@ -8,6 +8,7 @@ new fault is injected and everything that was broken is repaired.
 
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from testing.simulator.clients.alarm_client import AlarmClient
@@ -62,6 +63,7 @@ class FaultInjector:
             "wal_rot": lambda: self._rot("wal"),
             "store_rot": lambda: self._rot("store"),
             "impostor": self._impostor,
+            "lost_disks": self._lost_disks,
             "clock_jump": self._clock_jump,
             "clock_skew": self._clock_skew,
             "clock_stall": self._clock_stall,
@@ -213,6 +215,18 @@ class FaultInjector:
         self._cut_power(node)
         node.insert_empty_disk()
         self._end_after(self._duration(8.0), lambda: self._end_impostor(node))
+
+    def _lost_disks(self) -> None:
+        """A majority, up to all members but one, starts with empty disks and unchanged flags; later with its own."""
+        nodes = self.world.nodes
+        # A member with an empty disk is not bound to it, so this also waits for the end of the last such fault.
+        if len(nodes) < 3 or not all(self.world.is_data_directory_committed(node) for node in nodes):
+            return
+        duration_us = self._duration(8.0)
+        for node in self._rng.sample(nodes, self._rng.randrange(len(nodes) // 2 + 1, len(nodes))):
+            self._cut_power(node)
+            node.insert_empty_disk(inquires=True)
+            self._end_after(duration_us, partial(self._end_impostor, node))
 
     def _end_impostor(self, node: "SimNode") -> None:
         self._cut_power(node)

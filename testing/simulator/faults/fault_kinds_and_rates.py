@@ -44,6 +44,7 @@ FAULT_RATES: Final[dict[str, float]] = {
     "wal_rot": 0.1,
     "store_rot": 0.1,
     "impostor": 0.15,
+    "lost_disks": 0.05,
     "clock_jump": 0.2,
     "clock_skew": 0.15,
     "clock_stall": 0.15,

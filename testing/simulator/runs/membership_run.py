@@ -50,7 +50,7 @@ FIRST_NUMBER: Final = 500
 """Number of the administrator; the member list clients have the next ones."""
 TICKS: Final = 120
 """Longer than the default: a membership change takes several election timeouts."""
-EXCLUDED_FAULTS: Final = ("impostor",)
+EXCLUDED_FAULTS: Final = ("impostor", "lost_disks")
 """Members with an empty data directory are tested by the other runs."""
 UNIX_S: Final = 1_700_000_000
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,14 @@ def config(cluster: str = "t") -> ClusterConfig:
 def directory(path: Path, cluster: str = "t") -> DataDirectory:
     """Return the data directory of a node in that cluster."""
     return DataDirectory(path, config(cluster), "n1")
+
+
+def start_once(path: Path) -> None:
+    """Use the directory as a supervisor does at a start."""
+    with closing(directory(path)) as one:
+        one.open()
+        one.guard_member_path()
+        one.next_incarnation()
 
 
 def test_store_id_is_created_once_per_directory(tmp_path: Path) -> None:
@@ -219,8 +228,11 @@ def open_umask() -> Iterator[None]:
 def test_files_of_the_node_are_restricted_to_its_user(tmp_path: Path) -> None:
     """This includes an existing directory, files of an earlier version, and new files."""
     path = tmp_path / "n1"
-    (path / "store").mkdir(parents=True)
+    start_once(path)
+    path.chmod(0o755)
+    (path / "store").mkdir()
     (path / "store" / "000001.sst").touch()
+    shutil.rmtree(path / "wal")
     elsewhere = tmp_path / "log disk"
     elsewhere.mkdir()
     (elsewhere / "1.wal").touch()
@@ -242,7 +254,8 @@ def test_directory_with_other_files_keeps_its_permissions(tmp_path: Path) -> Non
     """It can be a home directory. The node's own files are restricted, and a warning gives the reason."""
     (tmp_path / "documents").mkdir()
     tmp_path.chmod(0o755)
-    (tmp_path / "wal").mkdir()
+    start_once(tmp_path)
+    (tmp_path / "wal").chmod(0o755)
     one = directory(tmp_path)
     with capture_logs() as logs:
         one.open()
@@ -250,3 +263,63 @@ def test_directory_with_other_files_keeps_its_permissions(tmp_path: Path) -> Non
     assert "documents" in logs[0]["reason"]
     assert accessible_to_others(tmp_path) == [str(tmp_path), str(tmp_path / "documents")]
     one.close()
+
+
+@pytest.mark.parametrize(
+    ("kept", "reason"),
+    [
+        ({"identity.json", "member"}, "wal is missing"),
+        ({"identity.json", "member", "store"}, "wal is missing"),
+        ({"wal", "store"}, "has wal and store but no identity.json"),
+        ({"store"}, "has store but no identity.json"),
+        ({"member"}, "the rest of this member's data is missing"),
+        ({"identity.json", "wal", "store"}, "That resets a member of etcd"),
+    ],
+)
+def test_half_deleted_directory_is_refused_and_not_changed(tmp_path: Path, kept: set[str], reason: str) -> None:
+    """The last case is `rm -rf DATA_DIR/member`, the one before a restored copy of it."""
+    start_once(tmp_path)
+    (tmp_path / "store").mkdir()
+    for path in tmp_path.iterdir():
+        if path.name not in kept:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    with pytest.raises(StartRefused, match=reason):
+        start_once(tmp_path)
+    assert {path.name for path in tmp_path.iterdir()} == kept | {"lock"}
+
+
+@pytest.mark.parametrize("left", ["snap/db", "snap/1.snap", "wal/0.wal"])
+def test_data_of_etcd_that_was_not_taken_over_is_refused(tmp_path: Path, left: str) -> None:
+    """`actd launch` takes nothing over, and `actd` no directory without a log. Empty folders are no data."""
+    file = tmp_path / "member" / left
+    file.parent.mkdir(parents=True)
+    file.write_bytes(b"data")
+    with pytest.raises(StartRefused, match=r"--wal-dir.*--force-new-cluster"):
+        start_once(tmp_path)
+    file.unlink()
+    start_once(tmp_path)
+
+
+def test_validator_of_etcdbrctl_gets_an_error_that_is_not_not_found(tmp_path: Path) -> None:
+    """It looks for these folders. If one is not found it deletes the directory; after another error it stops."""
+    start_once(tmp_path)
+    for name in ("snap", "wal"):
+        with pytest.raises(NotADirectoryError):
+            (tmp_path / "member" / name).stat()
+
+
+def test_outdated_data_of_etcd_and_its_removal_are_warnings(tmp_path: Path) -> None:
+    """After a takeover the operator is expected to remove it, so the node goes on, and protects the directory."""
+    taken_over = directory(tmp_path)
+    with closing(taken_over):
+        taken_over.open()
+    (tmp_path / "member" / "snap").mkdir(parents=True)
+    with capture_logs() as logs:
+        start_once(tmp_path)
+        start_once(tmp_path)
+        shutil.rmtree(tmp_path / "member")
+        start_once(tmp_path)
+        start_once(tmp_path)
+    warnings = [line["event"] for line in logs if line["event"].startswith("etcd_")]
+    assert warnings == ["etcd_data_is_outdated", "etcd_data_is_outdated", "etcd_data_was_removed"]
+    assert (tmp_path / "member").is_file()

@@ -134,7 +134,7 @@ def test_join_request_is_answered_unless_the_member_has_a_store_id() -> None:
     driver.turn(peer.JoinRequest(peer_urls=("http://m2:1",)))
     ((to, described),) = driver.to_peers(peer.ClusterDescription)
     assert to == N2
-    assert "has had a data directory" in described.refusal
+    assert "has already been bootstrapped" in described.refusal
 
 
 def test_join_request_of_an_uncommitted_member_is_not_answered() -> None:

@@ -1,0 +1,86 @@
+"""What a member does when other members know more about it than its own disk does.
+
+A member that has forgotten votes or entries must not vote: it could help to elect a leader without committed entries.
+So it stops if its directory is empty or an older copy. If it has data that the others do not know, two clusters exist.
+Both go on and report it, because only the operator knows whose data counts.
+"""
+
+from typing import Final
+
+from actors.links.peer_listener import PEER_WARNING_INTERVAL_MS
+from actors.raft.actor_effects import ActorEffects
+from actors.runtime.effects import Halt, Log, SendPeer
+from protocol import codec
+from protocol.errors import EntriesLost
+from protocol.messages import peer
+from protocol.types import MemberId, Millis
+from raft.core import Raft
+
+TWO_CLUSTERS: Final = (
+    "two clusters with different data use the same member ids: members without data were started while those with the "
+    "data were not reachable. Compare both (`actd inspect db DATA_DIR`), stop the one whose data you do not want, and "
+    "continue as docs/operations.md says under 'A lost majority'"
+)
+
+
+def how_to_replace(member: MemberId) -> str:
+    """Return the remedy for a member that has lost data."""
+    return (
+        f"Bring its own directory back; or remove the member (`etcdctl member remove {member:x}`), add it again, and "
+        "start it with an empty directory and the initial cluster state `existing`. If most members have lost their "
+        "data, first start one that has it with --force-new-cluster"
+    )
+
+
+def empty_directory(member: MemberId) -> str:
+    """Return why a member that has run before cannot start without data, and the remedy."""
+    return (
+        f"member {member:x} has already been bootstrapped: the cluster knows it with another data directory, and this "
+        f"one is empty. {how_to_replace(member)}"
+    )
+
+
+class LostData:
+    """Stops this member if it has lost data, and reports a second cluster."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self.reason: str | None = None
+        """Why this member has halted."""
+        self._lost_since: Millis | None = None
+        """The first of the recent heartbeats that show lost entries."""
+        self._lost_at = Millis(0)
+        self._reported_at: Millis | None = None
+
+    def on_known_with_other_directory(self, core: Raft, sender: MemberId, now: Millis) -> None:
+        """Handle the news that the log of `sender` binds this member to another data directory."""
+        if core.log.last.index > 0:
+            self.report_two_clusters(sender, now)
+        else:
+            self._halt(empty_directory(core.member))
+
+    def on_entries_lost(self, core: Raft, lost: EntriesLost, now: Millis) -> None:
+        """Tell the leader, and halt when its heartbeats have shown the loss for an election timeout.
+
+        So a single packet stops no member, and the link to the leader has time to open.
+        """
+        reason = f"member {core.member:x} runs on an older copy of its data directory: {lost}. "
+        reason += how_to_replace(core.member)
+        timeout_ms = core.config.election_timeout_ms
+        if self._lost_since is None or now - self._lost_at >= timeout_ms:
+            self._lost_since = now
+        self._lost_at = now
+        self._actor.emit(SendPeer(core.leader, codec.encode(peer.PeerRefused(reason=reason))))
+        if now - self._lost_since >= timeout_ms:
+            self._halt(reason if core.log.last.index > 0 else empty_directory(core.member))
+
+    def report_two_clusters(self, sender: MemberId, now: Millis) -> None:
+        """Count and log a message from a member of another cluster with this cluster's id."""
+        self._actor.metrics.count("actd_peer_two_clusters_total")
+        if self._reported_at is None or now - self._reported_at >= PEER_WARNING_INTERVAL_MS:
+            self._reported_at = now
+            self._actor.emit(Log("error", "two_clusters", {"peer": f"{sender:x}", "reason": TWO_CLUSTERS}))
+
+    def _halt(self, reason: str) -> None:
+        self.reason = reason
+        self._actor.halt(Halt(reason, failed=True, fatal=True))

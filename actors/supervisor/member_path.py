@@ -1,0 +1,82 @@
+"""`DATA_DIR/member`, where etcd has its data and where tools for etcd look for it (docs/decisions/0035).
+
+A node puts a note there. Because that is a file, `member/snap` gives the error "not a directory" instead of "not
+found". The tools then stop, where they would otherwise take the directory for empty or damaged, and replace it.
+"""
+
+from enum import StrEnum
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from protocol.errors import StartRefused
+from storage.engine.posix_disk import PosixDisk
+
+MEMBER_PATH: Final = "member"
+NESTED_DIR: Final = "actd"
+"""The node's directory inside a data directory of etcd whose log is where a node has its own."""
+NOTE: Final = """This is a data directory of actd, not of etcd. The data is in the files beside this one.
+To save it: `etcdctl snapshot save FILE`, or `actd snapshot DATA_DIR FILE` while the member is stopped.
+To reset the member: stop it, and remove all files of this directory.
+This file makes tools for etcd's directories stop before they do harm. Keep it.
+"""
+
+
+class MemberPath(StrEnum):
+    """What was at `DATA_DIR/member` at the last start."""
+
+    NOTHING = "nothing"
+    NOTE = "note"
+    ETCD_DATA = "etcd"
+
+
+def check_unused(data_dir: Path) -> None:
+    """Check that `member` in a directory without a node's data does not show that there should be some.
+
+    Raises:
+        StartRefused: it does; the text says what to do.
+    """
+    member = data_dir / MEMBER_PATH
+    if member.is_dir() and any(path.is_file() for path in member.rglob("*")):
+        raise StartRefused(
+            f"{member}: has data of etcd that cannot be taken over as it is. Start `actd` with etcd's flags, and with "
+            "--wal-dir if the log is elsewhere. If the log is lost, or snap/db is a backup, add --force-new-cluster "
+            "once. To start with an empty store, move this directory away"
+        )
+    if not member.is_dir() and (member.exists() or member.is_symlink()):
+        raise StartRefused(
+            f"{member}: is no directory, and the rest of this member's data is missing. Restore the whole data "
+            "directory; or empty it to start without its data"
+        )
+
+
+def guard(data_dir: Path, before: MemberPath) -> MemberPath:
+    """Write the note if nothing is in its place, or warn of etcd's data there. Return what is there now.
+
+    Raises:
+        StartRefused: the note was removed, which is how a member of etcd is reset.
+        OSError, DiskFailed: the note cannot be written.
+    """
+    log = structlog.get_logger()
+    member = data_dir / MEMBER_PATH
+    if data_dir.name == NESTED_DIR and (data_dir.parent / MEMBER_PATH).is_dir():
+        member = data_dir.parent / MEMBER_PATH
+    if member.is_file():
+        return MemberPath.NOTE
+    if before is MemberPath.NOTE:
+        raise StartRefused(
+            f"{member} was removed or replaced. That resets a member of etcd, but the data of actd is still in "
+            f"{data_dir}. To reset this member, empty that directory; to keep its data, put an empty file at {member}"
+        )
+    if member.exists():
+        reason = "actd does not update these files: a copy of them is no backup, and etcdbrctl can delete all data"
+        remedy = "move this directory away when you no longer want to return to etcd"
+        log.warning("etcd_data_is_outdated", path=str(member), reason=reason, remedy=remedy)
+        return MemberPath.ETCD_DATA
+    if before is MemberPath.ETCD_DATA:
+        remedy = f"if this member was to be reset, stop it and empty {data_dir}"
+        log.warning("etcd_data_was_removed", reason="actd continues with its own data", remedy=remedy)
+    member.write_text(NOTE)
+    PosixDisk(data_dir).sync_dir(".")
+    return MemberPath.NOTE

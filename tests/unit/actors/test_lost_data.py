@@ -1,0 +1,128 @@
+"""Nodes without data and members with too little: whom they wait for, what they are told, and when they stop."""
+
+from collections import defaultdict
+
+import pytest
+from test_peer_admission import bound_driver
+from test_raft_actor import N1, N2, N3, STORES, RaftDriver
+
+from actors.links.packets import pack_packet
+from actors.runtime.effects import Halt, Log, SendPeer
+from actors.runtime.inquiry import ClusterStarted, Inquiry, Reach
+from actors.runtime.joining_node import ANONYMOUS_HEADER
+from protocol import codec
+from protocol.errors import StartRefused
+from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
+from protocol.messages import peer
+from protocol.node_identity import InitialCluster
+from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
+from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from raft.membership.configuration import founding_configuration
+
+FIVE = InitialCluster(ClusterId(9), RaftDriver(5).initial_members)
+THREE = FIVE._replace(initial_members=FIVE.initial_members[:3])
+FIRST = founding_configuration(THREE.initial_members)
+
+
+def everywhere(reach: Reach) -> defaultdict[str, Reach]:
+    """Return the same reach for every URL."""
+    return defaultdict(lambda: reach)
+
+
+def ask(driver: RaftDriver, inquiry: Inquiry) -> None:
+    """Let the member of `driver` answer the question."""
+    driver.forget()
+    driver.turn(codec.decode(inquiry.request))
+    (answer,) = [each for each in driver.effects if isinstance(each, SendPeer) and each.actor == peer.JOINER]
+    header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, answer.to, STORES[N1], Incarnation(1), answer.actor)
+    inquiry.receive(pack_packet(header.pack(), [answer.body]))
+
+
+def halts(driver: RaftDriver) -> list[str]:
+    """Return the reasons for which the actor has ended its node."""
+    return [each.reason for each in driver.effects if isinstance(each, Halt) and each.fatal]
+
+
+def with_entry(kind: EntryKind, data: bytes = b"", commit: int = 1) -> RaftDriver:
+    """Return a member with one entry in its log."""
+    driver = RaftDriver()
+    driver.open((Entry(Term(1), Index(1), int(kind), data),), term=Term(1), commit=Index(commit))
+    return driver
+
+
+@pytest.mark.parametrize("reach", [Reach.NOTHING, Reach.UNKNOWN, Reach.LISTENER])
+def test_silent_member_is_awaited_by_what_is_at_its_address(reach: Reach) -> None:
+    """A refused connection costs no time."""
+    inquiry = Inquiry(THREE, N2)
+    assert inquiry.allows_start(0, everywhere(reach)) is (reach is Reach.NOTHING)
+    assert inquiry.allows_start(reach, everywhere(reach))
+
+
+@pytest.mark.parametrize(("earlier", "reach"), [(None, Reach.NODE), ("as said before", Reach.NOTHING)])
+def test_running_member_must_answer_and_all_must_after_a_refusal(earlier: str | None, reach: Reach) -> None:
+    """The questions of three other nodes without data do not make up for the fifth member."""
+    inquiry = Inquiry(FIVE, N2, earlier)
+    for other in (3, 4, 5):
+        inquiry.receive(pack_packet(ANONYMOUS_HEADER, [Inquiry(FIVE, MemberId(other)).request]))
+    inquiry.receive(b"noise")
+    assert not inquiry.allows_start(Reach.NODE - 1, everywhere(reach))
+    with pytest.raises(StartRefused, match=earlier or "n1 at http://n1:2380 runs but does not say"):
+        inquiry.allows_start(Reach.NODE, everywhere(reach))
+    inquiry.receive(pack_packet(ANONYMOUS_HEADER, [Inquiry(FIVE, N1).request]))
+    assert inquiry.allows_start(0, everywhere(reach))
+
+
+def test_member_that_has_never_run_can_start_late() -> None:
+    """The other member has an empty log, or one that does not bind the late member to a directory."""
+    new = RaftDriver()
+    new.open()
+    for driver in (new, with_entry(EntryKind.NOOP)):
+        inquiry = Inquiry(THREE, N2)
+        ask(driver, inquiry)
+        assert [each.member for each in inquiry.unanswered] == [N3]
+
+
+def test_node_is_refused_if_it_would_found_a_second_cluster() -> None:
+    """Its member has run, or was removed; its flags give another cluster id; only the other member was restored."""
+    bound = FIRST.with_member(N2, FIRST.members[N2]._replace(store=STORES[N2]))
+    alone = founding_configuration(THREE.initial_members[:1])
+    forced = type(alone)(alone.voters, members=alone.members, removed=(N2, N3))
+    restored = RaftDriver()
+    restored.open(mark=LogMark(Index(1), Term(1), FIRST.encode(), ""), term=Term(1), commit=Index(1))
+    for driver, founding, reason in (
+        (with_entry(EntryKind.CONFIGURATION, bound.encode(), commit=0), THREE, "has already been bootstrapped"),
+        (with_entry(EntryKind.CONFIGURATION, forced.encode()), THREE, "would found another one"),
+        (with_entry(EntryKind.NOOP), THREE._replace(cluster=ClusterId(8)), "would found another one"),
+        (restored, THREE, "was restored from a backup"),
+    ):
+        with pytest.raises(ClusterStarted, match=reason):
+            ask(driver, Inquiry(founding, N2))
+        assert any(isinstance(each, Log) and each.event == "peer_refused" for each in driver.effects)
+
+
+@pytest.mark.parametrize("sender", [N2, MemberId(77)], ids=["initial", "added later"])
+def test_member_that_is_known_with_another_directory_stops_or_reports_two_clusters(sender: MemberId) -> None:
+    """It stops only while it has nothing to lose."""
+    described = peer.ClusterDescription(members=(), refusal="", store=StoreId(5))
+    empty, with_data = RaftDriver(), bound_driver()
+    empty.open()
+    for driver in (empty, with_data):
+        driver.turn(described, sender=sender)
+    assert "has already been bootstrapped" in halts(empty)[0]
+    assert not halts(with_data)
+    assert with_data.actor.metrics.counters["actd_peer_two_clusters_total"] == 1
+
+
+def test_follower_stops_when_heartbeats_keep_showing_lost_entries() -> None:
+    """Single heartbeats do not stop it. The leader is told each time."""
+    driver = with_entry(EntryKind.NOOP)
+    heartbeat = peer.Heartbeat(term=Term(1), commit=Index(7), round=0)
+    timeout_ms = driver.config.election_timeout_ms
+    for pause_ms in (0, 2 * timeout_ms, timeout_ms // 2, timeout_ms // 2):
+        assert not halts(driver)
+        driver.forget()
+        driver.now = Millis(driver.now + pause_ms)
+        driver.turn(heartbeat, sender=N2)
+        told = [codec.decode(each.body) for each in driver.effects if isinstance(each, SendPeer) and each.to == N2]
+        assert "PeerRefused" in [each.kind for each in told]
+    assert "it has acknowledged entry 7, and its log ends at 1" in halts(driver)[0]

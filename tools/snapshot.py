@@ -1,0 +1,118 @@
+"""Saves the data of a stopped member as a snapshot: `actd snapshot DATA_DIR FILE`.
+
+The file is like one of `etcdctl snapshot save`, so `actd restore` and `etcdutl snapshot restore` accept it. It has
+every entry of the member's log, because the last ones can have been acknowledged without this member's knowledge. The
+data directory is not changed. The folder of FILE needs space for the snapshot and, on another file system, the store.
+"""
+
+import hashlib
+import os
+import shutil
+import tempfile
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Annotated, BinaryIO
+
+import typer
+
+from actors.supervisor.data_directory import stopped_member
+from config.cluster_settings import StorageConfig
+from protocol.errors import ActdError, Corruption, StartRefused
+from protocol.types import NO_MEMBER, ClusterId
+from storage.engine.posix_disk import PosixDisk
+from storage.engine.rocksdb_engine import RocksEngine
+from storage.mvcc.mvcc_store import MvccStore
+from storage.snapshots.bbolt_file import BoltWriter
+from storage.snapshots.snapshot_directories import STORE_DIR, stage_path
+from storage.snapshots.snapshot_file_contents import etcd_buckets
+from tools.inspect.show_wal import read_log
+from tools.takeover.new_directory import node_directory
+
+app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+
+
+def save_snapshot(directory: Path, file: Path) -> int:
+    """Write the snapshot of the stopped member in `directory` to the new `file`; return its revision.
+
+    Raises:
+        StartRefused: the member runs or has no data, or `file` exists.
+        Corruption: the log or the store is damaged.
+        DiskFailed, OSError: a file cannot be read or written. `file` does not exist then.
+    """
+    if file.exists():
+        raise StartRefused(f"{file}: exists; give a new file")
+    with stopped_member(directory), tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
+        work = Path(temporary)
+        reader, _ = read_log(directory)
+        log = reader.replay
+        if reader.problems:
+            raise Corruption(reader.problems[0])
+        if log.last_index == 0:
+            raise StartRefused(f"{directory}: has no log entries; save another member")
+        is_staged = log.mark.stage and (directory / stage_path(log.mark.stage)).exists()
+        source = directory / (stage_path(log.mark.stage) if is_staged else STORE_DIR)
+        shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
+        with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
+            store = MvccStore(engine, ClusterId(0), NO_MEMBER, max_response_bytes=1 << 62)
+            if not log.mark.index <= store.applied <= log.last_index:
+                raise Corruption(f"{directory}: store and log do not belong together; save another member")
+            # The store is flushed rarely: after a crash the latest writes are only in the log.
+            for entry in log.behind_mark():
+                store.apply(entry)
+            with (work / "snapshot.db").open("w+b") as output:
+                _export(engine, output)
+        (work / "snapshot.db").chmod(0o600)
+        (work / "snapshot.db").rename(file)
+    PosixDisk(file.parent).sync_dir(".")
+    return store.revision
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    """Copy a file of the store. RocksDB never changes a table file, so a link is enough for one."""
+    if source.endswith(".sst"):
+        with suppress(OSError):  # another file system
+            os.link(source, target)
+            return
+    shutil.copyfile(source, target)
+
+
+def _export(engine: RocksEngine, output: BinaryIO) -> None:
+    """Write the store in etcd's format with its digest, and sync it."""
+
+    def write_at(at: int, data: bytes) -> None:
+        output.seek(at)
+        output.write(data)
+
+    writer = BoltWriter(write_at)
+    for bucket, pairs in etcd_buckets(engine):
+        writer.begin(bucket)
+        for key, value in pairs:
+            writer.put(key, value)
+        writer.end()
+    size = writer.finish()
+    output.truncate(size)
+    output.seek(0)
+    digest = hashlib.sha256()
+    while part := output.read(1 << 20):
+        digest.update(part)
+    write_at(size, digest.digest())
+    output.flush()
+    os.fsync(output.fileno())
+
+
+@app.command()
+def main(
+    data_dir: Annotated[Path, typer.Argument(help="data directory of a stopped member")],
+    file: Annotated[Path, typer.Argument(help="new file for the snapshot")],
+) -> None:
+    """Save a stopped member."""
+    try:
+        revision = save_snapshot(node_directory(data_dir), file)
+    except (ActdError, OSError) as error:
+        typer.secho(f"snapshot: {error}", fg=typer.colors.RED, err=True)
+        raise typer.Exit(1) from error
+    typer.echo(f"{file}: revision {revision}, {file.stat().st_size} bytes")
+
+
+if __name__ == "__main__":
+    app()
