@@ -42,7 +42,7 @@ class TlsConfig(BaseModel):
     client_cert_auth: bool = Field(
         False, description="client certificates are mandatory; the common name is the user of calls without a token"
     )
-    crl_file: str = Field("", description="revocation lists for client certificates, PEM with one for each CA, or DER")
+    crl_file: str = Field("", description="revocation lists for client certificates, PEM or DER")
     allowed_cns: tuple[str, ...] = Field((), description="accepted common names of client certificates; empty: all")
     allowed_hostnames: tuple[str, ...] = Field(
         (), description="host names and IP addresses; a client certificate must be valid for one of them; empty: all"
@@ -93,8 +93,6 @@ class TlsConfig(BaseModel):
         for key in ("crl_file", "allowed_cns", "allowed_hostnames"):
             if getattr(self, key) and not self.requires_client_certificates:
                 raise ValueError(f"{key} applies to client certificates; set trusted_ca_file or client_cert_auth too")
-        if self.crl_file and not self.trusted_ca_file:
-            raise ValueError("crl_file without trusted_ca_file: the issuer of the list cannot be verified")
         return self
 
     @property
@@ -118,9 +116,7 @@ class PeerTlsConfig(TlsConfig):
         "", description="CAs of members' certificates, PEM; as in etcd, it makes these certificates mandatory"
     )
     client_cert_auth: bool = Field(False, description="members that connect must have a certificate")
-    crl_file: str = Field(
-        "", description="revocation lists for members' certificates, PEM with one for each CA, or DER"
-    )
+    crl_file: str = Field("", description="revocation lists for members' certificates, PEM or DER")
     allowed_cns: tuple[str, ...] = Field((), description="accepted common names of members' certificates; empty: all")
     allowed_hostnames: tuple[str, ...] = Field(
         (), description="host names and IP addresses; members' certificates must be valid for one of them; empty: all"

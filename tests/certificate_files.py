@@ -37,10 +37,10 @@ class CertificateFiles:
         self.write(name, pair)
         return pair
 
-    def revoke(self, *pairs: CertificateAndKey) -> Path:
+    def revoke(self, *pairs: CertificateAndKey, days: float = 10) -> Path:
         """Write the CA's revocation list; return its path."""
         path = self.directory / "revoked.pem"
-        write_file(path, revoke(self.ca, [pair.certificate.serial_number for pair in pairs], 10), 0o644)
+        write_file(path, revoke(self.ca, [pair.certificate.serial_number for pair in pairs], days), 0o644)
         return path
 
     def config(self, **settings: Any) -> TlsConfig:

@@ -93,7 +93,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)
         node = plan(settings, resolve, has_data=has_data)
-        check_tls(node.node)
+        for problem in check_tls(node.node, is_alone=len(node.founding.initial_members) == 1):
+            settings.warn("certificate_problem", reason=problem)
         check_keys(node.node)
         wait_for_previous_process(directory, lambda: check_ports([node.node]))
         ignore_failed_output()

@@ -323,13 +323,16 @@ def launch(
             raise ConfigError(f"{cluster}: there is no node {unknown[0]!r}; the nodes are {names}")
         nodes = [entry for entry in config.nodes if entry.name in wanted]
         check_ports(nodes)
+        problems = []
         for entry in nodes:
-            check_tls(entry)
+            problems += check_tls(entry, is_alone=len(config.nodes) == 1)
             check_keys(entry)
     except ConfigError as error:
         raise refuse(str(error)) from error
     ignore_failed_output()
     configure_logs(log_format, log_level)
+    for problem in problems:
+        structlog.get_logger().warning("certificate_problem", reason=problem)
     preload()
     for entry in nodes:
         structlog.get_logger().info(

@@ -1,20 +1,22 @@
-"""Loads certificates, keys, trusted CAs and revocation lists into an SSL context.
+"""Loads certificates, keys, trusted CAs and revocation lists.
 
 Each function raises `ConfigError` with the name of a file that cannot be used.
 """
 
-import base64
+import math
+import re
 import ssl
-import tempfile
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
 
-from config.tls_and_curve_settings import TlsConfig
+from config.tls_and_curve_settings import PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
 
-PEM_BEGIN: Final = b"-----BEGIN "
+Loaded = TypeVar("Loaded")
+
+_PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
 
 
 def load_certificate(context: ssl.SSLContext, cert_file: Path, key_file: Path) -> None:
@@ -26,43 +28,69 @@ def load_certificate(context: ssl.SSLContext, cert_file: Path, key_file: Path) -
         raise ConfigError(f"certificate {cert_file} with key {key_file}: {_describe_error(error)}") from error
 
 
-def require_client_certificates(context: ssl.SSLContext, config: TlsConfig) -> None:
-    """Require client certificates that a trusted CA has issued and not revoked."""
-    context.verify_mode = ssl.CERT_REQUIRED
-    load_cas(context, config, ssl.Purpose.CLIENT_AUTH)
-    if not config.crl_file:
-        return
-    _load_file("crl_file", config.crl_file, partial(_load_revocation_lists, context))
-    context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
-    if not context.cert_store_stats()["crl"]:
-        raise ConfigError(f"crl_file {config.crl_file}: the file contains no revocation list")
-
-
 def load_cas(context: ssl.SSLContext, config: TlsConfig, purpose: ssl.Purpose) -> None:
     """Load the CAs that are trusted to issue certificates of the other side."""
     # As in Go, every certificate in the file is trusted, also intermediate ones.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if config.trusted_ca_file:
         _load_file("trusted_ca_file", config.trusted_ca_file, context.load_verify_locations)
+        for pem in own_namesakes(config) if isinstance(config, PeerTlsConfig) else ():
+            context.load_verify_locations(cadata=pem)
     else:
         context.load_default_certs(purpose)
 
 
-def _load_revocation_lists(context: ssl.SSLContext, path: str) -> None:
-    """Load revocation lists in PEM, or one in DER, as etcd does. The ssl module reads only files in PEM."""
+def own_namesakes(config: PeerTlsConfig) -> list[str]:
+    """Return, as PEM, those certificates of a member that a trusted CA with the same subject has issued.
+
+    OpenSSL takes them for self-signed, and so accepts them only if they are trusted themselves. Go accepts them.
+    """
+    # Imported here, because `cryptography` is large.
+    from cryptography import x509
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    found = []
+    for name in filter(None, (config.cert_file, config.client_cert_file)):
+        with suppress(OSError, ValueError, x509.InvalidVersion):  # OpenSSL decides which files can be used
+            own = x509.load_pem_x509_certificate(Path(name).read_bytes())
+            cas = x509.load_pem_x509_certificates(Path(config.trusted_ca_file).read_bytes())
+            for ca in cas if own.subject == own.issuer and own not in cas else ():
+                with suppress(InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError):
+                    own.verify_directly_issued_by(ca)
+                    found.append(own.public_bytes(Encoding.PEM).decode())
+    return found
+
+
+class RevocationLists(NamedTuple):
+    """What the revocation lists of one file say together."""
+
+    serials: frozenset[int]
+    next_update_s: float
+    """The Unix time at which the first list is past its date; infinite if none has a date."""
+
+
+def load_revocation_lists(path: str) -> RevocationLists:
+    """Return the lists in a file of PEM, or the one in a file of DER."""
+    return _load_file("crl_file", path, _read_revocation_lists)
+
+
+def _read_revocation_lists(path: str) -> RevocationLists:
+    from cryptography import x509
+
     content = Path(path).read_bytes()
-    if PEM_BEGIN in content:
-        context.load_verify_locations(path)
-        return
-    with tempfile.NamedTemporaryFile(suffix=".pem") as converted:
-        converted.write(b"-----BEGIN X509 CRL-----\n" + base64.encodebytes(content) + b"-----END X509 CRL-----\n")
-        converted.flush()
-        context.load_verify_locations(converted.name)
-
-
-def _load_file(key: str, path: str, load: Callable[[str], None]) -> None:
     try:
-        load(path)
+        lists = [*map(x509.load_pem_x509_crl, _PEM_LIST.findall(content))] or [x509.load_der_x509_crl(content)]
+    except (ValueError, x509.InvalidVersion):
+        raise ValueError("the file contains no revocation list") from None
+    dates = [each.next_update_utc.timestamp() for each in lists if each.next_update_utc]
+    serials = frozenset(entry.serial_number for each in lists for entry in each)
+    return RevocationLists(serials, min(dates, default=math.inf))
+
+
+def _load_file(key: str, path: str, load: Callable[[str], Loaded]) -> Loaded:
+    try:
+        return load(path)
     except (OSError, ValueError) as error:
         raise ConfigError(f"{key} {path}: {_describe_error(error)}") from error
 

@@ -1,13 +1,19 @@
 """Which certificate and key files a node uses for clients and for members, and their check before it starts."""
 
+import ssl
 from pathlib import Path
+from typing import Final
 
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.auto_tls import PEER_SELF_SIGNED_DIR, client_port_certificate
+from actors.tls.certificate_and_crl_loading import load_revocation_lists, own_namesakes
+from actors.tls.handshake_failures import WRONG_PURPOSE, reason_of
 from actors.tls.ssl_contexts import ServerTls, make_client_context, make_context
 from config.node_addresses_and_directories import NodeConfig
-from config.tls_and_curve_settings import PeerTlsConfig
+from config.tls_and_curve_settings import PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
+
+HANDSHAKE_ROUNDS_MAX: Final = 3
 
 
 def open_tls(node: NodeConfig, data_dir: Path, metrics: ActorMetrics) -> ServerTls | None:
@@ -41,19 +47,80 @@ def client_certificate_files(config: PeerTlsConfig, data_dir: Path) -> tuple[Pat
     return certificate_files(config, data_dir)
 
 
-def check_tls(node: NodeConfig) -> None:
-    """Check before the start of a node whether its configured certificate files can be used.
+def check_tls(node: NodeConfig, *, is_alone: bool) -> list[str]:
+    """Check the configured certificate files before the start of a node; return warnings for the log.
+
+    The node shakes hands with itself, so it finds whatever OpenSSL has against a certificate.
+
+    Args:
+        node: the node.
+        is_alone: whether the cluster is founded with one member, which can run with any certificate for members.
 
     Raises:
-        ConfigError: they cannot be used; the text contains the names of node and file.
+        ConfigError: a file cannot be used, or every member would refuse it; the text has the names of node and file.
     """
-    try:
-        section, tls = "client_transport_security", node.client_transport_security
-        if tls.cert_file:
-            make_context(tls, Path(tls.cert_file), Path(tls.key_file))
-        section, peer_tls = "peer_transport_security", node.peer_transport_security
-        if peer_tls.cert_file:
-            make_context(peer_tls, Path(peer_tls.cert_file), Path(peer_tls.key_file))
-            make_client_context(peer_tls, client_certificate_files(peer_tls, Path()))
-    except ConfigError as error:
-        raise ConfigError(f"{node.name}: {section}: {error}") from error
+    warnings = []
+    for section, config in (
+        ("client_transport_security", node.client_transport_security),
+        ("peer_transport_security", node.peer_transport_security),
+    ):
+        try:
+            if config.crl_file:
+                load_revocation_lists(config.crl_file)
+            if not config.cert_file:
+                continue
+            if isinstance(config, PeerTlsConfig):
+                is_needed = not is_alone and any(address.secure for address in node.peer_listeners)
+                problem = _problem_for_members(config, is_needed=is_needed)
+            else:
+                problem = _problem_for_clients(config)
+        except ConfigError as error:
+            raise ConfigError(f"{node.name}: {section}: {error}") from error
+        if problem:
+            warnings.append(f"{node.name}: {section}: {problem}")
+    return warnings
+
+
+def _problem_for_clients(config: TlsConfig) -> str | None:
+    """Return why clients with OpenSSL would refuse the certificate, even if they trust its CA."""
+    server = make_context(config, Path(config.cert_file), Path(config.key_file))
+    server.verify_mode = ssl.CERT_NONE
+    client = make_client_context(config.model_copy(update={"trusted_ca_file": config.cert_file}), None)
+    error = _shake_hands(server, client)
+    return None if error is None else f"clients may refuse {config.cert_file}: {reason_of(error)[1]}"
+
+
+def _problem_for_members(config: PeerTlsConfig, *, is_needed: bool) -> str | None:
+    """Return why a member with the same settings would refuse the certificates.
+
+    Raises:
+        ConfigError: the certificates are needed, and a member would refuse them whichever CAs it trusts.
+    """
+    server = make_context(config, Path(config.cert_file), Path(config.key_file))
+    error = _shake_hands(server, make_client_context(config, client_certificate_files(config, Path())))
+    files = " or ".join(filter(None, (config.cert_file, config.client_cert_file)))
+    if error is not None:
+        problem = f"other members refuse {files}: {reason_of(error)[1]}"
+        if is_needed and isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == WRONG_PURPOSE:
+            raise ConfigError(problem)
+        return problem
+    if config.trusted_ca_file and own_namesakes(config):
+        return (
+            f"{files} has the subject of its CA, so only members with the very same certificate accept it; "
+            "issue it again with a subject of its own"
+        )
+    return None
+
+
+def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLError | None:
+    """Do a handshake in memory; return its first error."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    sides = client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)
+    for side in sides * HANDSHAKE_ROUNDS_MAX:
+        try:
+            side.do_handshake()
+        except ssl.SSLWantReadError:
+            continue
+        except ssl.SSLError as error:
+            return error
+    return None

@@ -11,7 +11,11 @@ Certificate = Mapping[str, Any]
 
 
 class CertificateRefused(Exception):
-    """A certificate is valid, but its names are not allowed."""
+    """OpenSSL has accepted a certificate, but we do not; `reason` is the label for the counter."""
+
+    def __init__(self, detail: str, reason: str = "not_allowed") -> None:
+        super().__init__(detail)
+        self.reason = reason
 
 
 def check_names(config: TlsConfig, certificate: Certificate) -> None:

@@ -1,4 +1,4 @@
-"""Replaces a TLS context when one of its files changes, so that certificates can be renewed without a restart.
+"""Loads certificates and revocation lists again when their files change, so that they are renewed without a restart.
 
 Invariants:
 * a connection uses the files as they were when its handshake began;
@@ -6,25 +6,26 @@ Invariants:
 * a context never changes after its first use, so that removed CAs and session tickets lose their effect.
 """
 
-import ssl
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Generic, TypeVar
 
 import structlog
 
 from protocol.errors import ConfigError
 
+Loaded = TypeVar("Loaded")
 FileVersions = tuple[tuple[int, int, int, int] | None, ...]
 """Per file: the fields of `stat` that change when it is written or replaced; None if the file is missing."""
 
 
-class ReloadedContext:
-    """A TLS context that is replaced when one of its files changes. Threads can share it.
+class Reloaded(Generic[Loaded]):
+    """Something, such as a TLS context, that is replaced when one of its files changes. Threads can share it.
 
     Args:
-        make: returns a new context.
+        make: returns a new one.
         files: the names of the files that `make` reads; empty names are ignored.
         count: increases a counter by one.
         listener: the name of the port or the links, for the log.
@@ -34,7 +35,7 @@ class ReloadedContext:
     """
 
     def __init__(
-        self, make: Callable[[], ssl.SSLContext], files: Iterable[str], count: Callable[[str], None], listener: str
+        self, make: Callable[[], Loaded], files: Iterable[str], count: Callable[[str], None], listener: str
     ) -> None:
         self._make = make
         self._count = count
@@ -42,7 +43,7 @@ class ReloadedContext:
         self._files = tuple(Path(name) for name in files if name)
         self._lock = threading.Lock()
         self._loaded_versions = self._file_versions()
-        self._context = make()
+        self._loaded = make()
 
     def _file_versions(self) -> FileVersions:
         file_versions: list[tuple[int, int, int, int] | None] = []
@@ -54,18 +55,18 @@ class ReloadedContext:
             file_versions.append(entry)
         return tuple(file_versions)
 
-    def current(self) -> ssl.SSLContext:
-        """Return the context for new connections; reload files that have changed."""
+    def current(self) -> Loaded:
+        """Return the one for new connections; reload files that have changed."""
         with self._lock:
             file_versions = self._file_versions()
             if file_versions != self._loaded_versions:
                 self._loaded_versions = file_versions
                 self._reload()
-            return self._context
+            return self._loaded
 
     def _reload(self) -> None:
         try:
-            self._context = self._make()
+            self._loaded = self._make()
         except ConfigError as error:
             # Usually only one file of a pair has been replaced; the next change triggers another reload.
             self._count("actd_tls_reloads_failed_total")

@@ -209,7 +209,7 @@ class TlsConnection(asyncio.Protocol):
         try:
             name = self._handshakes.tls.identify(self._ssl.getpeercert())
         except CertificateRefused as refused:
-            self._refuse("not_allowed", str(refused))
+            self._refuse(refused.reason, str(refused))
             return
         except ValueError as error:  # Python cannot decode all names
             self._refuse("not_allowed", f"a name in the certificate is invalid: {error}")

@@ -24,12 +24,13 @@ from actors.links.socket_options import connect
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from actors.tls.certificate_choice import certificate_files, client_certificate_files
-from actors.tls.certificate_names import Certificate, CertificateRefused, check_names
-from actors.tls.certificate_reload import ReloadedContext
+from actors.tls.certificate_names import Certificate, CertificateRefused, check_names, covers_host
+from actors.tls.certificate_reload import Reloaded
 from actors.tls.handshake_failures import describe_failure
 from actors.tls.peer_address_check import covers_address, names_host
 from actors.tls.peer_handshake_thread import HANDSHAKE_S_MAX, HandshakeThread
 from actors.tls.peer_tls_socket import TlsSocket
+from actors.tls.revocations import Revocations
 from actors.tls.ssl_contexts import make_client_context, make_context
 from config.tls_and_curve_settings import PeerTlsConfig
 from protocol.errors import ConfigError
@@ -55,8 +56,9 @@ class PeerTls:
         self._config = config
         self._metrics = metrics
         self._data_dir = data_dir
-        self._client_context: ReloadedContext | None = None
-        self._server_context: ReloadedContext | None = None
+        self._client_context: Reloaded[ssl.SSLContext] | None = None
+        self._server_context: Reloaded[ssl.SSLContext] | None = None
+        self._revocations: Revocations | None = None
         self._creating = threading.Lock()
         """For `_client_context`, which is created for the first connection."""
         self._lock = threading.Lock()
@@ -78,12 +80,14 @@ class PeerTls:
         """Do the part of `connect` that follows the TCP connection: the handshake, if `address` is `tls://`."""
         if not address.startswith("tls://"):
             return connection
-        host = address.removeprefix("tls://").rpartition(":")[0].strip("[]")
+        host = address.removeprefix("tls://").rpartition(":")[0].strip("[]").rstrip(".")
         try:
             secured = TlsSocket(connection, self._context_to_connect(), host, partial(self._report, "out", address))
             _finish_handshake(secured)
             certificate = secured.certificate()
             if certificate:
+                if not covers_host(certificate, host):
+                    raise CertificateRefused(f"{host} is not an alternative name in the certificate", "bad_certificate")
                 check_names(self._config, certificate)
         except (OSError, CertificateRefused, ConfigError, ValueError) as error:
             connection.close()
@@ -98,7 +102,7 @@ class PeerTls:
                 own = client_certificate_files(config, self._data_dir)
                 files = (*map(str, own or ()), config.trusted_ca_file)
                 make = partial(make_client_context, config, own)
-                self._client_context = ReloadedContext(make, files, self._count, "peers")
+                self._client_context = Reloaded(make, files, self._count, "peers")
         return self._client_context.current()
 
     # --- connections that this node accepts ---------------------------------------------------------
@@ -112,9 +116,10 @@ class PeerTls:
         config = self._config
         own = certificate_files(config, self._data_dir)
         assert own is not None, "the configuration requires a certificate for https"
-        files = (*map(str, own), config.trusted_ca_file, config.crl_file)
+        files = (*map(str, own), config.trusted_ca_file)
+        self._revocations = Revocations(config.crl_file, self._metrics, "peers")
         make = partial(make_context, config, *own)
-        self._server_context = ReloadedContext(make, files, self._count, "peers")
+        self._server_context = Reloaded(make, files, self._count, "peers")
         return HandshakeThread(listener, self, take, InternalErrors(self._metrics)).close
 
     def begin(self, connection: socket.socket, host: str) -> TlsSocket:
@@ -127,6 +132,8 @@ class PeerTls:
         try:
             certificate = connection.certificate()
             if certificate:
+                assert self._revocations is not None, "the listener has revocation lists"
+                self._revocations.check(certificate)
                 check_names(self._config, certificate)
             is_certain = not certificate or self._config.skip_client_san_verification
             is_certain = is_certain or covers_address(certificate or {}, host)

@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Final
 
 from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls.certificate_and_crl_loading import load_cas, load_certificate, require_client_certificates
+from actors.tls.certificate_and_crl_loading import load_cas, load_certificate
 from actors.tls.certificate_names import (
     Certificate,
     check_names,
     common_name_of,
 )
-from actors.tls.certificate_reload import ReloadedContext
+from actors.tls.certificate_reload import Reloaded
+from actors.tls.revocations import Revocations
 from config.cipher_suites import OPENSSL_SUITES
 from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ConfigError
@@ -38,25 +39,27 @@ def make_context(config: TlsConfig, cert_file: Path, key_file: Path) -> ssl.SSLC
     context.set_alpn_protocols(list(APPLICATION_PROTOCOLS))
     load_certificate(context, cert_file, key_file)
     if config.requires_client_certificates:
-        require_client_certificates(context, config)
+        context.verify_mode = ssl.CERT_REQUIRED
+        load_cas(context, config, ssl.Purpose.CLIENT_AUTH)
     return context
 
 
 def make_client_context(config: TlsConfig, certificate_files: tuple[Path, Path] | None) -> ssl.SSLContext:
     """Return a context for connections that this node opens, with the certificate and the key for the other side.
 
-    As in etcd, `auto_tls` encrypts without authenticating the other side.
+    The caller must check the host with `covers_host`, because OpenSSL refuses names that Go accepts, such as one with a
+    final dot. As in etcd, `auto_tls` encrypts without authenticating the other side.
 
     Raises:
         ConfigError: see `make_context`.
     """
     context = _new_context(ssl.PROTOCOL_TLS_CLIENT, config)
+    context.check_hostname = False
     if certificate_files is not None:
         load_certificate(context, *certificate_files)
     if config.cert_file or not config.auto_tls:
         load_cas(context, config, ssl.Purpose.SERVER_AUTH)
     else:
-        context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     return context
 
@@ -96,13 +99,14 @@ class ServerTls:
 
     def __init__(self, config: TlsConfig, cert_file: Path, key_file: Path, metrics: ActorMetrics) -> None:
         self.config = config
-        self.context = ReloadedContext(
+        self.context = Reloaded(
             partial(make_context, config, cert_file, key_file),
-            (str(cert_file), str(key_file), config.trusted_ca_file, config.crl_file),
+            (str(cert_file), str(key_file), config.trusted_ca_file),
             metrics.count,
             "tls",
         ).current
         """Returns the context for new connections."""
+        self._revocations = Revocations(config.crl_file, metrics, "tls")
 
     def identify(self, certificate: Certificate | None) -> str:
         """Return the user name of a client; empty if certificates do not authenticate users.
@@ -111,9 +115,10 @@ class ServerTls:
             certificate: the result of `SSLObject.getpeercert`; None or empty if the client has sent none.
 
         Raises:
-            CertificateRefused: the names in the certificate are not allowed.
+            CertificateRefused: the certificate is revoked, or its names are not allowed.
         """
         if not certificate:
             return ""
+        self._revocations.check(certificate)
         check_names(self.config, certificate)
         return common_name_of(certificate) if self.config.client_cert_auth else ""

@@ -92,6 +92,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_peer_tls_failures_total": Description(
         _C, "Failed TLS handshakes with other members, by direction and reason.", from_start=False
     ),
+    "actd_tls_crl_next_update_timestamp_seconds": Description(
+        _G, "Unix time at which a revocation list is past its date, by listener.", from_start=False
+    ),
     "actd_tls_handshakes_total": Description(_C, "Successful TLS handshakes of clients."),
     "actd_tls_handshakes_failed_total": Description(
         _C, "Failed TLS handshakes of clients, by reason.", from_start=False

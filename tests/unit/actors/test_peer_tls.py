@@ -1,28 +1,35 @@
 """TLS between members: the sockets, etcd's rules for certificates, and handshakes of strangers."""
 
 import contextlib
+import re
 import socket
 import ssl
 import threading
 from collections.abc import Callable, Iterator
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import pytest
 from certificate_files import CertificateFiles
 from clusters import free_ports, wait_until
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
 
 from actors.links.peer_links import PeerLinks
 from actors.links.peer_listener import PeerListener
 from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls import peer_handshake_thread
+from actors.tls.certificate_choice import check_tls
 from actors.tls.peer_address_check import names_host
 from actors.tls.peer_tls import PeerTls
 from actors.tls.peer_tls_socket import TlsSocket
-from actors.tls.x509_builder import issue
+from actors.tls.x509_builder import CertificateAndKey, issue
 from config.node_addresses_and_directories import NodeConfig
-from config.tls_and_curve_settings import PeerTlsConfig
+from config.tls_and_curve_settings import PeerTlsConfig, TlsConfig
+from protocol.errors import ConfigError
 from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
@@ -367,3 +374,72 @@ def test_connection_leaves_from_the_source_address() -> None:
         accepted.close()
         connection.close()
     assert host == "127.0.0.5"
+
+
+# --- certificates that Go accepts ------------------------------------------------------------------
+
+
+def odd_member(certificates: Certificates, name: str, oddity: str, issuer_key: Any = None) -> PeerTlsConfig:
+    """Return the settings of a member whose certificate has "the CA's subject" or "no digitalSignature"."""
+    ca, key = certificates.ca, ec.generate_private_key(ec.SECP256R1())
+    subject = ca.certificate.subject if oddity == "the CA's subject" else x509.Name.from_rfc4514_string(f"CN={name}")
+    validity = ca.certificate.not_valid_before_utc, ca.certificate.not_valid_after_utc
+    builder = x509.CertificateBuilder(ca.certificate.subject, subject, key.public_key(), 7, *validity)
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), False)
+    if oddity == "no digitalSignature":
+        builder = builder.add_extension(x509.KeyUsage(False, False, True, *[False] * 6), True)
+    cert_file, key_file = certificates.write(name, CertificateAndKey(builder.sign(issuer_key or ca.key, SHA256()), key))
+    return certificates.member(cert_file=str(cert_file), key_file=str(key_file))
+
+
+def problems(config: PeerTlsConfig, *, is_alone: bool = False) -> str:
+    """Return the warnings before the start of a node with these settings."""
+    node = NodeConfig(
+        name="n", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3", peer_transport_security=config
+    )
+    return "\n".join(check_tls(node, is_alone=is_alone))
+
+
+@pytest.mark.parametrize(("name", "host"), [("a.example", "a.example."), ("a.example.", "a.example."), ("*.b", "a.b")])
+def test_host_of_a_member_is_compared_as_in_go(
+    certificates: Certificates, make_pair: MakePair, monkeypatch: pytest.MonkeyPatch, name: str, host: str
+) -> None:
+    """A final dot does not count, and a wildcard needs only one further label."""
+    pair = make_pair(certificates.member(), certificates.member("named", name))
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(socket.AF_INET, socket.SOCK_STREAM, 0, "", pair.place)])
+    caller = PeerTls(certificates.member(), Path(), ActorMetrics())
+    caller.connect(f"tls://{host}:1").close()
+    with pytest.raises(ConnectionAbortedError, match="is not an alternative name"):
+        caller.connect(f"tls://other.{host}:1")
+
+
+def test_members_can_share_a_certificate_with_the_subject_of_its_ca(
+    certificates: Certificates, make_pair: MakePair
+) -> None:
+    """Others refuse it, as the start says. One that only has the CA's name, but not its signature, is never trusted."""
+    shared = odd_member(certificates, "shared", "the CA's subject")
+    wait_until(make_pair(shared, shared).exchange, WAIT_S)
+    make_pair(certificates.member(), shared).await_failure("out", "bad_certificate")
+    assert "shared.pem has the subject of its CA" in problems(shared)
+    forged = odd_member(certificates, "forged", "the CA's subject", ec.generate_private_key(ec.SECP256R1()))
+    make_pair(forged, forged).await_failure("out", "bad_certificate")
+
+
+def test_start_says_what_openssl_has_against_the_own_certificates(certificates: Certificates) -> None:
+    """It is refused only if no member can accept the certificate, and the node needs other members."""
+    assert problems(certificates.member()) == ""
+    unusable = odd_member(certificates, "odd", "no digitalSignature")
+    remedy = "other members refuse .*odd.pem: .* issue it again with digitalSignature in keyUsage"
+    with pytest.raises(ConfigError, match=remedy):
+        problems(unusable)
+    assert re.search(remedy, problems(unusable, is_alone=True))
+    cert_file, key_file = certificates.write("old", issue(certificates.ca, "old", (), -1, server=True, client=True))
+    assert "has expired" in problems(certificates.member(cert_file=str(cert_file), key_file=str(key_file)))
+    for tls, expected in (
+        (certificates.config(), []),
+        (TlsConfig(cert_file=str(cert_file), key_file=str(key_file)), [True]),
+    ):
+        node = NodeConfig(
+            name="n", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3", client_transport_security=tls
+        )
+        assert ["clients may refuse" in line for line in check_tls(node, is_alone=True)] == expected

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import UnrecognizedExtension, load_pem_x509_crl
 from cryptography.x509.oid import ExtensionOID
 from echo_gateway import EchoGateway, echo_gateway
+from structlog.testing import capture_logs
 
 from actors.gateway.listener.http2_buffers_and_stalls import Http2Protocol
 from actors.runtime.actor_metrics import ActorMetrics
@@ -189,7 +190,7 @@ def with_invalid_address(files: CertificateFiles) -> dict[str, object]:
         (expired, "certificate expired", "bad_certificate"),
         (foreign, "unknown ca", "bad_certificate"),
         (for_servers, "certificate", "bad_certificate"),
-        (revoked, "certificate revoked", "bad_certificate"),
+        (revoked, "", "bad_certificate"),
         (with_other_name, "", "not_allowed"),
         (with_other_host, "", "not_allowed"),
         (with_undecodable_name, "", "not_allowed"),
@@ -308,7 +309,24 @@ def test_new_revocation_list_is_used_without_restart(files: CertificateFiles, en
         assert page(gateway, files.context("alice")) == 200
         path = files.revoke(alice)
         path.write_bytes(load_pem_x509_crl(path.read_bytes()).public_bytes(encoding))
-        assert "certificate revoked" in refusal(gateway, files.context("alice")).lower()
+        refusal(gateway, files.context("alice"))
+        assert failures(gateway) == {"bad_certificate": 1}
+
+
+def test_revocation_list_past_its_date_stays_in_use(files: CertificateFiles) -> None:
+    """Only the revoked client is refused, not one of a CA without a list. The log and a metric show the date."""
+    other_ca = make_ca("CA without a list", 10)
+    files.ca_file.write_bytes(files.ca.certificate_pem + other_ca.certificate_pem)
+    files.client("alice")
+    files.client("bob", ca=other_ca)
+    crl_file = files.revoke(files.client("mallory"), days=-0.001)
+    config = files.config(trusted_ca_file=str(files.ca_file), crl_file=str(crl_file))
+    with capture_logs() as logs, echo_gateway(tls=config) as gateway:
+        assert [page(gateway, files.context(name)) for name in ("alice", "bob")] == [200, 200]
+        refusal(gateway, files.context("mallory"))
+        date = gateway.core.metrics.gauges['actd_tls_crl_next_update_timestamp_seconds{listener="tls"}']
+    assert date == load_pem_x509_crl(crl_file.read_bytes()).next_update_utc.timestamp()
+    assert [line["log_level"] for line in logs if line["event"] == "crl_expired"] == ["warning"]
 
 
 def test_client_with_old_tls_version_is_refused(files: CertificateFiles) -> None:

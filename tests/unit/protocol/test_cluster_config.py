@@ -182,7 +182,6 @@ PAIR = TLS + 'cert_file = "a.pem"\nkey_file = "a-key.pem"\n'
         (TLS + "client_cert_auth = true\n", "client_cert_auth has no effect without TLS"),
         (PAIR + 'allowed_cns = ["a"]\n', "allowed_cns applies to client certificates"),
         (PAIR + 'client_cert_auth = true\nallowed_cns = ["a"]\nallowed_hostnames = ["b"]\n', "mutually exclusive"),
-        (PAIR + 'client_cert_auth = true\ncrl_file = "a"\n', "crl_file without trusted_ca_file"),
         (PAIR + 'tls_min_version = "TLS1.1"\n', "must be 'TLS1.2' or 'TLS1.3'"),
         (PAIR + 'tls_min_version = "TLS1.3"\ntls_max_version = "TLS1.2"\n', "is older than tls_min_version"),
         (PAIR + 'cipher_suites = ["AES128-SHA"]\n', "unexpected TLS cipher suite 'AES128-SHA'"),
