@@ -13,7 +13,7 @@ from config.dashboard_settings import DashboardConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.gateway_numbers import GATEWAYS_MAX
 from protocol.node_identity import InitialCluster, InitialMember, cluster_id_of, member_id_of
-from protocol.types import ClusterId, MemberId
+from protocol.types import RESPONSE_BYTES_MAX, ClusterId, MemberId
 from protocol.urls import Address
 
 _STRICT = ConfigDict(frozen=True, extra="forbid")
@@ -76,7 +76,10 @@ class LimitsConfig(BaseModel):
 
     max_request_bytes: int = Field(1_572_864, ge=1024, le=32 << 20, description="one request; etcd's max-request-bytes")
     max_response_bytes: int = Field(
-        64 << 20, ge=1 << 20, le=64 << 20, description="one unary response; for larger ranges use `limit`"
+        RESPONSE_BYTES_MAX, ge=1 << 20, le=RESPONSE_BYTES_MAX, description="one response; for larger ranges use `limit`"
+    )
+    max_spool_bytes: int = Field(
+        8 << 30, ge=1 << 20, description="files of large responses that their clients have not read yet"
     )
     max_txn_ops: int = Field(128, ge=0, description="comparisons of a transaction, and operations of each branch")
     max_pending_requests: int = Field(

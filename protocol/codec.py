@@ -15,7 +15,8 @@ from protocol.message import REGISTRY, Message
 from protocol.msgpack_packer import pack
 
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Limit for one message, checked before it is unpacked."""
+"""Limit for one message. That of another node or a client is checked before it is unpacked; that of another process of
+the node is checked by its sender, because the receiver could only end."""
 ITEMS_PER_ARRAY_MAX: Final = 8
 """Limit for all items of a message from outside, as a multiple of the limit for its longest array."""
 _VALIDATORS: Final[dict[str, Callable[..., Any]]] = {}
@@ -48,7 +49,7 @@ def decode(data: bytes, allowed: Collection[str] | None = None, *, array_max: in
     """Return the message that `data` encodes.
 
     Args:
-        data: one payload from `encode`; at most `MESSAGE_BYTES_MAX` bytes.
+        data: one payload from `encode`; with `allowed`, at most `MESSAGE_BYTES_MAX` bytes.
         allowed: for bytes from outside this node: the accepted kinds. Each value must then have exactly the type of its
             field, because pydantic would convert a text of digits to a number of any size. None accepts every
             registered kind.
@@ -58,7 +59,7 @@ def decode(data: bytes, allowed: Collection[str] | None = None, *, array_max: in
     Raises:
         PeerFault: `data` is not a valid message of an accepted kind.
     """
-    if len(data) > MESSAGE_BYTES_MAX:
+    if allowed is not None and len(data) > MESSAGE_BYTES_MAX:
         raise PeerFault(f"message of {len(data)} bytes is over {MESSAGE_BYTES_MAX}")
     try:
         if array_max is None:

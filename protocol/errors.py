@@ -71,9 +71,13 @@ class ErrorCode(IntEnum):
     CANCELED = 31
     DUPLICATE_BATCH = 32
     PENDING = 33
-    """Not an error, and never sent to a client: the response to this command follows in `CommandAnswered`."""
+    """Not an error, and never sent to a client: the response follows in `CallAnswered`."""
     LEASE_EXISTS = 34
     LEASE_TTL_TOO_LARGE = 35
+    QUEUED = 36
+    """Not an error, and never sent to a client: the response follows after the gateway's `ResumeCall`."""
+    SPOOL_FAILED = 37
+    RESPONSE_LOST = 38
     INTERNAL = 40
     LOST_TWICE = 41
     MEMBER_EXISTS = 50
@@ -195,6 +199,13 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
     ErrorCode.RANGE_STREAM_FILTERED: WireError(_G.UNIMPLEMENTED, "RangeStream does not support revision filters"),
     ErrorCode.RESPONSE_TOO_LARGE: WireError(
         _G.RESOURCE_EXHAUSTED, "actd: response is over the byte budget, use limit to page"
+    ),
+    ErrorCode.SPOOL_FAILED: WireError(
+        _G.RESOURCE_EXHAUSTED, "actd: the member's disk has no room for this large response, use limit to page"
+    ),
+    # Clients take most other codes for "nothing happened", and many repeat a call after Unavailable.
+    ErrorCode.RESPONSE_LOST: WireError(
+        _G.UNKNOWN, "actd: the request was applied, but its large response cannot be sent", outcome_unknown=True
     ),
     ErrorCode.MALFORMED: WireError(_G.INTERNAL, "actd: request message could not be parsed"),
     ErrorCode.INTERNAL: WireError(_G.INTERNAL, "actd: internal error, see the member's log", outcome_unknown=True),

@@ -35,3 +35,6 @@ NO_MEMBER: Final = MemberId(0)
 
 NO_STORE: Final = StoreId(0)
 """An unknown data directory."""
+
+RESPONSE_BYTES_MAX: Final = (1 << 31) - 1
+"""The largest message that protobuf and gRPC allow, and so the largest response of etcd."""

@@ -48,7 +48,7 @@ class SingleNodeCore(GatewayCore):
     """A gateway core whose raft, wal and applier are replaced by one store in the same process."""
 
     def __init__(self, identity: NodeIdentity, config: ClusterConfig, store: MvccStore) -> None:
-        super().__init__(identity, config)
+        super().__init__(identity, config, SimDisk(Random(1)))
         self.holding = False
         """Whether requests are held instead of carried out."""
         self.refusals: list[ErrorCode] = []
@@ -123,7 +123,7 @@ class SingleNodeCore(GatewayCore):
             elif isinstance(message, gateway_raft.ListMembers):
                 known = gateway_raft.MembersAnswered(batch_number=message.batch_number, code=0, members=(self._view,))
                 self.handle(known, Source("raft"), now)
-            elif isinstance(message, maintenance.ExportSnapshot | maintenance.ReadExport | maintenance.DropExport):
+            elif isinstance(message, maintenance.ExportSnapshot):
                 self._export(message, now)
             else:
                 self._feed_events(message, now)
@@ -133,20 +133,16 @@ class SingleNodeCore(GatewayCore):
             for request in requests:
                 self._feed_events(request, now)
 
-    def _export(
-        self, message: maintenance.ExportSnapshot | maintenance.ReadExport | maintenance.DropExport, now: Millis
-    ) -> None:
-        """Export the file `snapshot`, or send a piece of it."""
-        file = self.snapshot
-        if isinstance(message, maintenance.ExportSnapshot):
-            self.exports += 1
-            failure = "" if file else "the disk is full"
-            made = maintenance.SnapshotExported(export_number=message.export_number, size=len(file), failure=failure)
-            self.handle(made, Source("applier"), now)
-        elif isinstance(message, maintenance.ReadExport):
-            data = file[message.offset : message.offset + message.size]
-            piece = maintenance.ExportPiece(export_number=message.export_number, offset=message.offset, data=data)
-            self.handle(piece, Source("applier"), now)
+    def _export(self, message: maintenance.ExportSnapshot, now: Millis) -> None:
+        """Export the file `snapshot`."""
+        self.exports += 1
+        spool = None
+        if self.snapshot:
+            spool = self.spools.directory.new_path(self.name)
+            self.spools.directory.disk.open(spool, create=True).write_at(0, self.snapshot)
+        self.handle(
+            maintenance.SnapshotExported(export_number=message.export_number, spool=spool), Source("applier"), now
+        )
 
     def _keep_alive(self, message: gateway_raft.SendLeaseRequests, now: Millis) -> None:
         """Answer keep-alives. Leases do not expire here."""
@@ -201,7 +197,7 @@ class SingleNode:
         self.cluster = CLUSTER
         self.member = MemberId(sum(name.encode()))
         disk = SimDisk(Random(1))
-        self.store = MvccStore(SimEngine(disk, "store"), self.cluster, self.member, max_response_bytes=1 << 26)
+        self.store = MvccStore(SimEngine(disk, "store"), self.cluster, self.member)
         self.life = Incarnation(0)
         self._thread: threading.Thread | None = None
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()

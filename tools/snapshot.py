@@ -53,7 +53,7 @@ def save_snapshot(directory: Path, file: Path) -> int:
         source = directory / (stage_path(log.mark.stage) if is_staged else STORE_DIR)
         shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
         with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
-            store = MvccStore(engine, ClusterId(0), NO_MEMBER, max_response_bytes=1 << 62)
+            store = MvccStore(engine, ClusterId(0), NO_MEMBER)
             if not log.mark.index <= store.applied <= log.last_index:
                 raise Corruption(f"{directory}: store and log do not belong together; save another member")
             # The store is flushed rarely: after a crash the latest writes are only in the log.

@@ -117,6 +117,7 @@ WATCH: Final[Spec] = {
     4: Field("canceled", "bool"),
     5: Field("compact_revision", "int"),
     6: Field("cancel_reason", "text"),
+    7: Field("fragment", "bool"),
     11: Field("events", "message", repeated=True, inner=WATCH_EVENT),
 }
 COMPACT: Final[Spec] = {1: _HEADER_FIELD}

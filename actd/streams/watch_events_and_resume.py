@@ -37,11 +37,14 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         """All events up to this revision are in `items` or were consumed."""
         self._next = start_revision
         self._range = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end))
-        self._options = protobuf.integer(4, 1) + protobuf.integer(6, prev_kv)
+        self._options = protobuf.integer(4, 1) + protobuf.integer(6, prev_kv) + protobuf.integer(8, 1)
+        self._fragments: list[WatchEvent] = []
+        """The events of a large revision until its last part arrives. Without fragments it could exceed a message."""
         if without is not None:
             self._options += protobuf.varint(5 << 3) + protobuf.varint(FILTERS[without])
 
     def _request(self) -> bytes:
+        self._fragments = []
         return protobuf.message(1, self._range + protobuf.integer(3, self._next) + self._options)
 
     def _on_message(self, message: bytes) -> None:
@@ -59,7 +62,12 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
                 self.revision = revision
             self._add((), len(message))
             return
-        self._add(self._events(fields), len(message))
+        self._fragments += self._events(fields)
+        if fields.get("fragment"):
+            self._add((), len(message))
+            return
+        events, self._fragments = self._fragments, []
+        self._add(events, len(message))
         # A response contains complete revisions, and its header is not ahead of the events sent to this watch.
         self._next = max(self._next, revision + 1)
         self.revision = self._next - 1

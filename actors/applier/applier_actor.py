@@ -17,7 +17,7 @@ from actors.applier.flushes_and_checkpoints import Checkpoints
 from actors.applier.hash_check_steps import HashChecks
 from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
 from actors.applier.open_and_replace_store import StoreOpener
-from actors.applier.read_queue import MESSAGE_ANSWERS_BYTES_MAX, ReadQueue
+from actors.applier.read_queue import ReadQueue, answered
 from actors.applier.reports_to_raft_and_gateways import AppliedReports, auth_updates
 from actors.applier.snapshot_export_jobs import EXPORT_KINDS
 from actors.applier.store_metrics import measure_store
@@ -34,11 +34,11 @@ from protocol.log_entries.entry_and_hard_state import Entry
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
 from protocol.messages.applier_gateway import (
-    CommandAnswered,
     CommandsApplied,
-    PiecesConsumed,
+    DropCalls,
     ReadsServed,
     ReadsUnconfirmed,
+    ResumeCall,
     V2ReadsOutdated,
 )
 from protocol.messages.early_replies import AwaitEntry
@@ -70,6 +70,7 @@ from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.engine.slice_budget import SLICE_ROWS
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.status_response import StatusFields
+from storage.spool import SpoolDirectory
 
 BACKGROUND_KINDS: Final = ("StoreFlushed", "TableDefragmented")
 """Results of background jobs; other messages may wait for them."""
@@ -95,13 +96,14 @@ class ApplierActor:
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
         self._gateways = identity.gateways
-        self._opener = StoreOpener(identity, disk, open_engine, config, on_progress)
+        self._opener = StoreOpener(identity, disk, open_engine, on_progress)
         self._config = config
         self._on_progress = on_progress
         self._commit = Index(0)
         self._errors = InternalErrors(self.metrics, self._classify)
         self._leases = LeaseRequests(config, self._errors)
-        self._reads = ReadQueue(self._errors)
+        self._spools = SpoolDirectory(disk, f"applier-{identity.incarnation}")
+        self._reads = ReadQueue(self._spools, config.limits.max_response_bytes, self._errors)
         self._held_for_job: deque[tuple[Message, Source]] = deque()
         self._reports = AppliedReports(config.raft, identity.gateways)
         self._stopped = False
@@ -111,7 +113,7 @@ class ApplierActor:
         self._v2_waits = AllV2Waits(self._errors)
         self._hash_checks = HashChecks(self._errors)
         self._defragmentation = Defragmentation()
-        self._checkpoints = Checkpoints(disk, self._errors)
+        self._checkpoints = Checkpoints(disk, self._spools, self._errors)
         self._auth_known_to = [Incarnation(0) for _ in identity.gateways]
         """For each gateway, the incarnation that has received the authentication state."""
         self._now = Millis(0)
@@ -122,7 +124,8 @@ class ApplierActor:
             "ServeUnconfirmedReads": self._on_serve_reads,
             "AwaitEntry": self._on_await_entry,
             "RequestBarrier": self._on_request_barrier,
-            "PiecesConsumed": self._on_pieces_consumed,
+            "ResumeCall": self._on_resume_call,
+            "DropCalls": self._on_drop_calls,
             "OpenStore": self._on_open_store,
             "OwnLeadershipChanged": self._on_own_leadership_changed,
             "ServeLeaseRequests": self._on_serve_lease_requests,
@@ -149,7 +152,7 @@ class ApplierActor:
             return None
         if self._v2_waits.has_work(store):
             return self._now
-        if self._hash_checks.busy or self._reads.has_work or (store.compacting and self._may_compact(store)):
+        if self._hash_checks.busy or self._reads.has_work(store) or self._may_compact(store):
             return self._now
         due = self._reports.deadline(store.applied)
         lessor_due = self._leases.deadline
@@ -190,13 +193,13 @@ class ApplierActor:
             return []
         effects: list[Effect] = []
         try:
-            if self._reads.has_work:
+            if self._reads.has_work(self.store):
                 effects += self._reads.advance(self.store, self._status_fields())
             if self._v2_waits.has_work(self.store):
                 effects += self._v2_waits.advance(self.store)
             if self._hash_checks.busy:
                 effects += self._hash_checks.advance()
-            if self._reads.deferred and not self._defragmentation.is_running:
+            if self._reads.defragmentations and not self._defragmentation.is_running:
                 effects.append(self._defragment(self.store))
             if self._may_compact(self.store):
                 self._advance_compaction(self.store, effects)
@@ -240,6 +243,7 @@ class ApplierActor:
     def _on_open_store(self, message: OpenStore) -> list[Effect]:
         if self.store is not None:
             raise InvariantViolation(f"OpenStore from {self._source!r} while the store is open")
+        self._spools.clear()
         store = self._opener.open_at_start(message.mark.stage)
         self._use(store)
         return [
@@ -281,10 +285,10 @@ class ApplierActor:
         self._commit = max(self._commit, message.commit)
         effects = self._before_change(store)
         leads = self._leases.lessor.leader_term is not None
-        answered = message.answered
         reports = self._reports
         for entry in message.entries:
             reports.unreported_bytes += len(entry.data)
+            compacted = store.compacted
             applied = store.apply(entry)
             self._on_progress()
             if store.auth.changed:
@@ -293,15 +297,14 @@ class ApplierActor:
                 effects += reports.update_gateways(store, self._now)
             if leads:
                 self._update_lease_timers(store, entry, effects)
-            if applied is None or not applied.results or entry.index == answered:
+            if applied is None or not applied.results or entry.index == message.answered:
                 continue
-            origin, results = applied
+            origin, results, postponed = applied
             gateway = gateway_of(origin.batch_number)
             if gateway >= len(self._gateways):
                 continue  # the node had more gateways before its restart
-            if store.max_response_bytes - store.answer_bytes_left > MESSAGE_ANSWERS_BYTES_MAX:
-                pieces, results = self._reads.in_pieces((origin.incarnation, origin.batch_number), results)
-                effects += pieces
+            if postponed:
+                results = self._reads.postpone(store, applied, compacted)
             effects.append(
                 Send(
                     self._gateways[gateway],
@@ -356,12 +359,14 @@ class ApplierActor:
             return [*effects, Send(sender_of(message.batch_number), nothing)]
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
-        effects += self._reads.serve(store, (origin.incarnation, message.batch_number), commands, self._status_fields())
+        effects.append(
+            self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())
+        )
         gateway = gateway_of(message.batch_number)
         if origin.incarnation != self._auth_known_to[gateway]:
             self._auth_known_to[gateway] = origin.incarnation
             effects = auth_updates(store, self._gateways) + effects
-        if self._reads.deferred and not self._defragmentation.is_running:
+        if self._reads.defragmentations and not self._defragmentation.is_running:
             effects.append(self._defragment(store))
         return effects
 
@@ -373,23 +378,26 @@ class ApplierActor:
     def _status_fields(self) -> StatusFields:
         return StatusFields(self._commit, self._config.storage.quota_bytes)
 
-    def _on_pieces_consumed(self, message: PiecesConsumed) -> list[Effect]:
-        self._reads.acknowledged(message.size_bytes, self._source.actor)
+    def _on_resume_call(self, message: ResumeCall) -> list[Effect]:
+        store = self._require_store()
+        self._reads.resume(store, message, self._status_fields())
+        is_first = self._reads.defragmentations and not self._defragmentation.is_running
+        return [self._defragment(store)] if is_first else []
+
+    def _on_drop_calls(self, message: DropCalls) -> list[Effect]:
+        self._reads.drop(message.tickets)
         return []
 
     def _may_compact(self, store: MvccStore) -> bool:
-        return store.compacting and not self._hash_checks.busy and self._reads.allows_compaction(store.compacted)
+        if not store.compacting or self._hash_checks.busy:
+            return False
+        needed = self._reads.oldest_needed(store)
+        return needed == store.compacted or store.cursor <= needed
 
     def _advance_compaction(self, store: MvccStore, effects: list[Effect]) -> None:
-        for wait in store.compact_step(SLICE_ROWS):
-            answer = CommandAnswered(
-                incarnation=wait.origin.incarnation,
-                batch_number=wait.origin.batch_number,
-                position=wait.position,
-                code=int(ErrorCode.OK),
-                body=wait.body,
-            )
-            effects.append(Send(sender_of(answer.batch_number), answer))
+        for wait in store.compact_step(SLICE_ROWS, self._reads.oldest_needed(store)):
+            ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
+            effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
         if not store.compacting:
             effects.append(Log("info", "compaction_finished", {"revision": store.finished}))
 
@@ -410,7 +418,7 @@ class ApplierActor:
             return [following]
         store.defragmented()
         # Report the new size before the answers: a client may write as soon as it has its answer.
-        answers = self._reads.answer_deferred(store, ErrorCode.OK)
+        answers = self._reads.defragmented(store, ErrorCode.OK)
         return [*self._reports.update_gateways(store, self._now), *answers, *self._handle_after_background()]
 
     def _handle_after_background(self) -> list[Effect]:

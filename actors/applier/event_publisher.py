@@ -23,7 +23,7 @@ from protocol.messages.event_subscription import (
 from protocol.types import Incarnation, Revision
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import LOG, trailer
-from storage.mvcc.watch_event_history import ranges_of, read_history, replaced_pairs
+from storage.mvcc.watch_event_history import previous_pair, ranges_of, read_history
 
 WATCH_KINDS: Final = ("SubscribeEvents", "UnsubscribeEvents", "EventsConsumed", "ReadEvents")
 EVENT_CREDIT_BYTES: Final = 8 * 1024 * 1024
@@ -32,7 +32,8 @@ EVENT_MESSAGE_BYTES: Final = 512 * 1024
 """Size of one message. The events of one revision are not split, so a message can be larger."""
 TURN_BYTES_MAX: Final = 4 * 1024 * 1024
 TURN_EVENTS_MAX: Final = 5000
-"""Limits of events published in one turn, so that turns stay short. The gateway reads further events in slices."""
+"""Limits of the events that one turn publishes, with the pairs that they replace, so that turns stay short and
+messages small. The gateway reads further events in slices."""
 _LOG_BYTE: Final = LOG[0]
 
 
@@ -86,11 +87,12 @@ class EventPublisher:
             return []
         messages: list[LocalMessage] = []
         complete = bool(self._records) and trailer(self._records[0]).main == self._published_revision + 1
-        if complete and self._unacknowledged_bytes < EVENT_CREDIT_BYTES:
-            messages = self._messages(store)
-        elif self._unacknowledged_bytes < EVENT_CREDIT_BYTES:
-            self._published_revision = store.revision
-            messages = [self._applied(self._published_revision, self._published_revision, [], [])]
+        if self._unacknowledged_bytes < EVENT_CREDIT_BYTES:
+            previous = self._previous_pairs(store) if complete else None
+            if previous is None:
+                messages = [self._applied(store.revision, store.revision, [], [])]
+            else:
+                messages = self._messages(store, previous)
         self._discard_records()
         return messages
 
@@ -100,10 +102,20 @@ class EventPublisher:
         self._unacknowledged_bytes = 0
         return self.publish(store)
 
-    def _messages(self, store: MvccStore) -> list[LocalMessage]:
+    def _previous_pairs(self, store: MvccStore) -> list[bytes] | None:
+        """Return the pairs that the collected events replace, if they are wanted; None if they exceed the turn."""
+        pairs: list[bytes] = []
+        size = self._record_bytes
+        for record in self._records if self._wants_previous else []:
+            pairs.append(previous_pair(store.engine, record, store.compacted))
+            size += len(pairs[-1])
+            if size > TURN_BYTES_MAX:
+                return None
+        return pairs
+
+    def _messages(self, store: MvccStore, previous: list[bytes]) -> list[LocalMessage]:
         """Return the collected events in messages that end between two revisions."""
         records = self._records
-        previous = replaced_pairs(store.engine, records, store.compacted) if self._wants_previous else []
         size = self._record_bytes + sum(map(len, previous))
         messages: list[LocalMessage] = []
         start = 0
@@ -202,9 +214,9 @@ class EventPublisher:
         if message.main < store.compacted:
             return _read(message, [], [], message.main, message.sub, store.compacted)
         through = self._published_revision if self.active and self._is_session_confirmed else store.revision
-        found = read_history(store.engine, ranges_of(message.ranges), message.main, message.sub, through)
-        previous = replaced_pairs(store.engine, found.records, store.compacted) if message.previous else []
-        return _read(message, found.records, previous, found.next_main, found.next_sub, store.compacted)
+        ranges, begin = ranges_of(message.ranges), (message.main, message.sub)
+        found = read_history(store.engine, ranges, begin, through, store.compacted, previous=message.previous)
+        return _read(message, found.records, found.previous, found.next_main, found.next_sub, store.compacted)
 
 
 def _read(

@@ -14,15 +14,16 @@ from protocol.types import Index
 from storage.engine.disk_interface import Disk
 from storage.mvcc.mvcc_store import MvccStore
 from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, snapshot_path
+from storage.spool import SpoolDirectory
 
 
 class Checkpoints:
     """The flushes in progress. Each checkpoint begins with a flush."""
 
-    def __init__(self, disk: Disk, errors: InternalErrors) -> None:
+    def __init__(self, disk: Disk, spools: SpoolDirectory, errors: InternalErrors) -> None:
         self.flushing = 0
         """The number of flushes in progress."""
-        self.exports = SnapshotExports(disk, self._begin, errors)
+        self.exports = SnapshotExports(spools, self._begin, errors)
         self._disk = disk
         self._store: MvccStore | None = None
         self._names: dict[int, str] = {}

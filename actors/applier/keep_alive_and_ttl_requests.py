@@ -29,7 +29,6 @@ from protocol.protobuf.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from protocol.types import Millis
-from storage.cluster_state.lease_store import attached_keys
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 
@@ -128,9 +127,4 @@ class LeaseRequests:
         if ttls is None:
             return _RETRY
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=ttls[0], grantedTTL=ttls[1])
-        if request.keys and ttls[1]:
-            response.keys.extend(attached_keys(store.engine, request.ID))
-        answer = response.SerializeToString()
-        if len(answer) > store.max_response_bytes:
-            return int(ErrorCode.RESPONSE_TOO_LARGE), b""
-        return int(ErrorCode.OK), answer
+        return int(ErrorCode.OK), response.SerializeToString()

@@ -5,7 +5,6 @@ The caller ensures that no read or background job uses a store that is replaced.
 
 from collections.abc import Callable
 
-from config.cluster_settings import ClusterConfig
 from protocol.errors import Corruption
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index
@@ -31,13 +30,11 @@ class StoreOpener:
         identity: NodeIdentity,
         disk: Disk,
         open_engine: Callable[[str], Engine],
-        config: ClusterConfig,
         on_progress: ProgressCallback,
     ) -> None:
         self._identity = identity
         self._disk = disk
         self._open_engine = open_engine
-        self._config = config
         self._on_progress = on_progress
 
     def open_at_start(self, stage: str) -> MvccStore:
@@ -68,9 +65,4 @@ class StoreOpener:
     def _open(self) -> MvccStore:
         engine = self._open_engine(STORE_DIR)
         engine.on_progress = self._on_progress
-        return MvccStore(
-            engine,
-            self._identity.cluster,
-            self._identity.member,
-            max_response_bytes=self._config.limits.max_response_bytes,
-        )
+        return MvccStore(engine, self._identity.cluster, self._identity.member)

@@ -1,245 +1,268 @@
-"""The queue of reads: long reads run in slices, large answers are sent in pieces, other reads wait.
+"""The applier's answers: short ones go with their batch, all others follow one by one (`CallAnswered`).
 
-The applier calls `advance` between its other tasks.
-Invariants: at most `JOBS_MAX` reads are in progress, because each can hold a whole answer in memory; no read advances
-while the gateways have not acknowledged `UNACKNOWLEDGED_BYTES_MAX` bytes; every read is answered once.
+A read that does not end in its first slice, and a postponed response of a command, is a job. It runs in slices between
+the applier's other tasks and writes its response to a spool. A job begins at once while few are running. Otherwise its
+result in the batch is `QUEUED`, and the gateway, which knows the clients, resumes it when it is their turn.
+Invariants: a message has about `ROOM_BYTES` of responses at most; a command that was applied gets its response or
+`RESPONSE_LOST`; a queued read leaves nothing here; a compaction waits only for jobs that are older than it.
 """
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.gateway_numbers import sender_of
-from protocol.messages.applier_gateway import AnswerPiece, ReadsServed
+from protocol.messages.applier_gateway import CallAnswered, ReadsServed, ResumeCall, Ticket
 from protocol.types import Incarnation, Revision
 from storage.engine.duration_metrics import RANGE, RANGE_REFUSED
 from storage.mvcc.apply_commands import Result
-from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import PIECE_BYTES, plain_key
-from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, choose_begin_read
+from storage.mvcc.mvcc_store import BatchResults, MvccStore
+from storage.mvcc.postponed import ROOM_BYTES
+from storage.mvcc.reads.range_read import plain_key
+from storage.mvcc.reads.read_dispatch import NO_COMPACTION, ReadJob, advance_read, choose_begin_read, job_of
 from storage.mvcc.reads.status_response import StatusFields
+from storage.spool import IN_MEMORY_BYTES_MAX, Spool, SpoolDirectory
 
-JOBS_MAX: Final = 8
-"""Limit of long reads in progress."""
-MESSAGE_ANSWERS_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Limit of answers in one message. Further reads wait, or their answers are sent in pieces."""
-UNACKNOWLEDGED_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Limit of pieces that the gateways have not acknowledged."""
-SMALL_BYTES_MAX: Final = 64 * 1024
-"""Answers up to this size are not sent in pieces."""
+EAGER_JOBS_MAX: Final = 2
+"""While fewer jobs run, a new one does not wait for the gateway, so that a lone client loses no time."""
 DISCARDED_READS_MAX: Final = 16
-"""When `JOBS_MAX` reads are in progress, `serve` still starts each read to find the short ones. It stops after this
-many long reads of a batch."""
-_FAILED: Final[Result] = (int(ErrorCode.INTERNAL), b"")
+BATCH_S_MAX: Final = 0.05
+"""A read must be tried to find out whether it is short. After this many long ones of a batch, or after this time, only
+gets are tried."""
+_PENDING: Final = int(ErrorCode.PENDING)
+_QUEUED: Final = int(ErrorCode.QUEUED)
 
-Batch = tuple[Incarnation, int]
-"""The gateway's incarnation and the number of a batch of reads."""
-
-
-class _Waiting(NamedTuple):
-    batch: Batch
-    position: int
-    kind: int
-    body: bytes
+BeginRead = Callable[..., Result | ReadJob]
 
 
 class _Job(NamedTuple):
-    batch: Batch
-    position: int
     read: ReadJob
+    spool: Spool
     began: float
+    is_command: bool
 
 
 class ReadQueue:
-    """The reads of one open store."""
+    """The jobs of one open store."""
 
-    def __init__(self, errors: InternalErrors) -> None:
+    def __init__(self, spools: SpoolDirectory, response_bytes_max: int, errors: InternalErrors) -> None:
+        self._spools = spools
+        self._response_bytes_max = response_bytes_max
         self._errors = errors
-        self._jobs: deque[_Job] = deque()
-        self._waiting: deque[_Waiting] = deque()
-        self._unacknowledged_bytes = 0
-        self._unacknowledged_by_gateway: dict[str, int] = {}
-        self.deferred: list[tuple[Batch, int]] = []
-        """Requests that the applier carries out itself (defragmentation): batch and position."""
+        self._jobs: dict[Ticket, _Job] = {}
+        """The one whose turn is next comes first."""
+        self._postponed: dict[Ticket, ReadJob] = {}
+        """Responses of commands that wait for `resume`, the oldest first."""
+        self._after_compaction: dict[Ticket, tuple[int, bytes]] = {}
+        """Hashes. They stop a compaction, so they would do that without end if they could begin during one."""
+        self.defragmentations: list[Ticket] = []
+        """Requests that the applier carries out itself."""
 
     @property
     def in_progress(self) -> int:
-        """The number of long reads in progress."""
+        """The number of running jobs."""
         return len(self._jobs)
 
-    @property
-    def has_work(self) -> bool:
-        """Whether `advance` has work."""
-        return bool(self._jobs or self._waiting) and self._unacknowledged_bytes < UNACKNOWLEDGED_BYTES_MAX
+    def has_work(self, store: MvccStore) -> bool:
+        """Return whether `advance` has work."""
+        return bool(self._jobs) or (bool(self._after_compaction) and not store.compacting)
 
-    def allows_compaction(self, compacted: int) -> bool:
-        """Whether no read in progress needs revisions that a compaction to `compacted` removes."""
-        return all(compacted <= job.read.compaction_max for job in self._jobs)
+    def oldest_needed(self, store: MvccStore) -> int:
+        """Return the revision beyond which the store's compaction must not walk yet."""
+        needed = [job.read.compaction_max for job in self._jobs.values()]
+        if self._postponed:
+            needed.append(next(iter(self._postponed.values())).compaction_max)
+        return min([store.compacted, *needed])
+
+    # --- batches ---------------------------------------------------------------------------------
 
     def serve(
-        self, store: MvccStore, batch: Batch, commands: Sequence[tuple[int, bytes]], status: StatusFields
-    ) -> list[Effect]:
-        """Answer the short reads and queue the others."""
-        effects: list[Effect] = []
+        self,
+        store: MvccStore,
+        incarnation: Incarnation,
+        batch_number: int,
+        commands: Sequence[tuple[int, bytes]],
+        status: StatusFields,
+    ) -> Effect:
+        """Return the results of a batch of reads."""
         results: list[tuple[int, int, bytes]] = []
         header = store.header(store.revision)
-        size = discarded = refused = 0
+        size = discarded = refused = later = 0
         timings = store.engine.timings
         began = timings.clock()
-        full = len(self._jobs) >= JOBS_MAX
         begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
         for position, (kind, body) in enumerate(commands):
-            if size > MESSAGE_ANSWERS_BYTES_MAX or (full and discarded >= DISCARDED_READS_MAX and not plain_key(body)):
-                self._waiting.append(_Waiting(batch, position, kind, body))
-                continue
-            result = self._first_slice(begin, store, kind, body, header, status)
-            if not isinstance(result, ReadJob):
-                size += len(result[1])
-                results.append((position, *result))
-                if result[0]:
-                    refused += 1
-            elif result.deferred:
-                self.deferred.append((batch, position))
-            elif full:
-                # A short read would have been answered by now; this one is long.
-                result.slices.close()
-                discarded += 1
-                self._waiting.append(_Waiting(batch, position, kind, body))
-            else:
-                self._begin(effects, batch, position, result, began)
-                full = len(self._jobs) >= JOBS_MAX
-        if results:
-            effects.append(_served(store, batch, results))
-            each = (timings.clock() - began) / len(results)
+            code = _QUEUED
+            is_tried = (discarded < DISCARDED_READS_MAX and timings.clock() - began < BATCH_S_MAX) or plain_key(body)
+            if is_tried and size <= ROOM_BYTES:
+                result = self._first_slice(begin, store, kind, body, header, status)
+                if not isinstance(result, ReadJob) and len(result[1]) <= IN_MEMORY_BYTES_MAX:
+                    size += len(result[1])
+                    results.append((position, result[0], result[1]))
+                    refused += result[0] != 0
+                    continue
+                if len(self._jobs) < EAGER_JOBS_MAX or (isinstance(result, ReadJob) and result.deferred):
+                    self._start_read(store, (incarnation, batch_number, position), (kind, body), result)
+                    code = _PENDING
+                else:
+                    discarded += 1
+            later += 1
+            results.append((position, code, b""))
+        if len(results) > later:
+            each = (timings.clock() - began) / (len(results) - later)
             if refused:
                 timings.note(RANGE_REFUSED, each, refused)
-            timings.note(RANGE, each, len(results) - refused)
-        return effects
-
-    def advance(self, store: MvccStore, status: StatusFields) -> list[Effect]:
-        """Start one waiting read and run one slice of a read in progress. Call it only if `has_work`."""
-        effects: list[Effect] = []
-        timings = store.engine.timings
-        if self._waiting and len(self._jobs) < JOBS_MAX:
-            batch, position, kind, body = self._waiting.popleft()
-            begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
-            result = self._first_slice(begin, store, kind, body, store.header(store.revision), status)
-            if isinstance(result, ReadJob) and result.deferred:
-                self.deferred.append((batch, position))
-            elif isinstance(result, ReadJob):
-                self._begin(effects, batch, position, result, timings.clock())
-            else:
-                self._answer(effects, store, batch, position, result)
-        if self._jobs:
-            job = self._jobs.popleft()
-            step = self._next_slice(job.read)
-            if isinstance(step, tuple):
-                timings.note(RANGE_REFUSED if step[0] else RANGE, timings.clock() - job.began)
-                self._answer(effects, store, job.batch, job.position, step)
-            else:
-                self._jobs.append(job)
-                if step is not None:
-                    self._send_piece(effects, job.batch, job.position, step)
-        return effects
-
-    def end(self, code: ErrorCode, store: MvccStore) -> list[Effect]:
-        """Answer all reads with `code`: the store is about to close."""
-        effects: list[Effect] = []
-        for job in self._jobs:
-            job.read.slices.close()
-            effects.append(_served(store, job.batch, [(job.position, int(code), b"")]))
-        effects += [_served(store, each.batch, [(each.position, int(code), b"")]) for each in self._waiting]
-        self._jobs.clear()
-        self._waiting.clear()
-        effects += self.answer_deferred(store, code)
-        return effects
-
-    def answer_deferred(self, store: MvccStore, code: ErrorCode) -> list[Effect]:
-        """Answer all deferred requests with `code` and no body."""
-        deferred, self.deferred = self.deferred, []
-        return [_served(store, batch, [(position, int(code), b"")]) for batch, position in deferred]
-
-    def in_pieces(self, batch: Batch, results: tuple[Result, ...]) -> tuple[list[Effect], tuple[Result, ...]]:
-        """Return the messages that carry large results in pieces, and the results without those bodies."""
-        effects: list[Effect] = []
-        left: list[Result] = []
-        for position, (code, body) in enumerate(results):
-            if len(body) > SMALL_BYTES_MAX:
-                self._send_pieces(effects, batch, position, body)
-                left.append((code, b""))
-            else:
-                left.append((code, body))
-        return effects, tuple(left)
-
-    def acknowledged(self, size: int, gateway: str = "gateway") -> None:
-        """Note that a gateway has consumed `size` bytes of pieces."""
-        before = self._unacknowledged_by_gateway.get(gateway, 0)
-        self._unacknowledged_by_gateway[gateway] = max(0, before - size)
-        self._unacknowledged_bytes -= min(before, size)
-
-    def gateway_started(self, gateway: str = "gateway") -> None:
-        """Reset the flow control of a gateway: its previous process acknowledges nothing any more."""
-        self._unacknowledged_bytes -= self._unacknowledged_by_gateway.pop(gateway, 0)
-
-    def _first_slice(
-        self,
-        begin: Callable[..., Result | ReadJob],
-        store: MvccStore,
-        kind: int,
-        body: bytes,
-        header: bytes,
-        status: StatusFields,
-    ) -> Result | ReadJob:
-        try:
-            return begin(store, kind, body, header, status)
-        except Exception as error:  # noqa: BLE001 - only this read fails
-            self._errors.report(error, "read")
-            return _FAILED
-
-    def _next_slice(self, read: ReadJob) -> Result | bytes | None:
-        try:
-            return advance_read(read)
-        except Exception as error:  # noqa: BLE001 - only this read fails
-            self._errors.report(error, "read")
-            return _FAILED
-
-    def _begin(self, effects: list[Effect], batch: Batch, position: int, read: ReadJob, began: float) -> None:
-        self._jobs.append(_Job(batch, position, read, began))
-        if read.piece is not None:
-            self._send_piece(effects, batch, position, read.piece)
-
-    def _answer(self, effects: list[Effect], store: MvccStore, batch: Batch, position: int, result: Result) -> None:
-        code, body = result
-        if len(body) > SMALL_BYTES_MAX:
-            self._send_pieces(effects, batch, position, body)
-            body = b""
-        effects.append(_served(store, batch, [(position, code, body)]))
-
-    def _send_pieces(self, effects: list[Effect], batch: Batch, position: int, body: bytes) -> None:
-        for at in range(0, len(body), PIECE_BYTES):
-            self._send_piece(effects, batch, position, body[at : at + PIECE_BYTES])
-
-    def _send_piece(self, effects: list[Effect], batch: Batch, position: int, piece: bytes) -> None:
-        self._unacknowledged_bytes += len(piece)
-        incarnation, batch_number = batch
-        gateway = sender_of(batch_number)
-        self._unacknowledged_by_gateway[gateway] = self._unacknowledged_by_gateway.get(gateway, 0) + len(piece)
-        message = AnswerPiece.make(incarnation=incarnation, batch_number=batch_number, position=position, piece=piece)
-        effects.append(Send(gateway, message))
-
-
-def _served(store: MvccStore, batch: Batch, results: list[tuple[int, int, bytes]]) -> Send:
-    incarnation, batch_number = batch
-    return Send(
-        sender_of(batch_number),
-        ReadsServed.make(
+            timings.note(RANGE, each, len(results) - later - refused)
+        served = ReadsServed.make(
             incarnation=incarnation,
             batch_number=batch_number,
             results=tuple(results),
             applied=store.applied,
             revision=Revision(store.revision),
-        ),
+        )
+        return Send(sender_of(batch_number), served)
+
+    def postpone(self, store: MvccStore, applied: BatchResults, compacted: int) -> tuple[Result, ...]:
+        """Take over the postponed responses of an entry, before which the store was compacted up to `compacted`.
+
+        Returns:
+            The results for `CommandsApplied`.
+        """
+        results = list(applied.results)
+        positions = [position for position, result in enumerate(results) if result[0] == _QUEUED]
+        for position, response in zip(positions, applied.postponed, strict=True):
+            ticket = (applied.origin.incarnation, applied.origin.batch_number, position)
+            read = ReadJob(response.read(), compacted, None)
+            if len(self._jobs) < EAGER_JOBS_MAX:
+                self._start(store, ticket, read, is_command=True)
+                results[position] = (_PENDING, b"")
+            else:
+                self._postponed[ticket] = read
+        return tuple(results)
+
+    # --- jobs ------------------------------------------------------------------------------------
+
+    def resume(self, store: MvccStore, message: ResumeCall, status: StatusFields) -> None:
+        """Start the job of a call whose result was `QUEUED`."""
+        if message.read is not None:
+            self._read_again(store, message.ticket, message.read, status)
+        elif message.ticket in self._postponed:  # otherwise `end` has answered it
+            self._start(store, message.ticket, self._postponed.pop(message.ticket), is_command=True)
+
+    def advance(self, store: MvccStore, status: StatusFields) -> list[Effect]:
+        """Run one slice of one job. Call it only if `has_work`."""
+        if self._after_compaction and not store.compacting:
+            ticket = next(iter(self._after_compaction))
+            self._read_again(store, ticket, self._after_compaction.pop(ticket), status)
+        if not self._jobs:
+            return []
+        ticket = next(iter(self._jobs))
+        job = self._jobs.pop(ticket)
+        code, response = self._next_slice(job, ticket)
+        if code == _PENDING:
+            return []
+        if not job.is_command:
+            timings = store.engine.timings
+            timings.note(RANGE_REFUSED if code else RANGE, timings.clock() - job.began)
+        if code:
+            _stop(job)
+        return [answered(store, ticket, int(ErrorCode.RESPONSE_LOST) if code and job.is_command else code, response)]
+
+    def drop(self, tickets: Sequence[Ticket]) -> None:
+        """Forget calls that nobody waits for."""
+        for ticket in tickets:
+            self._postponed.pop(ticket, None)
+            self._after_compaction.pop(ticket, None)
+            job = self._jobs.pop(ticket, None)
+            if job is not None:
+                _stop(job)
+
+    def gateway_started(self, gateway: str) -> None:
+        """Forget the calls of the previous process of a gateway, and the files that it has not taken."""
+        self.drop([ticket for ticket in self._tickets() if sender_of(ticket[1]) == gateway])
+        self._spools.clear(gateway)
+
+    def end(self, code: ErrorCode, store: MvccStore) -> list[Effect]:
+        """Answer all calls with `code`, which must leave the outcome open: the store is about to close."""
+        tickets = self._tickets()
+        self.drop(tickets)
+        return [answered(store, ticket, int(code), b"") for ticket in tickets] + self.defragmented(store, code)
+
+    def defragmented(self, store: MvccStore, code: ErrorCode) -> list[Effect]:
+        """Answer all requests for a defragmentation with `code`."""
+        tickets, self.defragmentations = self.defragmentations, []
+        return [answered(store, ticket, int(code), b"") for ticket in tickets]
+
+    def _tickets(self) -> list[Ticket]:
+        return [*self._jobs, *self._postponed, *self._after_compaction]
+
+    def _first_slice(
+        self, begin: BeginRead, store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
+    ) -> Result | ReadJob:
+        try:
+            return begin(store, kind, body, header, status)
+        except Exception as error:  # noqa: BLE001 - only this read fails
+            self._errors.report(error, "read")
+            return int(ErrorCode.INTERNAL), b""
+
+    def _read_again(self, store: MvccStore, ticket: Ticket, request: tuple[int, bytes], status: StatusFields) -> None:
+        begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
+        result = self._first_slice(begin, store, request[0], request[1], store.header(store.revision), status)
+        self._start_read(store, ticket, request, result)
+
+    def _start_read(
+        self, store: MvccStore, ticket: Ticket, request: tuple[int, bytes], result: Result | ReadJob
+    ) -> None:
+        if not isinstance(result, ReadJob):
+            self._start(store, ticket, job_of(result), is_command=False)
+        elif result.deferred:
+            self.defragmentations.append(ticket)
+        elif result.compaction_max == NO_COMPACTION and store.compacting:
+            self._after_compaction[ticket] = request
+        else:
+            self._start(store, ticket, result, is_command=False)
+
+    def _start(self, store: MvccStore, ticket: Ticket, read: ReadJob, *, is_command: bool) -> None:
+        spool = Spool(self._spools, sender_of(ticket[1]), self._response_bytes_max)
+        self._jobs[ticket] = _Job(read, spool, store.engine.timings.clock(), is_command)
+
+    def _next_slice(self, job: _Job, ticket: Ticket) -> tuple[int, bytes | str]:
+        """Return `PENDING` and put the job last in turn, or return its error, or its response as `Spool.finish`."""
+        try:
+            if job.read.piece and not job.spool.size:
+                job.spool.write(job.read.piece)
+            step = advance_read(job.read)
+            if not isinstance(step, tuple):
+                job.spool.write(step or b"")
+                self._jobs[ticket] = job
+                return _PENDING, b""
+            if step[0]:
+                return step
+            job.spool.write(step[1])
+            return 0, job.spool.finish()
+        except ClientError as error:
+            return int(error.code), b""
+        except Exception as error:  # noqa: BLE001 - only this read fails
+            self._errors.report(error, "read")
+            return int(ErrorCode.INTERNAL), b""
+
+
+def _stop(job: _Job) -> None:
+    job.read.slices.close()
+    job.spool.discard()
+
+
+def answered(store: MvccStore, ticket: Ticket, code: int, response: bytes | str) -> Effect:
+    """Return the message that answers a call after its batch; `response` is as from `Spool.finish`."""
+    is_small = isinstance(response, bytes)
+    message = CallAnswered.make(
+        ticket=ticket,
+        code=code,
+        body=response if is_small else b"",
+        spool=None if is_small else response,
+        applied=store.applied,
+        revision=Revision(store.revision),
     )
+    return Send(sender_of(ticket[1]), message)

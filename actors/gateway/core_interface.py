@@ -3,7 +3,6 @@
 from typing import NamedTuple, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import Method
@@ -12,6 +11,7 @@ from actors.runtime.actor_interface import Actor
 from actors.runtime.internal_errors import InternalErrors
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity
 from protocol.types import Millis
+from storage.spool import Body
 
 
 class PendingCall(NamedTuple):

@@ -15,16 +15,18 @@ from actors.gateway.core_interface import PendingCall
 from actors.gateway.early_replies import EarlyReplies
 from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
+from actors.gateway.late_answers import PENDING, QUEUED, LateAnswers
 from actors.gateway.lazy_replication_opt_out import ServingClients
 from actors.gateway.maintenance.periodic_tasks import PeriodicTasks
 from actors.gateway.maintenance.snapshot_save_service import SnapshotService
-from actors.gateway.open_calls import Body, OpenCalls, ResponseStep, join_body
+from actors.gateway.open_calls import OpenCalls, ResponseStep
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.proposed_batches import ProposedBatches
 from actors.gateway.read_answers_and_slow_reads import ReadBatches
 from actors.gateway.reads_after_restart import CatchUp
 from actors.gateway.request_batcher import (
     Batch,
+    Request,
     RequestBatcher,
     check_no_call_is_lost,
     command_batcher,
@@ -52,7 +54,7 @@ from actors.gateway.services.raft_trace_service import RaftTraceService
 from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
-from actors.gateway.sharing.long_reads import can_be_long
+from actors.gateway.sharing.spools import ClientSpools
 from actors.gateway.siblings.read_order_barriers import Barriers
 from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
@@ -66,7 +68,7 @@ from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.gateway_numbers import GATEWAY_BY_NAME, number_base
-from protocol.log_entries.caller_identity import NO_IDENTITY, Identity, encode_with_identity
+from protocol.log_entries.caller_identity import NO_IDENTITY, encode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.plain_put_parser import plain_put
 from protocol.message import LocalMessage, Message
@@ -74,14 +76,15 @@ from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, me
 from protocol.messages.gateway_raft import RequestReads, SendLeaseRequests
 from protocol.node_identity import NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis, Revision, Term
+from storage.engine.disk_interface import Disk
 from storage.mvcc.reads.status_response import complete_status
 from storage.mvcc.response_encoding import header_bytes
+from storage.spool import Body, whole
 
-CONSUMED_REPORT_BYTES: Final = 4 * 1024 * 1024
-"""The gateways of a node together acknowledge the pieces of large answers to the applier in steps of this size."""
 FORGET_CLOSED_MS: Final = 100
 """The queues drop a call within this time after it was cancelled or has expired."""
-_PENDING: Final = (int(ErrorCode.PENDING), b"")
+_PENDING: Final = (PENDING, b"")
+_QUEUED: Final = (QUEUED, b"")
 
 
 def _earlier(first: Millis | None, second: Millis | None) -> Millis | None:
@@ -92,9 +95,9 @@ class GatewayCore:
     """The actor "gateway": `submit` takes requests, `answers` has the results for `GatewayLoop`."""
 
     def __init__(
-        self, identity: NodeIdentity, config: ClusterConfig, authenticator: Authenticator | None = None
+        self, identity: NodeIdentity, config: ClusterConfig, disk: Disk, authenticator: Authenticator | None = None
     ) -> None:
-        """`authenticator` makes tokens and checks passwords; by default the one that `config.auth` describes."""
+        """`disk` is the data directory, for spools. `authenticator` is by default the one of `config.auth`."""
         self.name = identity.gateways[identity.gateway]
         self.identity = identity
         self.config = config
@@ -116,8 +119,7 @@ class GatewayCore:
         self._local_reads = serializable_read_batcher()
         self._lease_requests = lease_request_batcher()
         self.members = MembershipCalls(self, self._calls.is_open)
-        self._read_batchers = [self._reads, self._local_reads, self._lease_requests]
-        self._batchers = [self._commands, *self._read_batchers, self.members.batcher]
+        self._batchers = [self._commands, self._reads, self._local_reads, self._lease_requests, self.members.batcher]
         self._serving_clients = ServingClients(config.raft.election_timeout_ms)
         self._early_replies = EarlyReplies(identity, self._commands, self._on_commands_applied)
         self._proposed = ProposedBatches(self, identity, self._commands, self._calls.is_open)
@@ -125,7 +127,8 @@ class GatewayCore:
         self._last_batch_number = number_base(identity.gateway)
         self._restart = Incarnation(0)
         self._open_at_restart: set[int] = set()
-        self._consumed_bytes = 0
+        self.spools = ClientSpools.of(identity, disk, config.limits.max_spool_bytes)
+        self._late = LateAnswers(self._calls, self.spools, self.answer)
         self._stopped = False
         self._restricted = False
         """Whether this node is stopping or a learner, and refuses some requests."""
@@ -136,8 +139,7 @@ class GatewayCore:
         self.access = Authorization(self._shared_tokens.tokens)
         self._authentication = Authentication(self, authenticator, self._internal_requests, self._commands, self._reads)
         self.streams = StreamTable(config.limits.max_open_streams, config.raft.election_timeout_ms, self.errors)
-        self.streams.identify = self.access.identify
-        self.watches = WatchHub(identity.incarnation, lambda: self.revision, config.watch.max_watchers)
+        self.watches = WatchHub(identity.incarnation, lambda: self.revision, config.watch.max_watchers, self.spools)
         self._watch_service = WatchService(
             self.watches,
             self._header,
@@ -153,7 +155,7 @@ class GatewayCore:
         self._quota = self._periodic_tasks.quota
         self.service_sessions = ServiceSessions(self._internal_requests.submit, self.watches, lambda: self.now)
         self._multi_step_calls = serve_services(self.streams, self.service_sessions, self._internal_requests.submit)
-        self._snapshots = SnapshotService(identity)
+        self._snapshots = SnapshotService(identity, self.spools.directory)
         self._raft_traces = RaftTraceService(self.name)
         self.client_list = ClientListService(self.watches, identity.gateway)
         self.v2_get_cache = V2GetCache(self.metrics, is_enabled=len(identity.gateways) == 1)
@@ -163,6 +165,7 @@ class GatewayCore:
         self._serve_streams()
 
     def _serve_streams(self) -> None:
+        self.streams.identify = self.access.identify
         self.streams.serve(WATCH, self._barriers.before_messages(self._watch_service.open))
         self.streams.serve(KEEP_ALIVE_STREAM, KeepAlives(self._internal_requests.submit).open)
         self.streams.serve(SNAPSHOT, root_only(self._snapshots.open, self._authentication.permit_root))
@@ -172,7 +175,9 @@ class GatewayCore:
 
     def _make_handlers(self) -> dict[str, Callable[[Any, Millis], None]]:
         incarnation = self.identity.incarnation
-        reads = ReadBatches(incarnation, self._reads, self._local_reads, self.answer, self._publish, self.metrics)
+        reads = ReadBatches(
+            incarnation, self._reads, self._local_reads, self._late, self.answer, self._publish, self.metrics
+        )
         return {
             "CommandsApplied": self._on_commands_applied,
             "BatchCommitted": self._early_replies.on_committed,
@@ -184,21 +189,19 @@ class GatewayCore:
             "ReadsRefused": partial(self._on_refused, self._reads),
             "LeaseRequestsRefused": partial(self._on_refused, self._lease_requests),
             "LeaseRequestsAnswered": partial(
-                answer_lease_requests, self._lease_requests, self.answer, self._calls.is_open
+                answer_lease_requests, self._lease_requests, self.answer, self._read_lease_keys, self._calls.is_open
             ),
             "MembersAnswered": self.members.on_answered,
             "LeadershipTransferEnded": self.members.on_answered,
             "StoreProgressed": self._on_store_progressed,
-            "CommandAnswered": self._proposed.on_command_answered,
-            "AnswerPiece": self._on_answer_piece,
+            "CallAnswered": reads.on_late_answer,
             "ActorStarted": self._on_actor_started,
             "BarrierPassed": self._barriers.on_passed,
             "TokensUsed": self._shared_tokens.on_used,
             "RaftTraced": self._raft_traces.on_traced,
             "AuthChanged": self.access.on_changed,
             "PasswordHashFinished": lambda message, _now: self._authentication.on_password_hash_finished(message),
-            "SnapshotExported": lambda message, _now: self._snapshots.on_local(message),
-            "ExportPiece": lambda message, _now: self._snapshots.on_local(message),
+            "SnapshotExported": lambda message, _now: self._snapshots.on_exported(message),
             "HashComputed": lambda message, now: self._periodic_tasks.on_local(message, now, self.members.views),
             "MemberHashLogged": lambda message, now: self._periodic_tasks.on_local(message, now, self.members.views),
             "V2ReadsOutdated": lambda _message, _now: self.v2_get_cache.clear(),
@@ -287,33 +290,22 @@ class GatewayCore:
         elif over_quota:
             self._quota.refuse_after_alarm(call_id, now)
         else:
-            self._enqueue(batcher, call_id, kind, body, identity, credentials)
-
-    def _enqueue(
-        self,
-        batcher: RequestBatcher,
-        call_id: int,
-        kind: int,
-        body: bytes,
-        identity: Identity,
-        credentials: Credentials,
-    ) -> None:
-        is_long = batcher is not self._commands and not credentials.is_node and can_be_long(kind, body)
-        if identity.revision and batcher.as_user:
-            kind, body = batcher.as_user, encode_with_identity(identity, kind, body)
-        if batcher is self._local_reads and not self.catch_up.done and not credentials.is_node:
-            batcher = self._reads
-        elif batcher is self._commands:
-            self._proposed.unapplied.add(call_id)
-        if is_long:
-            batcher.long_reads.add(credentials.holder, (call_id, kind, body))
-        else:
+            if identity.revision and batcher.as_user:
+                kind, body = batcher.as_user, encode_with_identity(identity, kind, body)
+            if batcher is self._local_reads and not self.catch_up.done and not credentials.is_node:
+                batcher = self._reads
+            elif batcher is self._commands:
+                self._proposed.unapplied.add(call_id)
             batcher.queue.append((call_id, kind, body))
+
+    def _read_lease_keys(self, request: Request) -> None:
+        self._response_steps.pop(request[0], None)
+        self._reads.queue.append(request)
 
     def _evicted_code(self, call_id: int) -> ErrorCode:
         """Return the error for a call that loses its place: no definite one if it can still take effect."""
         batches = [*self._commands.inflight.values(), *self.members.batcher.inflight.values()]
-        is_sent = any(call_id in batch.ids for batch in batches) or call_id in self._proposed.deferred_calls()
+        is_sent = any(call_id in batch.ids for batch in batches) or call_id in self._late.calls(reads=False)
         return ErrorCode.TIMEOUT if is_sent else ErrorCode.TOO_MANY_REQUESTS
 
     def _refusal(self, method: Method, kind: int, batcher: RequestBatcher, size: int) -> ErrorCode:
@@ -380,7 +372,7 @@ class GatewayCore:
         self._proposed.call_ended(call_id)
         self._response_steps.pop(call_id, None)
         if call_id < 0:
-            self._internal_requests.answer(call_id, code, join_body(body))
+            self._internal_requests.answer(call_id, code, whole(body))
         else:
             self.answers.append((call_id, code, body))
 
@@ -428,6 +420,7 @@ class GatewayCore:
         if self._forget_closed_at is not None and self._forget_closed_at <= now:
             self._forget_closed_at = None
             self._large_txns.forget_closed()
+            self._late.forget_closed()
             for batcher in self._batchers:
                 batcher.forget_closed(self._calls.is_open)
         self.streams.wake(now)
@@ -476,9 +469,8 @@ class GatewayCore:
             effects += self._raft_traces.take()
         if self._authentication.workers.waiting:
             effects += self._authentication.workers.start()
-        if self._consumed_bytes and self._consumed_bytes * len(self.identity.gateways) >= CONSUMED_REPORT_BYTES:
-            effects.append(Send("applier", applier_gateway.PiecesConsumed(size_bytes=self._consumed_bytes)))
-            self._consumed_bytes = 0
+        if self._late.has_work:
+            effects += self._late.take()
         if self.streams.dirty_unary:
             self.answers += self._multi_step_calls.collect()
         if self.errors.logs:
@@ -493,7 +485,7 @@ class GatewayCore:
         self.streams.check()
         self.watches.check()
         in_steps = *self._authentication.workers.calls(), *self._large_txns.waiting(), *self._barriers.deferred
-        held = *self._quota.waiting, *self._proposed.deferred_calls(), *in_steps
+        held = *self._quota.waiting, *self._late.calls(reads=True), *self._late.calls(reads=False), *in_steps
         check_no_call_is_lost(self._calls.all(), self._batchers, held)
         unfinished = [*self._calls.all(), *dict(self._calls.evicted)]
         self._internal_requests.check(unfinished)
@@ -534,9 +526,6 @@ class GatewayCore:
 
     def answer(self, call_id: int, code: int, body: Body) -> None:
         """Answer a call if it is still open, or start its next step."""
-        for batcher in self._read_batchers:
-            if batcher.long_reads.sent:
-                batcher.long_reads.answered(call_id)
         step = self._response_steps.pop(call_id, None) if self._response_steps else None
         if step is ResponseStep.LIST_MEMBERS and not code:
             self.members.batcher.queue.append((call_id, int(RaftRequestKind.LIST), b""))
@@ -549,41 +538,43 @@ class GatewayCore:
     def _complete(self, call_id: int, step: ResponseStep | None, code: int, body: Body) -> None:
         if not (self._authentication.steps and self._authentication.continue_call(call_id, code, body)):
             if step is ResponseStep.ADD_HEADER and not code:
-                body = self._header(self.revision) + join_body(body)
+                body = self._header(self.revision) + whole(body)
             elif step is ResponseStep.COMPLETE_STATUS and not code:
                 leader, members = self.leader, self.members.views
-                body = complete_status(join_body(body), self.identity.member, leader, self.term, members)
+                body = complete_status(whole(body), self.identity.member, leader, self.term, members)
             self.finish(call_id, code, body)
 
     def _on_commands_applied(self, message: applier_gateway.CommandsApplied, now: Millis) -> None:
         self._publish(message.applied, message.revision)
-        if message.incarnation != self.identity.incarnation:
-            return  # a restarted applier replays batches of an earlier gateway, with the same numbers
-        batch = self._commands.inflight.get(message.batch_number)
+        results = message.results
+        # A restarted applier replays batches of an earlier gateway, with the same numbers.
+        is_ours = message.incarnation == self.identity.incarnation
+        batch = self._commands.inflight.get(message.batch_number) if is_ours else None
         if batch is None:
+            self._answer_one_by_one(None, message, now)
             return
         self._commands.progressed(batch, now)
         self._commands.done(message.batch_number)
         self._proposed.refused.pop(message.batch_number, None)
         self._proposed.unapplied.difference_update(batch.ids)
-        results = message.results
-        if batch.pieces or self._internal_requests.commands or self._authentication.steps or _PENDING in results:
-            self._proposed.answer_incomplete_batch(batch, message)
+        if self._internal_requests.commands or self._authentication.steps or _PENDING in results or _QUEUED in results:
+            self._answer_one_by_one(batch, message, now)
             return
         for call_id, (code, body) in zip(batch.ids, results, strict=True):
             if self._calls.close(call_id):
                 self.answers.append((call_id, code, body))
 
-    def _on_answer_piece(self, message: applier_gateway.AnswerPiece, now: Millis) -> None:
-        self._consumed_bytes += len(message.piece)
-        if message.incarnation != self.identity.incarnation:
-            return
-        for batcher in self._batchers:
-            batch = batcher.inflight.get(message.batch_number)
-            if batch is not None:
-                batcher.progressed(batch, now)
-                if self._calls.is_open(batch.ids[message.position]):
-                    batch.pieces.setdefault(message.position, []).append(message.piece)
+    def _answer_one_by_one(self, batch: Batch | None, message: applier_gateway.CommandsApplied, now: Millis) -> None:
+        """Answer a batch that can have late answers or calls with further steps; None: nobody waits for it."""
+        for position, (code, body) in enumerate(message.results):
+            ticket = (message.incarnation, message.batch_number, position)
+            if code not in (PENDING, QUEUED):
+                if batch is not None:
+                    self.answer(batch.ids[position], code, body)
+            elif batch is None:
+                self._late.drop(ticket)
+            else:
+                self._late.add(ticket, batch, code, now, is_read=False)
 
     def _serve_watchers(self, step: Callable[[Any], None], message: Message, _now: Millis) -> None:
         """After a bug nobody knows which watchers have got the events, so all streams that it concerns end."""
@@ -663,16 +654,19 @@ class GatewayCore:
             self.members.on_raft_restarted(now)
             self._raft_traces.raft_started()
         elif message.actor == "applier":
-            for service in (self._early_replies, self._proposed, self.watches, self._snapshots, self._v2_waits):
+            for service in (self._early_replies, self.watches, self._snapshots, self._v2_waits):
                 service.applier_started()
             self._local_reads.requeue_all(self._calls.is_open)
             self._local_reads.hand_over(self._reads)
+            self._reads.queue += self._late.applier_started()
 
     def _answer_twice_lost_reads(self, incarnation: Incarnation) -> None:
         """Answer the reads and lease requests that were open at the last restart too: one may be its cause."""
         if incarnation == self._restart:
             return  # raft, wal and applier start together, and each is announced
-        codes: dict[int, ErrorCode] = {}
+        codes = {
+            each: ErrorCode.LOST_TWICE if each >= 0 else ErrorCode.UNHEALTHY for each in self._late.calls(reads=True)
+        }
         for batcher in (self._reads, self._local_reads, self._lease_requests):
             codes.update([(call_id, ErrorCode.UNHEALTHY) for call_id, _, _ in batcher.queue])
             for batch in batcher.inflight.values():

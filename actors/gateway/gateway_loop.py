@@ -21,8 +21,7 @@ from typing import Any, Final, Protocol
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.core_interface import Core
 from actors.gateway.listener.graceful_shutdown import GracefulShutdown, Listener
-from actors.gateway.open_calls import Body
-from actors.gateway.open_streams import StreamHead, StreamMethod
+from actors.gateway.open_streams import Pieces, StreamHead, StreamMethod
 from actors.gateway.rpc_table import Method
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.queue import FairQueue
@@ -38,6 +37,7 @@ from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages import actor_lifecycle
 from protocol.types import Millis
+from storage.spool import Body
 
 SLICE_MS_MAX: Final = 10
 """Longest work between two looks at other sockets; clients send pings and take a late answer for a failure."""
@@ -48,7 +48,7 @@ REPORTING_ACTORS: Final = frozenset({"raft", "wal", "applier"})
 
 OnAnswer = Callable[[int, Body], None]
 """Receives the `ErrorCode` and, if that is OK, the whole response."""
-OnStream = Callable[[list[tuple[bytes, ...]], ErrorCode | None], int]
+OnStream = Callable[[list[Pieces], ErrorCode | None], int]
 """Receives messages of a stream, each in pieces, and its status if it has ended; returns the connection's unsent bytes
 for this stream."""
 

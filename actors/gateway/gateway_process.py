@@ -82,7 +82,7 @@ def run_gateway(context: ProcessContext) -> int:
     loop = uvloop.new_event_loop()
     asyncio.set_event_loop(loop)
     zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    core = GatewayCore(context.identity, context.config)
+    core = GatewayCore(context.identity, context.config, context.disk())
     curve = open_curve(context.node.curve, zmq_context, core.metrics) if has_zmq_port else None
     sockets = SocketPoller()
     links = context.open_links(sockets, zmq_context, core.name)

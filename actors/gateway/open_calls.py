@@ -16,9 +16,6 @@ from protocol.types import Millis
 BUCKET_MS: Final = 100
 """Deadlines are grouped in buckets of this width, so a timeout is up to this late."""
 
-Body = bytes | tuple[bytes, ...]
-"""A response; a large one is in pieces, because joining them would delay other calls."""
-
 
 class ResponseStep(Enum):
     """What the gateway does with the applier's answer to a request before it responds."""
@@ -29,11 +26,6 @@ class ResponseStep(Enum):
     """Add the leader, the term and the members."""
     LIST_MEMBERS = "list_members"
     """Ask raft for the member list. The answer is empty: the request only waited for a read index."""
-
-
-def join_body(body: Body) -> bytes:
-    """Return a response as one bytes object."""
-    return body if isinstance(body, bytes) else b"".join(body)
 
 
 class OpenCalls:
@@ -68,6 +60,16 @@ class OpenCalls:
             # A client can send any deadline; one in the past becomes "now", so that bucket numbers stay in range.
             until = deadline if deadline > now else now
             code = ErrorCode.DEADLINE_EXCEEDED
+        self._add(call_id, until, code)
+        return True
+
+    def extend(self, call_id: int, until: Millis) -> None:
+        """Let an open call expire later, unless it expires at its client's deadline."""
+        waiting = self._buckets[self._calls[call_id]]
+        if waiting[call_id] is ErrorCode.TIMEOUT:
+            self._add(call_id, until, waiting.pop(call_id))
+
+    def _add(self, call_id: int, until: int, code: ErrorCode) -> None:
         bucket = -(-until // BUCKET_MS)
         self._calls[call_id] = bucket
         waiting = self._buckets.get(bucket)
@@ -77,7 +79,6 @@ class OpenCalls:
                 self._first_bucket = bucket
         else:
             waiting[call_id] = code
-        return True
 
     def __len__(self) -> int:
         return len(self._calls)

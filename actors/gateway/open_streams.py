@@ -8,7 +8,8 @@ False means that `HIGH_WATER_BYTES` are unsent; `on_writable` follows when there
 Invariants:
 * no method of a handler is called after `on_cancel` or after the service has ended the stream;
 * an exception in a service ends only its stream;
-* a stream ends once, after all messages sent before;
+* a stream ends once, after all messages sent before, unless they wait for a spool;
+* a connection has at most one message of a stream that is in a spool, and takes the next one when it has sent that;
 * over `ALL_UNSENT_BYTES_MAX` of all streams, only a stream without unsent bytes is writable.
 """
 
@@ -22,6 +23,7 @@ from actors.gateway.validation.require_leader import RequireLeader
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.types import Millis
+from storage.spool import Body
 
 HIGH_WATER_BYTES: Final = 1024 * 1024
 """A service pauses when a stream has this many unsent bytes."""
@@ -29,6 +31,9 @@ STREAM_UNSENT_BYTES_MAX: Final = 16 * 1024 * 1024
 """A stream is aborted if its client sends a request while more than this is unsent."""
 ALL_UNSENT_BYTES_MAX: Final = 256 * 1024 * 1024
 """Unsent bytes of all streams of a gateway."""
+
+Pieces = tuple[Body, ...]
+"""One message."""
 
 
 class StreamMethod(NamedTuple):
@@ -82,12 +87,14 @@ class Stream:
         "call_id",
         "handler",
         "head",
+        "is_sending_spool",
         "is_unary",
         "kept_bytes",
         "method",
         "outbox",
         "outbox_bytes",
         "outcome",
+        "spools",
     )
 
     def __init__(self, table: "StreamTable", call_id: int, head: StreamHead) -> None:
@@ -96,9 +103,13 @@ class Stream:
         self.method: StreamMethod
         self.handler: StreamHandler | None = None
         """None until the opener has returned."""
-        self.outbox: list[tuple[bytes, ...]] = []
+        self.outbox: list[Pieces] = []
         """Messages that the connection has not taken yet, each in pieces: streams share large pieces without a copy."""
         self.outbox_bytes = 0
+        """What of them is in memory."""
+        self.spools = 0
+        """How many of them end with a spool."""
+        self.is_sending_spool = False
         self.buffered_bytes = 0
         """Taken by the connection, but not yet by the client."""
         self.outcome: ErrorCode | None = None
@@ -115,13 +126,16 @@ class Stream:
             self.kept_bytes += size
             self.head.credentials.holder.kept_bytes += size
 
-    def send(self, *pieces: bytes) -> None:
-        """Send one message, given in pieces; do nothing if the stream has ended."""
+    def send(self, *pieces: Body) -> None:
+        """Send one message, given in pieces of which the last can be a spool; do nothing if the stream has ended."""
         if self.outcome is not None:
             return
         size = 0
         for piece in pieces:
-            size += len(piece)
+            if isinstance(piece, bytes):
+                size += len(piece)
+            else:
+                self.spools += 1
         if not self.outbox:
             self._table.ready_list(self).append(self)
         self.outbox.append(pieces)
@@ -168,7 +182,7 @@ class Stream:
     def is_writable(self) -> bool:
         """Whether the unsent bytes are below the limits."""
         unsent = self.outbox_bytes + self.buffered_bytes
-        if self.outcome is not None or unsent >= HIGH_WATER_BYTES:
+        if self.outcome is not None or unsent >= HIGH_WATER_BYTES or self.spools:
             return False
         return not unsent or self._table.unsent_bytes < ALL_UNSENT_BYTES_MAX
 
@@ -280,20 +294,42 @@ class StreamTable:
         stream = self._streams.get(call_id)
         if stream is None:
             return
+        if stream.is_sending_spool and buffered_bytes >= HIGH_WATER_BYTES:
+            buffered_bytes = HIGH_WATER_BYTES  # the rest is not in memory
+        elif stream.is_sending_spool:
+            stream.is_sending_spool = False
+            if stream.outbox:
+                self.dirty.append(stream)
         self.unsent_bytes += buffered_bytes - stream.buffered_bytes
         stream.buffered_bytes = buffered_bytes
         if call_id in self.paused and stream.is_writable and stream.handler is not None:
             del self.paused[call_id]
             stream.run(stream.handler.on_writable, now)
 
-    def take(self, stream: Stream) -> tuple[list[tuple[bytes, ...]], ErrorCode | None]:
+    def take(self, stream: Stream) -> tuple[list[Pieces], ErrorCode | None]:
         """Return a stream's messages, and its status if it has ended; forget an ended stream."""
+        if stream.outbox and (stream.spools or stream.is_sending_spool):
+            return self._take_up_to_spool(stream), None
         messages, stream.outbox = stream.outbox, []
         self.unsent_bytes -= stream.outbox_bytes
         stream.outbox_bytes = 0
         if stream.outcome is not None:
             self._forget(stream)
         return messages, stream.outcome
+
+    def _take_up_to_spool(self, stream: Stream) -> list[Pieces]:
+        if stream.is_sending_spool:
+            return []
+        count = 1
+        while isinstance(stream.outbox[count - 1][-1], bytes):
+            count += 1
+        messages, stream.outbox = stream.outbox[:count], stream.outbox[count:]
+        size = sum([len(piece) for pieces in messages for piece in pieces if isinstance(piece, bytes)])
+        self.unsent_bytes -= size
+        stream.outbox_bytes -= size
+        stream.spools -= 1
+        stream.is_sending_spool = True
+        return messages
 
     # --- for the core ------------------------------------------------------------------------------
 
@@ -327,6 +363,10 @@ class StreamTable:
 
     def end(self, stream: Stream, code: ErrorCode) -> None:
         """End a stream at its service's request, without a call of its handler."""
+        if stream.outbox and (stream.spools or stream.is_sending_spool):
+            # Only watches send spools, and they end with errors, which must not wait for gigabytes.
+            self.unsent_bytes -= stream.outbox_bytes
+            stream.outbox, stream.outbox_bytes, stream.spools = [], 0, 0
         if not stream.outbox:
             self.ready_list(stream).append(stream)
         stream.outcome = code
@@ -338,7 +378,7 @@ class StreamTable:
         assert unsent == self.unsent_bytes, f"{self.unsent_bytes} unsent bytes counted, {unsent} are"
         listed = {id(stream) for stream in (*self.dirty, *self.dirty_unary)}
         for stream in self._streams.values():
-            waits = bool(stream.outbox) or stream.outcome is not None
+            waits = (bool(stream.outbox) and not stream.is_sending_spool) or stream.outcome is not None
             assert not waits or id(stream) in listed, f"stream {stream.call_id} has output, but is not listed as dirty"
 
     def _add_deadline(self, deadline: Millis, call_id: int) -> None:
@@ -364,7 +404,7 @@ class StreamTable:
         if self._streams.pop(stream.call_id, None) is not None:
             self.unsent_bytes -= stream.unsent_bytes
         stream.outbox = []
-        stream.outbox_bytes = stream.buffered_bytes = 0
+        stream.outbox_bytes = stream.buffered_bytes = stream.spools = 0
         self._release(stream)
 
     def _evict(self, stream: Stream) -> None:

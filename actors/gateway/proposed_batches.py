@@ -8,12 +8,11 @@ from collections.abc import Callable
 from typing import Protocol
 
 from actors.gateway.core_interface import CallHandler
-from actors.gateway.request_batcher import Batch, RequestBatcher
+from actors.gateway.request_batcher import RequestBatcher
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Origin, encode_batch
-from protocol.messages.applier_gateway import CommandAnswered, CommandsApplied
 from protocol.messages.gateway_raft import BatchRefused, ProposeBatch
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, Millis
@@ -39,8 +38,6 @@ class ProposedBatches:
         self._identity = identity
         self._commands = commands
         self._is_open = is_open
-        self._deferred: dict[int, dict[int, int]] = {}
-        """Calls that the applier answers after the rest of their batch, by batch number and position."""
 
     def proposal(self, batch_number: int, kinds_and_bodies: list[int | bytes], after: Index) -> Send:
         """Return the proposal of a batch; `after` is the entry that it must follow for an early reply, or 0."""
@@ -86,36 +83,3 @@ class ProposedBatches:
         if batch is not None:
             for call_id in batch.ids:
                 self._core.answer(call_id, code, b"")
-
-    def answer_incomplete_batch(self, batch: Batch, message: CommandsApplied) -> None:
-        """Answer a batch that has large answers in pieces, deferred answers, or calls with further steps."""
-        deferred: dict[int, int] = {}
-        for position, (call_id, (code, body)) in enumerate(zip(batch.ids, message.results, strict=True)):
-            if code == ErrorCode.PENDING:
-                deferred[position] = call_id
-            else:
-                self._core.answer(call_id, code, batch.complete(position, body))
-        if deferred:
-            self._deferred[message.batch_number] = deferred
-
-    def on_command_answered(self, message: CommandAnswered, _now: Millis) -> None:
-        """Answer a deferred call."""
-        waiting = self._deferred.get(message.batch_number)
-        if waiting is None or message.incarnation != self._identity.incarnation:
-            return
-        call_id = waiting.pop(message.position, None)
-        if not waiting:
-            del self._deferred[message.batch_number]
-        if call_id is not None:
-            self._core.answer(call_id, message.code, message.body)
-
-    def applier_started(self) -> None:
-        """Fail the deferred calls, because the previous applier process will not answer them."""
-        deferred = self.deferred_calls()
-        self._deferred.clear()
-        for call_id in deferred:
-            self._core.answer(call_id, ErrorCode.TIMEOUT_CONNECTION_LOST, b"")
-
-    def deferred_calls(self) -> list[int]:
-        """Return the calls that the applier has still to answer, though it has applied their batch."""
-        return [call_id for waiting in self._deferred.values() for call_id in waiting.values()]

@@ -7,11 +7,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from actors.gateway.open_calls import Body, OpenCalls
-from actors.gateway.sharing.long_reads import LongReads, Request
+from actors.gateway.open_calls import OpenCalls
 from actors.gateway.sharing.queue import FairQueue
 from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind
-from protocol.messages.applier_gateway import ReadsServed
 from protocol.types import Index, Millis, Revision
 
 BATCH_STALL_MS: Final = 50
@@ -20,6 +18,9 @@ UNANSWERED_BATCHES_MAX: Final = 128
 """A stalled batcher sends no more than this many batches without an answer: the receiver may only be slow."""
 RETRY_MS: Final = 20
 """Pause before a refused request is sent again."""
+
+Request = tuple[int, int, bytes]
+"""Call id, kind and body."""
 
 
 class Batch:
@@ -32,7 +33,6 @@ class Batch:
         "is_confirmed",
         "kinds_and_bodies",
         "left",
-        "pieces",
         "revision",
         "sent_at",
         "unconfirmed_answers",
@@ -46,18 +46,18 @@ class Batch:
         self.revision = Revision(0)
         """The store's revision at `applied` if the batch can be answered at commit, else 0 (`early_replies`)."""
         self.left = len(ids)
-        self.pieces: dict[int, list[bytes]] = {}
-        """The received pieces of large answers, by the call's position in the batch."""
         self.has_answers = False
         self.sent_at = now
-        self.unconfirmed_answers: list[ReadsServed] | None = None
-        """A list while answers to reads must wait for `ReadsConfirmed` (`ReadBatches`)."""
+        self.unconfirmed_answers: list[Callable[[], None]] | None = None
+        """A list while the deliveries of answers to reads must wait for `ReadsConfirmed` (`ReadBatches`)."""
         self.is_confirmed = False
 
-    def complete(self, position: int, last: bytes) -> Body:
-        """Return a whole answer, given its last (usually only) piece."""
-        ahead = self.pieces.pop(position, None)
-        return last if ahead is None else (*ahead, last)
+    def request(self, position: int) -> Request:
+        """Return one of the calls."""
+        kind, body = self.kinds_and_bodies[2 * position], self.kinds_and_bodies[2 * position + 1]
+        assert isinstance(kind, int), "kinds and bodies alternate"
+        assert isinstance(body, bytes), "kinds and bodies alternate"
+        return self.ids[position], kind, body
 
 
 class RequestBatcher:
@@ -92,7 +92,6 @@ class RequestBatcher:
         """The kind that wraps a request with the identity of its user; 0 if these requests have none."""
         self.queue: deque[Request] = deque()
         """The calls that have arrived since the last batch."""
-        self.long_reads = LongReads(self.queue.append)
         self._backlog: dict[int, Request] = {}
         """The calls that did not fit into the last batch."""
         self._turns: FairQueue[int] = FairQueue()
@@ -108,7 +107,6 @@ class RequestBatcher:
         self._unanswered = 0
         self._unanswered_calls = 0
         self._progress_at = Millis(0)
-        self._sent_at = Millis(0)
 
     @property
     def waiting(self) -> int:
@@ -127,11 +125,7 @@ class RequestBatcher:
 
     def can_send(self, now: Millis) -> bool:
         """Return whether another batch can be sent now."""
-        if not self.full:
-            return True
-        if self.long_reads.sent and self._progress_at > self._sent_at and now - self._sent_at >= BATCH_STALL_MS:
-            return True  # the receiver works, but long reads can keep their batches in flight for seconds
-        return self._unanswered < UNANSWERED_BATCHES_MAX and self.is_stalled(now)
+        return not self.full or (self._unanswered < UNANSWERED_BATCHES_MAX and self.is_stalled(now))
 
     def is_stalled(self, now: Millis) -> bool:
         """Return whether no answer has come for `BATCH_STALL_MS`, so that the batches in flight may be lost."""
@@ -170,8 +164,6 @@ class RequestBatcher:
         for call_id in [call_id for call_id in self._backlog if not is_open(call_id)]:
             del self._backlog[call_id]
             self._turns.discard(call_id)
-        if self.long_reads.sent:
-            self.long_reads.forget_closed(is_open, {each for batch in self.inflight.values() for each in batch.ids})
 
     def take(self, calls: OpenCalls) -> tuple[list[int], list[int | bytes], int]:
         """Take the next batch; return the ids of its calls, their kinds and bodies, and its bytes."""
@@ -225,14 +217,14 @@ class RequestBatcher:
     def calls(self) -> list[int]:
         """Return the ids of all calls that wait or are in flight."""
         in_flight = [call_id for batch in self.inflight.values() for call_id in batch.ids]
-        return [*[request[0] for request in self.queue], *self._backlog, *self.long_reads.waiting, *in_flight]
+        return [*[request[0] for request in self.queue], *self._backlog, *in_flight]
 
     def sent(self, batch_number: int, batch: Batch) -> None:
         """Add a batch that is being sent."""
         self.inflight[batch_number] = batch
         self._unanswered += 1
         self._unanswered_calls += len(batch.ids)
-        self._progress_at = self._sent_at = batch.sent_at
+        self._progress_at = batch.sent_at
 
     def progressed(self, batch: Batch, now: Millis) -> None:
         """Note that answers of a batch have arrived."""
@@ -262,12 +254,8 @@ class RequestBatcher:
             return
         wanted = range(len(batch.ids)) if positions is None else positions
         for position in reversed(wanted):
-            call_id = batch.ids[position]
-            if is_open(call_id):
-                kind, body = batch.kinds_and_bodies[2 * position], batch.kinds_and_bodies[2 * position + 1]
-                assert isinstance(kind, int), "kinds and bodies alternate"
-                assert isinstance(body, bytes), "kinds and bodies alternate"
-                self.queue.appendleft((call_id, kind, body))
+            if is_open(batch.ids[position]):
+                self.queue.appendleft(batch.request(position))
         batch.left -= len(wanted)
         if batch.left <= 0:
             self.done(batch_number)

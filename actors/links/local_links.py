@@ -4,6 +4,7 @@ Invariant: the packets of one sender arrive without a gap, or `LinkBroken` ends 
 """
 
 import struct
+import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -13,7 +14,6 @@ from actors.links.pull_socket import PullSocket
 from actors.links.push_socket import PushSocket
 from actors.links.pyzmq_sockets import Context, PyzmqPullSocket, PyzmqPushSocket
 from actors.links.socket_poller import SocketPoller
-from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import InvariantViolation
 from protocol.types import Incarnation
 
@@ -84,9 +84,9 @@ class LocalLinks:
         self._address = local_address(actor, incarnation, directory)
         self.pull_socket: PullSocket | PyzmqPullSocket
         if context is None:
-            self.pull_socket = PullSocket(sockets, 2 * MESSAGE_BYTES_MAX)
+            self.pull_socket = PullSocket(sockets, sys.maxsize)
         else:
-            self.pull_socket = PyzmqPullSocket(sockets, context, 2 * MESSAGE_BYTES_MAX)
+            self.pull_socket = PyzmqPullSocket(sockets, context, sys.maxsize)
         self.pull_socket.listen(self._address)
         self._push_sockets: dict[str, PushSocket | PyzmqPushSocket] = {}
         self._sent: dict[str, int] = {}

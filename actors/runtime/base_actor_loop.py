@@ -88,7 +88,12 @@ class BaseActorLoop:
         for effect in effects:
             if isinstance(effect, Send):
                 if self._links is not None:
-                    self._links.stage(effect.to, codec.encode(effect.message))
+                    body = codec.encode(effect.message)
+                    if len(body) > codec.MESSAGE_BYTES_MAX:
+                        # Still sent: it costs time and memory once, while its loss would break the order of the link.
+                        text = f"{effect.message.kind} to {effect.to} has {len(body)} bytes, and no limit or spool"
+                        self._contain(InvariantViolation(text), "message")
+                    self._links.stage(effect.to, body)
             elif isinstance(effect, Log):
                 self._recent_events.append(("log", effect.event, effect.fields))
                 getattr(self._log, effect.level)(effect.event, **effect.fields)

@@ -75,6 +75,8 @@ class ReadKind(IntEnum):
     LEASE_KEEP_ALIVE = 107
     """Only the leader's applier serves this and `LEASE_TIME_TO_LIVE`, because lease timers run only there."""
     LEASE_TIME_TO_LIVE = 108
+    LEASE_KEYS = 109
+    """Adds the keys to the LeaseTimeToLiveResponse in the body. They can be many, so the leader does not send them."""
     AS_USER = 120
     """A read with the identity of its user (`protocol.log_entries.caller_identity`)."""
     AUTH_STATUS = 121

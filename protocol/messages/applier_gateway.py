@@ -3,11 +3,15 @@
 from protocol.message import LocalMessage
 from protocol.types import Incarnation, Index, MemberId, Revision
 
+Ticket = tuple[Incarnation, int, int]
+"""Names a call: the incarnation of its gateway, the number of its batch, and its position in that."""
+
 
 class CommandsApplied(LocalMessage):
     """Responses to this gateway's batch `batch_number`: one `(code, body)` per command, in order.
 
     `code` is an `ErrorCode`. With OK, `body` is the complete protobuf response with its header, otherwise empty.
+    With `PENDING` or `QUEUED`, the response follows in `CallAnswered`.
     `applied` and `revision` are those of the store after the batch.
     """
 
@@ -18,29 +22,35 @@ class CommandsApplied(LocalMessage):
     revision: Revision
 
 
-class CommandAnswered(LocalMessage):
-    """The response to the command at `position` of batch `batch_number`: a compaction with `physical` set.
+class CallAnswered(LocalMessage):
+    """The response to a command or read whose result in its batch was `PENDING` or `QUEUED`.
 
-    Its code in `CommandsApplied` was `PENDING`.
+    A large response is not in `body` but in the file `spool` of the data directory, which the gateway takes.
+    `applied` and `revision` are those of the store now.
     """
 
-    incarnation: Incarnation
-    batch_number: int
-    position: int
+    ticket: Ticket
     code: int
     body: bytes
+    spool: str | None
+    applied: Index
+    revision: Revision
 
 
-class AnswerPiece(LocalMessage):
-    """A part of a response that is too large for one message; `position` is that of the read or command in its batch.
+class ResumeCall(LocalMessage):
+    """From gateway to applier: it is the turn of a call whose result was `QUEUED`; answered by `CallAnswered`.
 
-    Pieces arrive in order, before the message that has the last piece as its body.
+    `read` has the kind and body of a read again, because the applier does not keep them. A command has None.
     """
 
-    incarnation: Incarnation
-    batch_number: int
-    position: int
-    piece: bytes
+    ticket: Ticket
+    read: tuple[int, bytes] | None
+
+
+class DropCalls(LocalMessage):
+    """From gateway to applier: nobody waits for the responses of these calls any more."""
+
+    tickets: tuple[Ticket, ...]
 
 
 class ReadsUnconfirmed(LocalMessage):
@@ -53,7 +63,7 @@ class ReadsUnconfirmed(LocalMessage):
 class ReadsServed(LocalMessage):
     """Responses to reads of the batch `batch_number`: `(position in the batch, code, body)` each.
 
-    A batch can have several of these messages, because long reads are answered later than short ones.
+    The codes are as in `CommandsApplied`.
     """
 
     incarnation: Incarnation
@@ -65,12 +75,6 @@ class ReadsServed(LocalMessage):
 
 class V2ReadsOutdated(LocalMessage):
     """The store has changed since it has served a v2 read. Sent before all other messages about this change."""
-
-
-class PiecesConsumed(LocalMessage):
-    """From gateway to applier: `size_bytes` of `AnswerPiece`s were handled, so as many more can be sent."""
-
-    size_bytes: int
 
 
 class StoreProgressed(LocalMessage):

@@ -1,6 +1,6 @@
 """Messages between the actors of one node about maintenance: exported snapshots, hash checks, defragmentation.
 
-The gateway requests a snapshot file and reads it in pieces; a helper process writes it. `export_number` counts the
+The gateway requests a snapshot file, and a helper process writes it. `export_number` counts the
 files of one gateway.
 """
 
@@ -25,32 +25,15 @@ class ExportWritten(LocalMessage):
 
 
 class SnapshotExported(LocalMessage):
-    """From applier to gateway: the file `export_number` can be read, or `failure` says why it was not written."""
+    """From applier to gateway: the file `export_number` is `spool` in the data directory; None: the export failed."""
 
     export_number: int
-    size: int
-    failure: str
+    spool: str | None
     is_bug: bool = False
 
 
-class ReadExport(LocalMessage):
-    """From gateway to applier: read `size` bytes of the file; answered by `ExportPiece`."""
-
-    export_number: int
-    offset: int
-    size: int
-
-
-class ExportPiece(LocalMessage):
-    """A piece of the file. Only the last piece is shorter than requested."""
-
-    export_number: int
-    offset: int
-    data: bytes
-
-
 class DropExport(LocalMessage):
-    """From gateway to applier: delete the file `export_number`."""
+    """From gateway to applier: the file `export_number` is not wanted any more."""
 
     export_number: int
 

@@ -9,7 +9,6 @@ node's gateway is answered or refused, unless the gateway restarts. A request ma
 does no harm. But a large reply is sent only once, because on a slow link the retries arrive while it is on its way.
 """
 
-from collections import deque
 from dataclasses import dataclass
 
 from protocol.errors import ErrorCode
@@ -21,9 +20,6 @@ from raft.member_state import FAR_FUTURE, MemberState
 
 LEASE_REQUESTS_QUEUED_MAX = 10_000
 """Limit of batches queued here. The gateway limits its own requests, but forgets them when it restarts."""
-SMALL_REPLY_BYTES_MAX = 32 * 1024
-"""A reply up to this size uses the control link, so keep-alives do not wait behind entries or a snapshot."""
-LARGE_REPLIES_REMEMBERED = 256
 REPEATED_BYTES_PER_MS = 64
 """A batch is repeated no faster than this, which is half of a link of 1 Mbit/s."""
 
@@ -54,7 +50,6 @@ class LeaseRequestQueue:
         self.pending: dict[int, PendingLeaseRequests] = {}
         self.forwarded: set[tuple[MemberId, int]] = set()
         """Batches of other members, by requester and context, that this leader has not answered."""
-        self._large_replies: deque[tuple[MemberId, int]] = deque(maxlen=LARGE_REPLIES_REMEMBERED)
         self.answered: list[tuple[int, Results]] = []
         self.refused: list[tuple[int, ErrorCode]] = []
 
@@ -151,8 +146,7 @@ class LeaseRequestQueue:
             self._reply(sender, message.context, ErrorCode.NOT_LEADER, ())
             return
         batch = (sender, message.context)
-        is_copy = batch in self.forwarded or batch in self._large_replies
-        if not is_copy and len(self.forwarded) < LEASE_REQUESTS_QUEUED_MAX:
+        if batch not in self.forwarded and len(self.forwarded) < LEASE_REQUESTS_QUEUED_MAX:
             self.forwarded.add(batch)
             self._reads.register_lease_requests(sender, message.context, message.data)
 
@@ -166,7 +160,4 @@ class LeaseRequestQueue:
 
     def _reply(self, to: MemberId, context: int, code: ErrorCode, results: Results) -> None:
         reply = ForwardLeaseRequestsReply(term=self._state.term, context=context, code=code, results=results)
-        is_large = sum([len(body) for _, body in results]) > SMALL_REPLY_BYTES_MAX
-        if is_large:
-            self._large_replies.append((to, context))
-        self._state.send(to, reply, bulk=is_large)
+        self._state.send(to, reply)  # it has only times, so it is small and need not wait behind entries

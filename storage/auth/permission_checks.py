@@ -245,6 +245,9 @@ _READS: Final[dict[int, RequestCheck]] = {
     ReadKind.ALARMS: _any_user,
     ReadKind.LEASE_KEEP_ALIVE: _keep_alive,
     ReadKind.LEASE_TIME_TO_LIVE: _time_to_live,
+    ReadKind.LEASE_KEYS: lambda permissions, identity, body, reader: permissions.require_read_attached(
+        identity, reader, rpc.LeaseTimeToLiveResponse.FromString(body).ID
+    ),
     ReadKind.AUTH_STATUS: _anyone,
     ReadKind.CREDENTIALS: _anyone,
     ReadKind.USER_GET: lambda permissions, identity, body, _: permissions.require_own_user(

@@ -23,7 +23,8 @@ from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
 from storage.engine.duration_metrics import HASH, HASH_REVISION
 from storage.engine.engine_interface import Engine
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
-from storage.mvcc.reads.range_read import Slices, check_revision
+from storage.mvcc.postponed import Slices
+from storage.mvcc.reads.range_read import check_revision
 from storage.mvcc.record_format import (
     ATTACHMENT,
     ATTACHMENT_END,

@@ -47,11 +47,6 @@ def lease_record(reader: Reader, lease: int) -> LeaseRecord | None:
     return None if data is None else unpack_lease(data)
 
 
-def attached_keys(reader: Reader, lease: int) -> list[bytes]:
-    """Return the keys attached to `lease`, in order."""
-    return [attached_key(row_key) for row_key in reader.scan_keys(*attachment_bounds(lease))]
-
-
 def attached_count(reader: Reader, lease: int, at_most: int) -> int:
     """Return the number of keys attached to `lease`, but at most `at_most`."""
     count = 0

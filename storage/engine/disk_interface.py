@@ -58,6 +58,10 @@ class Disk(Protocol):
         """Return whether a file or directory exists."""
         ...
 
+    def free_bytes(self) -> int:
+        """Return how many more bytes can be written."""
+        ...
+
     def make_dir(self, path: str) -> None:
         """Create a directory and its parents; the name is durable after `sync_dir` of the parent."""
         ...

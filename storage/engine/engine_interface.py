@@ -6,7 +6,7 @@ Invariant: after a crash the store has the state after some prefix of the writes
 last `flush`.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 from storage.engine.duration_metrics import Timings
@@ -30,10 +30,6 @@ class Engine(Protocol):
 
     def classify_error(self, error: Exception) -> Exception:
         """Return `Corruption` or `DiskFailed` for an error of a read, or `error` itself if it is not the database's."""
-        ...
-
-    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the values of `keys`, in their order."""
         ...
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:

@@ -154,6 +154,13 @@ class PosixDisk:
         """Return whether the path exists."""
         return (self.root / path).exists()
 
+    def free_bytes(self) -> int:
+        """Return the free space of the file system, without what it reserves for root."""
+        try:
+            return shutil.disk_usage(self.root).free
+        except OSError as error:
+            raise _failed("stat", self.root, error) from error
+
     def make_dir(self, path: str) -> None:
         """Create a directory and its parents."""
         try:

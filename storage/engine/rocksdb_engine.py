@@ -9,7 +9,7 @@ rocksdict holds the GIL in write, get, iteration and checkpoint, and releases it
 
 import os
 import resource
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from time import perf_counter
 from typing import Any, Final
@@ -118,13 +118,8 @@ class RocksEngine:
         """`get(key)`: RocksDB's own method, to save a Python call on the hottest path."""
 
     def classify_error(self, error: Exception) -> Exception:
-        """Return our error for a bare `Exception`, which is what `get` and `get_many` of rocksdict raise."""
+        """Return our error for a bare `Exception`, which is what `get` of rocksdict raises."""
         return _failure("read failed", error) if type(error) is Exception else error
-
-    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the values of `keys`; releases the GIL."""
-        values: Any = self._db.get(list(keys))
-        return list(values)
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Return the pairs of the range as of this call, because it creates the RocksDB iterator immediately."""

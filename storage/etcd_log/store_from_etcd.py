@@ -17,7 +17,6 @@ from storage.mvcc.mvcc_store import MvccStore
 from storage.snapshots.bbolt_file import BoltFile
 from storage.snapshots.snapshot_file_contents import StoreBuilder
 
-_NO_LIMIT: Final = 1 << 62
 _U64: Final = Struct(">Q")
 
 
@@ -45,7 +44,7 @@ def build_store(engine: Engine, database: BoltFile, log: EtcdLog, rules: Applied
         raise Corruption(f"etcd's database has applied entry {applied}, and its log ends at entry {log.last.index}")
     StoreBuilder(engine, log.term_at(applied), applied).build(database, keep_alarms=True)
     # Without a member id the store builds no responses.
-    store = MvccStore(engine, log.cluster, NO_MEMBER, max_response_bytes=_NO_LIMIT)
+    store = MvccStore(engine, log.cluster, NO_MEMBER)
     translation = LogTranslation(engine, log.member, rules.lease_ttl_s_min, rules.hash_password)
     for entry in log.entries(applied):
         store.apply(translation.translate(entry))

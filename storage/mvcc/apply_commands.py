@@ -42,11 +42,12 @@ from storage.cluster_state.lease_store import LeaseStore
 from storage.engine.engine_interface import Engine
 from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
 from storage.mvcc.key_writer import KeyWriter
+from storage.mvcc.postponed import ROOM_BYTES, Encoded, Postponed, Room, joined
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
 from storage.mvcc.response_encoding import header_frame, header_prefix, term_field, value_and_lease_fields, varint
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put, guarded_put_response
-from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose
+from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose, read_only_txn
 from storage.v2.v2_dispatch import V2Commands
 
 Result = tuple[int, bytes]
@@ -59,7 +60,7 @@ _NOSPACE: Final = int(AlarmType.NOSPACE)
 """Each access to a member of a protobuf enum costs half a microsecond."""
 _OK: Final = int(ErrorCode.OK)
 _OK_WITHOUT_BODY: Final = (_OK, _NO_BODY)
-_TOO_LARGE: Final = (int(ErrorCode.RESPONSE_TOO_LARGE), _NO_BODY)
+_QUEUED: Final = (int(ErrorCode.QUEUED), _NO_BODY)
 _PENDING: Final = (int(ErrorCode.PENDING), _NO_BODY)
 
 
@@ -77,13 +78,13 @@ class CommandHandlers:
         state: StoreState,
         cluster: ClusterId,
         member: MemberId,
-        max_response_bytes: int,
     ) -> None:
         self.engine = engine
         self.clock = engine.timings.clock
-        self.max_response_bytes = max_response_bytes
-        self.answer_bytes_left = max_response_bytes
-        """What remains of the limit that all large responses of one entry share."""
+        self.room_bytes = ROOM_BYTES
+        self._room = Room(0)
+        self._postponed: list[Postponed] = []
+        """The responses of this entry's commands whose result is `QUEUED`, in order."""
         self.applied: Index = state.applied
         self.revision: int = state.revision
         self.compacted: int = state.compacted
@@ -134,7 +135,7 @@ class CommandHandlers:
     def _run(self, origin: Origin, kinds_and_bodies: list[Any], *, encode: bool) -> list[Result]:
         """Apply the commands of an entry in order, and return their results."""
         results: list[Result] = []
-        self.answer_bytes_left = self.max_response_bytes
+        self._room.left = self.room_bytes if encode else 0
         handlers = self._unchecked_commands
         pairs = iter(kinds_and_bodies)
         for kind, body in zip(pairs, pairs, strict=True):
@@ -186,44 +187,41 @@ class CommandHandlers:
             key, key_field, value = plain
             writer.begin(revision)
             writer.put_fields(key, key_field, b"\x2a" + value, 0)
-            previous = b""
+            previous: Encoded = b""
         else:
             put = PutRequest.FromString(body)
             check_put_shape(put)
             check_put_lease(put, writer)  # etcd checks the lease first here, but last in a txn
             check_put_key(put, writer)
             writer.begin(revision)
-            previous = do_put(put, writer)
+            previous = do_put(put, writer, self._room)
         self.revision = revision
         self.counters["put"] += 1
         if not encode:
             return _OK_WITHOUT_BODY
-        if previous and not self._reserve_answer_bytes(len(previous)):
-            return _TOO_LARGE
         header = header_frame(self._prefix, writer.mod, self._term_bytes)
-        return _OK, header + previous if previous else header
+        return self._result(joined([header, previous])) if previous else (_OK, header)
 
     def _delete_range(self, body: bytes, encode: bool) -> Result:
         request = DeleteRangeRequest.FromString(body)
         if not request.key:
             raise ClientError(ErrorCode.EMPTY_KEY)
         self._writer.begin(self.revision + 1)
-        answer = do_delete(request, self._writer, self.answer_bytes_left if encode else -1)
+        answer = do_delete(request, self._writer, self._room)
         self.counters["delete"] += 1
         if self._writer.sub:
             self.revision += 1
-        if not self._reserve_answer_bytes(len(answer)):
-            return _TOO_LARGE
-        return _OK, self.header(self.revision) + answer if encode else _NO_BODY
+        return self._result(joined([self.header(self.revision), answer])) if encode else _OK_WITHOUT_BODY
 
-    def _reserve_answer_bytes(self, size: int) -> bool:
-        """Subtract a response from the entry's limit, or return False if it exceeds it. The command's changes
-        remain.
-        """
-        if size > self.answer_bytes_left:
-            return False
-        self.answer_bytes_left -= size
-        return True
+    def _result(self, response: Encoded) -> Result:
+        if isinstance(response, bytes):
+            return _OK, response
+        self._postponed.append(response)
+        return _QUEUED
+
+    def read_txn(self, request: TxnRequest) -> Encoded:
+        """Return the response to a txn that only reads, without header; raise `ClientError` if it is refused."""
+        return read_only_txn(request, self._writer, self, Room(self.room_bytes))
 
     def _txn(self, body: bytes, encode: bool) -> Result:
         writer = self._writer
@@ -235,18 +233,14 @@ class CommandHandlers:
         path = choose(TxnRequest.FromString(body), writer.unwritten, writer.keys)
         check_path(path, writer, self)
         writer.begin(self.revision + 1)
-        run = TxnRun(writer, self, encode=encode)
+        run = TxnRun(writer, self, self._room, encode=encode)
         answer = run.run(path)
         if writer.sub:
             self.revision += 1
         self.counters["txn"] += 1
         self.counters["put"] += run.puts
         self.counters["delete"] += run.deletes
-        if run.refusal:
-            return int(run.refusal), _NO_BODY
-        if not self._reserve_answer_bytes(len(answer)):
-            return _TOO_LARGE
-        return _OK, self.header(self.revision) + answer if encode else _NO_BODY
+        return self._result(joined([self.header(self.revision), answer])) if encode else _OK_WITHOUT_BODY
 
     def _guarded_put(self, key: bytes, key_field: bytes, value: bytes, lease: int, encode: bool) -> Result:
         self.revision += 1
@@ -290,18 +284,10 @@ class CommandHandlers:
         command = decode_v2_command(body)
         if self.alarms.has(_NOSPACE) and command.action not in V2_REMOVALS:
             raise ClientError(ErrorCode.NO_SPACE)
-        wants_answer = encode and self.answer_bytes_left > 0
-        self.revision, answer = self.v2.apply(
-            command, self.revision, Index(self.applied + 1), self.term, encode=wants_answer
-        )
+        room = self._room if encode else None
+        self.revision, answer = self.v2.apply(command, self.revision, Index(self.applied + 1), self.term, room)
         self.engine.on_progress()
-        if not encode:
-            return _OK_WITHOUT_BODY
-        if not wants_answer or not self._reserve_answer_bytes(len(answer)):
-            # Make no more for this entry: a response has the old and the new value, which can take 0.1 s each.
-            self.answer_bytes_left = 0
-            return _TOO_LARGE
-        return _OK, answer
+        return self._result(answer) if encode else _OK_WITHOUT_BODY
 
     def _alarm(self, body: bytes, encode: bool) -> Result:
         answer = self.alarms.apply(AlarmRequest.FromString(body), self._writer.unwritten.changes)

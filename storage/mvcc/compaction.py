@@ -48,11 +48,11 @@ def check_compaction(target: int, compacted: int, revision: int) -> None:
         raise ClientError(ErrorCode.FUTURE_REVISION)
 
 
-def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> CompactionSlice:
+def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed: int) -> CompactionSlice:
     """Scan about `rows` small revisions, or fewer large ones, from main revision `cursor` up to `target`.
 
     A main revision is not split between slices, because the cursor is a main revision. So a large txn makes a large
-    slice.
+    slice. The walk of a revision deletes only what reads of earlier revisions need, so it stops after `needed`.
     """
     changes: dict[bytes, bytes | None] = {}
     freed_bytes = freed_revisions = 0
@@ -61,7 +61,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int) -> Com
     hashed = compacted_changes(engine, target)
     for row_key, record in engine.scan(log_key(max(cursor, 0), 0), log_key(target + 1, 0)):
         main, sub = parse_log_key(row_key)
-        if walked >= rows and main != last_main:
+        if (walked >= rows or main > needed) and main != last_main:
             next_cursor = main
             break
         walked += row_cost(len(record))

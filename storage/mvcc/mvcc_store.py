@@ -22,6 +22,7 @@ from storage.mvcc.apply_commands import CommandHandlers, Result
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.key_writer import PENDING_BYTES_MAX, KeyWriter
+from storage.mvcc.postponed import Postponed
 from storage.mvcc.record_format import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
 from storage.mvcc.undo_unfinished_entries import EarlyWrites, undo_unfinished_entry
 
@@ -31,6 +32,8 @@ class BatchResults(NamedTuple):
 
     origin: Origin
     results: tuple[Result, ...]
+    postponed: tuple[Postponed, ...]
+    """The responses of the results that are `QUEUED`. They need the history that was not compacted before the entry."""
 
 
 class MvccStore(CommandHandlers):
@@ -42,7 +45,6 @@ class MvccStore(CommandHandlers):
         cluster: ClusterId,
         member: MemberId,
         *,
-        max_response_bytes: int,
         pending_bytes_max: int = PENDING_BYTES_MAX,
     ) -> None:
         state = unpack_state(engine.get(STATE_KEY))
@@ -51,7 +53,7 @@ class MvccStore(CommandHandlers):
         self._early_writes = EarlyWrites(engine)
         writer = KeyWriter(engine, self._write_early, pending_bytes_max)
         writer.restore_sizes(state.size, state.size_in_use)
-        super().__init__(engine, writer, state, cluster, member, max_response_bytes)
+        super().__init__(engine, writer, state, cluster, member)
         self._timings = engine.timings
         self._compaction_began = -1.0
         """Time on the engine's clock; below 0: no compaction has started since the store was opened."""
@@ -133,7 +135,9 @@ class MvccStore(CommandHandlers):
             return None
         encode = origin.member == self._member
         results = self._run(origin, kinds_and_bodies, encode=encode)
-        return BatchResults(origin, tuple(results)) if encode else None
+        postponed = tuple(self._postponed)
+        self._postponed.clear()
+        return BatchResults(origin, tuple(results), postponed) if encode else None
 
     def defragmented(self) -> None:
         """Record that the engine was rewritten, so `size` falls to `size_in_use`."""
@@ -196,14 +200,19 @@ class MvccStore(CommandHandlers):
 
     # --- compaction ------------------------------------------------------------------------------
 
-    def compact_step(self, rows: int) -> list[PendingPhysicalCompaction]:
-        """Free the space of up to about `rows` revisions; return the physical compactions that are now complete."""
+    def compact_step(self, rows: int, needed: int | None = None) -> list[PendingPhysicalCompaction]:
+        """Free the space of up to about `rows` revisions; return the physical compactions that are now complete.
+
+        The state at revision `needed` and all later ones stay readable.
+        """
         assert self.compacting, "nothing is left to compact"
         assert not self._writer.unwritten.changes, "a slice runs between entries"
         began = self.clock()
         if self._compaction_began < 0:
             self._compaction_began = began
-        step = compaction_slice(self.engine, self.cursor, self.compacted, rows)
+        step = compaction_slice(
+            self.engine, self.cursor, self.compacted, rows, self.compacted if needed is None else needed
+        )
         self.cursor = step.cursor
         self._writer.count_freed(step.freed_bytes)
         self.counters["compacted_revisions"] += step.freed_revisions

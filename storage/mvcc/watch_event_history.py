@@ -10,18 +10,20 @@ from typing import Final, NamedTuple
 from protocol.errors import Corruption
 from storage.engine.engine_interface import Engine
 from storage.key_range_index import KeyRanges
-from storage.mvcc.record_format import frame, log_key, parse_log_key, record_key, trailer
+from storage.mvcc.record_format import frame, log_key, main_and_sub, parse_log_key, record_key, trailer
 
 HISTORY_ROWS_MAX: Final = 1000
 """Limit for the revisions that one slice scans; a few milliseconds."""
 HISTORY_BYTES_MAX: Final = 512 * 1024
-"""Limit for the records of one slice, unless a single record is larger."""
+"""A slice ends with the event that reaches this size; the pair that an event replaced counts too."""
 
 
 class HistorySlice(NamedTuple):
     """Matching records, and the position where the next slice starts."""
 
     records: list[bytes]
+    previous: list[bytes]
+    """Empty, or for each record the result of `previous_pair`."""
     next_main: int
     next_sub: int
     """0: the slice ends between two main revisions."""
@@ -37,45 +39,42 @@ def ranges_of(pairs: Sequence[tuple[bytes, bytes]]) -> KeyRanges[bool]:
     return ranges
 
 
-def read_history(engine: Engine, ranges: KeyRanges[bool], main: int, sub: int, revision: int) -> HistorySlice:
-    """Return the records for `ranges` from (main, sub) up to `revision`, at most one slice."""
+def read_history(
+    engine: Engine, ranges: KeyRanges[bool], begin: tuple[int, int], revision: int, compacted: int, *, previous: bool
+) -> HistorySlice:
+    """Return the records for `ranges` from the main and sub-revision `begin` up to `revision`, at most one slice."""
     records: list[bytes] = []
+    pairs: list[bytes] = []
     size = last_main = 0
-    for rows, (row_key, record) in enumerate(engine.scan(log_key(main, sub), log_key(revision + 1, 0))):
+    for rows, (row_key, record) in enumerate(engine.scan(log_key(*begin), log_key(revision + 1, 0))):
         row_main, row_sub = parse_log_key(row_key)
         if rows >= HISTORY_ROWS_MAX or size >= HISTORY_BYTES_MAX:
-            return HistorySlice(records, row_main, row_sub if row_main == last_main else 0)
+            return HistorySlice(records, pairs, row_main, row_sub if row_main == last_main else 0)
         last_main = row_main
         if ranges.contains(record_key(record)):
             records.append(record)
             size += len(record)
-    return HistorySlice(records, max(revision + 1, main), 0)
+            if previous:
+                pairs.append(previous_pair(engine, record, compacted))
+                size += len(pairs[-1])
+    return HistorySlice(records, pairs, max(revision + 1, begin[0]), 0)
 
 
-def replaced_pairs(engine: Engine, records: Sequence[bytes], compacted: int) -> list[bytes]:
-    """Return for each record the framed pair that it replaced, or b"" if there was none or it is compacted.
+def previous_pair(engine: Engine, record: bytes, compacted: int) -> bytes:
+    """Return the `prev_kv` of an event: as `replaced_pair`, but b"" if the revision before it is compacted."""
+    return replaced_pair(engine, record) if main_and_sub(record)[0] > compacted else b""
+
+
+def replaced_pair(engine: Engine, record: bytes) -> bytes:
+    """Return the framed pair that a version has replaced, or b"" if there was none.
 
     Raises:
-        Corruption: a pair is missing that is not compacted.
+        Corruption: the pair is missing.
     """
-    versions = [trailer(record) for record in records]
-    wanted = [
-        log_key(version.previous_main, version.previous_sub)
-        for version in versions
-        if version.previous_main and version.main - 1 >= compacted
-    ]
-    if not wanted:
-        return [b""] * len(versions)
-    found = iter(engine.get_many(wanted))
-    pairs: list[bytes] = []
-    for version in versions:
-        if not version.previous_main or version.main - 1 < compacted:
-            pairs.append(b"")
-            continue
-        record = next(found)
-        if record is None:
-            raise Corruption(
-                f"revision {version.previous_main}.{version.previous_sub} is missing: {version.main} replaced it"
-            )
-        pairs.append(frame(record))
-    return pairs
+    _, main, _, previous_main, previous_sub = trailer(record)
+    if not previous_main:
+        return b""
+    replaced = engine.get(log_key(previous_main, previous_sub))
+    if replaced is None:
+        raise Corruption(f"revision {previous_main}.{previous_sub} is missing: {main} replaced it")
+    return frame(replaced)

@@ -4,19 +4,23 @@ Invariant: a command makes one main revision if it changes something, and none i
 live makes one for each node, as every change needs its own index.
 """
 
+from functools import partial
 from struct import Struct
 from typing import Final, NamedTuple
 
 from protocol.types import Index, Term
 from protocol.v2.v2_command import V2Action, V2Command
-from protocol.v2.v2_errors import V2Error
+from protocol.v2.v2_errors import V2Error, V2ErrorCode
 from storage.mvcc.key_writer import KeyWriter
+from storage.mvcc.postponed import Encoded, Postponed, Room, Slices
 from storage.mvcc.record_format import log_key, parse_log_key
 from storage.mvcc.unwritten_changes import Reader
+from storage.spool import Body, part_of, slice_of, whole
 from storage.v2.v2_index import INDEXES_PER_REVISION, SUB_MAX, index_of
-from storage.v2.v2_json import ACTION_NAMES, error_json, event_json
+from storage.v2.v2_json import ACTION_NAMES, Event, error_json, event_json
+from storage.v2.v2_node_lookup import Node, need_node
 from storage.v2.v2_record_format import event_key, next_expiry
-from storage.v2.v2_writes import V2Writer
+from storage.v2.v2_writes import V2Writer, compare_failure
 
 _HEAD: Final = Struct(">HQQQ")
 _PLAIN_READS: Final = 'etcd_debugging_store_reads_total{action="get"}'
@@ -47,12 +51,12 @@ class V2Response(NamedTuple):
     """The index of the newest change (`X-Etcd-Index`)."""
     raft_index: int
     raft_term: int
-    text: bytes
+    text: Body
     """The JSON text."""
 
     def pack(self) -> bytes:
         """Return the response as bytes."""
-        return pack_v2_response(*self)
+        return pack_v2_response(self.http_status, self.etcd_index, self.raft_index, self.raft_term, whole(self.text))
 
 
 def pack_v2_response(http_status: int, etcd_index: int, raft_index: int, raft_term: int, text: bytes) -> bytes:
@@ -60,10 +64,10 @@ def pack_v2_response(http_status: int, etcd_index: int, raft_index: int, raft_te
     return _HEAD.pack(http_status, etcd_index, raft_index, raft_term) + text
 
 
-def unpack_v2_response(data: bytes) -> V2Response:
+def unpack_v2_response(data: Body) -> V2Response:
     """Return the response packed as `data`."""
-    http_status, etcd_index, raft_index, raft_term = _HEAD.unpack_from(data)
-    return V2Response(http_status, etcd_index, raft_index, raft_term, data[_HEAD.size :])
+    http_status, etcd_index, raft_index, raft_term = _HEAD.unpack(part_of(data, 0, _HEAD.size))
+    return V2Response(http_status, etcd_index, raft_index, raft_term, slice_of(data, _HEAD.size, len(data)))
 
 
 def newest_index(reader: Reader, revision: int) -> int:
@@ -106,9 +110,9 @@ class V2Commands:
         self.counters[metric] = self.counters.get(metric, 0) + 1
 
     def apply(
-        self, command: V2Command, revision: int, entry: Index, term: Term, *, encode: bool = True
-    ) -> tuple[int, bytes]:
-        """Apply a command to the store at `revision`; return the new revision, and the response if `encode` is set.
+        self, command: V2Command, revision: int, entry: Index, term: Term, room: Room | None
+    ) -> tuple[int, Encoded]:
+        """Apply a command to the store at `revision`; return the new revision, and the response if `room` is given.
 
         The response to `EXPIRE` is the next time at which a node expires, and that to `RAISE_INDEX` the new index, in 8
         bytes.
@@ -125,15 +129,40 @@ class V2Commands:
             event = self._v2_writer.apply(command)
         except V2Error as error:
             self._count(write_metric(command.action, failed=True))
-            if not encode:
+            if room is None:
                 return revision, b""
             index = self.newest_index(revision)
-            return revision, pack_v2_response(error.http_status, index, entry, term, error_json(error, index))
+            head = pack_v2_response(error.http_status, index, entry, term, b"")
+            if error.code != V2ErrorCode.COMPARE_FAILED or room.take(len(error.cause)):
+                return revision, head + error_json(error, index)
+            file = need_node(self._writer.unwritten, command.path)
+            file.unload(revision)
+            return revision, Postponed(partial(self._failure_slices, head, command, file, index))
         self._count(_WRITES[command.action])
-        if not encode:
+        if room is None:
             return revision + 1, b""
-        status = 201 if event.created_node else 200
-        return revision + 1, pack_v2_response(status, event.node.modified, entry, term, event_json(event))
+        head = pack_v2_response(201 if event.created_node else 200, event.node.modified, entry, term, b"")
+        previous = event.previous
+        if room.take(len(event.node.value or b"") + (0 if previous is None else len(previous.value or b""))):
+            return revision + 1, head + event_json(event)
+        event.node.unload(revision + 1)
+        if previous is not None:
+            previous.unload(revision)
+        return revision + 1, Postponed(partial(self._event_slices, head, event))
+
+    def _event_slices(self, head: bytes, event: Event) -> Slices:
+        yield head
+        event.node.load(self._writer.unwritten.engine)
+        if event.previous is not None:
+            event.previous.load(self._writer.unwritten.engine)
+        return event_json(event)
+
+    def _failure_slices(self, head: bytes, command: V2Command, file: Node, index: int) -> Slices:
+        yield head
+        file.load(self._writer.unwritten.engine)
+        failure = compare_failure(command, file)
+        assert failure is not None, "the file is the one that was compared"
+        return error_json(failure, index)
 
     def _expire(self, command: V2Command, revision: int) -> int:
         for path in self._v2_writer.expired_paths(command.now_ns):

@@ -7,6 +7,7 @@ with the same path, above or below it.
 
 from protocol.v2.v2_errors import V2Error, V2ErrorCode
 from protocol.v2.v2_path_rules import is_root, path_in_space
+from storage.mvcc.reads.range_read import record_at
 from storage.mvcc.record_format import KV, create_revision_and_version, main_and_sub, value_of
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_index import index_of
@@ -26,6 +27,19 @@ class Node:
         self.modified = modified
         self.created = created
         self.expires_ns = expires_ns
+        self._unloaded_at: int | None = None
+
+    def unload(self, revision: int) -> None:
+        """Free the memory of a file's value, which the store has at `revision`, until `load`."""
+        if self.value:
+            self.value, self._unloaded_at = b"", revision
+
+    def load(self, reader: Reader) -> None:
+        """Read the value again if it was unloaded."""
+        if self._unloaded_at is not None:
+            record = record_at(reader, self.path, (self._unloaded_at + 1, 0))
+            assert record is not None, "a compaction waits for the reads that need a revision"
+            self.value, self._unloaded_at = value_of(record), None
 
 
 def path_error(code: V2ErrorCode, path: bytes) -> V2Error:

@@ -16,7 +16,8 @@ from protocol.v2.v2_errors import V2Error
 from protocol.v2.v2_path_rules import PATH_PARTS_MAX, parent_of
 from storage.engine.engine_interface import Engine
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget, further_steps
-from storage.mvcc.reads.range_read import Slices
+from storage.mvcc.postponed import Slices
+from storage.mvcc.reads.range_read import SORTED_BYTES_MAX
 from storage.mvcc.record_format import KV
 from storage.v2.v2_dispatch import V2Commands, pack_v2_response
 from storage.v2.v2_json import error_json, file_json, read_pieces
@@ -25,6 +26,8 @@ from storage.v2.v2_record_format import DIRECTORY, range_below
 
 NODE_JSON_BYTES_MIN: Final = 60
 """The JSON of a node without its path and value. It limits the memory of listings of small nodes."""
+KEPT_VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
+"""A listing has all its nodes before it writes the first. It reads the values beyond this size a second time."""
 _UNREACHABLE: Final = (b"", b".", b"..")
 
 
@@ -35,7 +38,6 @@ class StoreView(Protocol):
     applied: Index
     term: Term
     revision: int
-    max_response_bytes: int
     v2: V2Commands
 
 
@@ -49,42 +51,45 @@ def v2_response_slices(store: StoreView, body: bytes) -> Slices:
     except V2Error as error:
         v2.count_read(recursive=read.recursive, failed=True)
         return pack_v2_response(error.http_status, index, entry, term, error_json(error, index))
+    head = pack_v2_response(200, index, entry, term, b"")
     if node.is_directory:
-        text = yield from _listing_slices(engine, node, read, store.max_response_bytes)
+        last = yield from _listing_slices(engine, store.revision, node, read, head)
     else:
-        text = file_json(node, read.now_ns)
+        last = head + file_json(node, read.now_ns)
     v2.count_read(recursive=read.recursive, failed=False)
-    return pack_v2_response(200, index, entry, term, text)
+    return last
 
 
-def _listing_slices(engine: Engine, node: Node, read: V2Read, response_bytes_max: int) -> Slices:
-    """Serve a read of the directory `node` in slices; return the JSON text.
+def _listing_slices(engine: Engine, revision: int, node: Node, read: V2Read, head: bytes) -> Slices:
+    """Serve a read of the directory `node` in slices: `head`, and the JSON text.
 
     Raises:
-        ClientError: the response exceeds `response_bytes_max`.
+        ClientError: the nodes exceed `SORTED_BYTES_MAX` even without their values.
     """
     below: list[Node] = []
-    size = 0
+    size = value_bytes = 0
     found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
     for rows, child in enumerate(found, start=1):
         if child is not None:
             below.append(child)
-            size += NODE_JSON_BYTES_MIN + len(child.path) + len(child.value or b"")
-        if size > response_bytes_max:
+            size += NODE_JSON_BYTES_MIN + len(child.path)
+            value_bytes += len(child.value or b"")
+            if value_bytes > KEPT_VALUE_BYTES_MAX:
+                child.unload(revision)
+        if size > SORTED_BYTES_MAX:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         if rows % SLICE_ROWS == 0:
             yield None
     below.sort(key=_place_in_tree, reverse=True)
-    pieces: list[bytes] = []
-    size = 0
+    pieces = [head]
     budget = SliceBudget(SLICE_ROWS)
     for piece in read_pieces(node, below, read.now_ns):
         pieces.append(piece)
-        size += len(piece)
-        if size > response_bytes_max:
-            raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         if budget.is_spent_by(piece):
-            yield None
+            yield b"".join(pieces)
+            pieces = []
+        if below:
+            below[-1].load(engine)
     return b"".join(pieces)
 
 

@@ -42,6 +42,17 @@ ROW_DELETION_BYTES: Final = 150
 """Memory for the deletion of a directory or an expiry, without its path, which two rows contain."""
 
 
+def compare_failure(command: V2Command, file: Node) -> V2Error | None:
+    """Return the error for the conditions of a `COMPARE_...` command that do not hold, or None if all do."""
+    wanted_value, wanted_index = command.previous_value, command.previous_index
+    failed = []
+    if wanted_value and wanted_value != file.value:
+        failed.append(b"[%b != %b]" % (wanted_value, file.value or b""))
+    if wanted_index and wanted_index != file.modified:
+        failed.append(b"[%d != %d]" % (wanted_index, file.modified))
+    return V2Error(V2ErrorCode.COMPARE_FAILED, b" ".join(failed)) if failed else None
+
+
 class V2Writer:
     """Adds the changes of v2 commands to those of the entry being applied.
 
@@ -155,14 +166,9 @@ class V2Writer:
         if node.value is None:
             # For the top directory, etcd names no cause.
             raise V2Error(V2ErrorCode.NOT_A_FILE, b"" if is_root(node.path) else path_in_space(node.path))
-        wanted_value, wanted_index = command.previous_value, command.previous_index
-        failed = []
-        if wanted_value and wanted_value != node.value:
-            failed.append(b"[%b != %b]" % (wanted_value, node.value))
-        if wanted_index and wanted_index != node.modified:
-            failed.append(b"[%d != %d]" % (wanted_index, node.modified))
-        if failed:
-            raise V2Error(V2ErrorCode.COMPARE_FAILED, b" ".join(failed))
+        failure = compare_failure(command, node)
+        if failure is not None:
+            raise failure
         return node
 
     def _write(self, command: V2Command, node: Node, previous: Node | None) -> Event:

@@ -46,7 +46,7 @@ class AnsweringCore(GatewayCore):
     """A gateway core that gets its responses from a store in the same process."""
 
     def __init__(self) -> None:
-        super().__init__(IDENTITY, CONFIG)
+        super().__init__(IDENTITY, CONFIG, SimDisk(Random(1)))
         self._store: MvccStore | None = None
         self.reset_store()
         self._view = elect_own_node(self, IDENTITY)
@@ -63,7 +63,7 @@ class AnsweringCore(GatewayCore):
         """Replace the store by an empty one if it was written to."""
         if self._store is None or self._store.applied > 0:
             disk = SimDisk(Random(1))
-            self._store = MvccStore(SimEngine(disk, "store"), CLUSTER, IDENTITY.member, max_response_bytes=1 << 20)
+            self._store = MvccStore(SimEngine(disk, "store"), CLUSTER, IDENTITY.member)
             self.applied, self.revision = Index(0), Revision(0)
             self._applier_waits = V2Waits(self.errors)
             self.v2_get_cache.clear()

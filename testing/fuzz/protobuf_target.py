@@ -17,7 +17,7 @@ from actd.streams.received_queue import ReceiveQueue
 from actd.streams.snapshot_download import SnapshotQueue
 from actd.streams.watch_events_and_resume import WatchQueue
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, decompress_message
-from actors.gateway.http.json_encoding import parts_of, read_message
+from actors.gateway.http.json_encoding import json_codec, read_message
 from actors.gateway.rpc_table import METHODS_BY_NUMBER, RoutingDecision
 from protocol.errors import Corruption
 from protocol.log_entries.command_batch import decode_batch
@@ -108,18 +108,14 @@ def _feeds(number: int, body: bytes) -> None:
 
 
 def _parts(number: int, body: bytes) -> None:
-    """Check that the merged parts of a message are equal to the message."""
+    """Check that the JSON of a message is the same in parts."""
     try:
         whole = rpc.RangeResponse.FromString(body)
-        merged = rpc.RangeResponse()
-        for part in parts_of(rpc.RangeResponse, body, 1 + number):
-            merged.MergeFromString(part.SerializeToString())
     except DecodeError:
         return
-    expect(
-        merged.SerializeToString(deterministic=True) == whole.SerializeToString(deterministic=True),
-        "the merged parts differ",
-    )
+    whole.DiscardUnknownFields()
+    codec = json_codec(whole.DESCRIPTOR)
+    expect("".join(codec.render_parts([whole.SerializeToString()], 1 + number)) == codec.render(whole), "parts differ")
 
 
 def _inflate(number: int, body: bytes) -> None:

@@ -41,7 +41,6 @@ def engine(open_engine: OpenEngine) -> Iterator[Engine]:
 def test_get_returns_last_value_or_none(engine: Engine) -> None:
     """An empty value differs from a missing key."""
     assert [engine.get(key) for key in (b"a", b"b", b"c", b"d")] == [b"1", b"2", b"", None]
-    assert engine.get_many([b"c", b"x", b"a"]) == [b"", None, b"1"]
 
 
 def test_write_applies_all_changes_in_order(engine: Engine) -> None:
@@ -236,14 +235,13 @@ def test_read_of_damaged_block_raises_corruption(tmp_path: Path) -> None:
     store = RocksEngine(tmp_path, "store", StorageConfig())
     damaged = 0
     for key in keys:
-        for read in (lambda key=key: store.get(key), lambda key=key: store.get_many([key])[0]):  # type: ignore[misc]
-            try:
-                assert read() == random.Random(key).randbytes(200)
-            except Exception as error:  # noqa: BLE001 - which it is, is the question
-                classify_error = store.classify_error(error)
-                assert isinstance(classify_error, Corruption), classify_error
-                assert table.name in str(classify_error)
-                damaged += 1
+        try:
+            assert store.get(key) == random.Random(key).randbytes(200)
+        except Exception as error:  # noqa: BLE001 - which it is, is the question
+            classify_error = store.classify_error(error)
+            assert isinstance(classify_error, Corruption), classify_error
+            assert table.name in str(classify_error)
+            damaged += 1
     assert 2 <= damaged < 100
     with pytest.raises(Corruption, match=table.name):
         list(store.scan(b"", b"\xff"))

@@ -3,7 +3,7 @@
 import shutil
 import tempfile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -38,6 +38,7 @@ from storage.cluster_state.lease_store import leases_from
 from storage.engine.engine_interface import Engine
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
+from storage.mvcc.reads.read_dispatch import ReadJob, advance_read
 from testing.simulator.checks.store_model import KvModel
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.store_driver import Answer, Request, StoreDriver
@@ -136,8 +137,21 @@ def bare(answer: Answer) -> Answer:
     return answer
 
 
+def _parsed(wanted: Answer, code: int, body: bytes) -> Answer:
+    return bare(Answer(ErrorCode(code), None if code else type(wanted.response).FromString(body)))
+
+
+class _Unread(NamedTuple):
+    job: ReadJob
+    pieces: list[bytes]
+    wanted: Answer
+
+
 class _MvccAgainstModel(RuleBasedStateMachine):
-    """Two stores and the model; one store compacts and writes as early as possible, the other as late as possible."""
+    """Two stores and the model; one store compacts and writes as early as possible, the other as late as possible.
+
+    The lazy store also postpones every response that it can, and reads them between later entries and compactions.
+    """
 
     def make_engine(self, name: str) -> Engine:
         """Open an engine."""
@@ -153,13 +167,21 @@ class _MvccAgainstModel(RuleBasedStateMachine):
     def open(self) -> None:
         self.eager = StoreDriver(lambda: self.make_engine("eager"), pending_bytes_max=0)
         self.lazy = StoreDriver(lambda: self.make_engine("lazy"))
+        self.unread: list[_Unread] = []
 
     @rule(batch=st.lists(requests, min_size=1, max_size=5))
     def apply(self, batch: list[Request]) -> None:
         """Check that a batch has the same responses as its single requests."""
         index = self.lazy.store.applied + 1
         wanted = [expected(self.model, request, index) for request in batch]
-        assert [bare(answer) for answer in self.lazy.do(*batch)] == wanted
+        self.lazy.store.room_bytes, compacted = 0, self.lazy.store.compacted
+        applied = self.lazy.apply_requests(batch)
+        postponed = iter(applied.postponed)
+        for answer, (code, body) in zip(wanted, applied.results, strict=True):
+            if code == ErrorCode.QUEUED:
+                self.unread.append(_Unread(ReadJob(next(postponed).read(), compacted, None), [], answer))
+            else:
+                assert _parsed(answer, code, body) == answer
         assert [bare(answer) for answer in self.eager.do(*batch)] == wanted
         self.eager.finish_compaction(rows=1)
         self.eager.check()
@@ -196,6 +218,24 @@ class _MvccAgainstModel(RuleBasedStateMachine):
         assert self.model.revision == revision
         assert bare(self.lazy.txn_read(request)) == wanted
 
+    @precondition(lambda self: self.unread)
+    @rule(choice=st.integers(0, 9), slices=st.integers(1, 6))
+    def read_postponed(self, choice: int, slices: int) -> None:
+        """Check that a postponed response is the same whenever its slices are read."""
+        unread = self.unread[choice % len(self.unread)]
+        for _ in range(slices):
+            step = advance_read(unread.job)
+            if isinstance(step, tuple):
+                self.unread.remove(unread)
+                assert _parsed(unread.wanted, step[0], b"".join([*unread.pieces, step[1]])) == unread.wanted
+                break
+            unread.pieces.append(step or b"")
+
+    def read_all_postponed(self) -> None:
+        """Read the responses that the store must not be closed with."""
+        while self.unread:
+            self.read_postponed(0, 1)
+
     @rule(revision=st.integers(0, 40))
     def hashes(self, revision: int) -> None:
         """Check that HashKV does not depend on the progress of the physical compaction."""
@@ -207,12 +247,14 @@ class _MvccAgainstModel(RuleBasedStateMachine):
     @rule(rows=st.integers(1, 4))
     def compact_a_slice(self, rows: int) -> None:
         """Run a part of the physical compaction."""
-        self.lazy.store.compact_step(rows)
+        store = self.lazy.store
+        store.compact_step(rows, min([store.compacted, *(unread.job.compaction_max for unread in self.unread)]))
         self.lazy.check()
 
     @rule()
     def restart(self) -> None:
         """Check that a clean restart does not change the state."""
+        self.read_all_postponed()
         before = self.lazy.store.state()
         self.lazy.restart()
         assert self.lazy.store.state() == before
@@ -230,6 +272,8 @@ class _MvccAgainstModel(RuleBasedStateMachine):
             assert {lease: record.granted for lease, record in found} == self.model.leases
 
     def teardown(self) -> None:
+        if hasattr(self, "unread"):
+            self.read_all_postponed()
         for name in ("eager", "lazy"):
             if hasattr(self, name):
                 getattr(self, name).store.engine.close()
@@ -257,6 +301,7 @@ class _OverSim(_MvccAgainstModel):
     @rule()
     def crash(self) -> None:
         """Check that the store has the same state after a crash and the replay of the log."""
+        self.read_all_postponed()
         before = self.lazy.store.state()
         self.lazy.restart(crash=True)
         after = self.lazy.store.state()

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from config.cluster_settings import ClusterConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.mvcc_pb2 import KeyValue
-from storage.cluster_state.lease_store import attached_keys, leases_from
+from storage.cluster_state.lease_store import leases_from
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes
 from testing.simulator.checks.log_replay import Replay
 from testing.simulator.clients.calls_and_history import Call, SimClient
@@ -24,6 +24,7 @@ from testing.simulator.faults.fault_kinds_and_rates import NO_FAULTS
 from testing.simulator.runs.lease_run import run_lease_seed
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.run_options import Options
+from testing.simulator.storage.store_driver import attached_keys
 
 SHORT = Options(nodes=3)
 SEEDS = range(1, 9)

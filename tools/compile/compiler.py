@@ -33,8 +33,8 @@ COMPILED_MODULES: Final = {
         "lease_expiry_and_checkpoints hash_check_steps read_queue reports_to_raft_and_gateways"
     ),
     "actors/gateway": (
-        "early_replies gateway_core gateway_loop internal_requests lazy_replication_opt_out open_calls open_streams "
-        "proposed_batches request_batcher read_answers_and_slow_reads reads_after_restart"
+        "early_replies gateway_core gateway_loop internal_requests late_answers lazy_replication_opt_out open_calls "
+        "open_streams proposed_batches request_batcher read_answers_and_slow_reads reads_after_restart"
     ),
     "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",
@@ -47,7 +47,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/listener": "http2_buffers_and_stalls",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service lease_keep_alives",
-    "actors/gateway/sharing": "holder limit long_reads queue",
+    "actors/gateway/sharing": "holder limit queue",
     "actors/gateway/siblings": "read_order_barriers shared_tokens",
     "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
     "actors/gateway/watch": (
@@ -83,8 +83,8 @@ COMPILED_MODULES: Final = {
     "storage/cluster_state": "alarms_and_refusals batch_deduplication lease_store",
     "storage/engine": "disk_interface duration_metrics engine_interface posix_disk rocksdb_engine slice_budget",
     "storage/mvcc": (
-        "apply_commands early_put_replies watch_event_history key_count key_writer mvcc_store puts_and_deletions "
-        "record_format response_encoding unwritten_changes"
+        "apply_commands early_put_replies watch_event_history key_count key_writer mvcc_store postponed "
+        "puts_and_deletions record_format response_encoding unwritten_changes"
     ),
     "storage/mvcc/txns": "compares_in_one_pass kubernetes_guarded_put txn_execution txn_compares",
     "storage/mvcc/reads": "lease_list_response range_read range_stream_page read_dispatch",

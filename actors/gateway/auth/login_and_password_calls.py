@@ -20,7 +20,6 @@ from actors.gateway.auth.password_workers import PasswordWorkers
 from actors.gateway.auth.simple_tokens import SimpleTokens, Tokens
 from actors.gateway.core_interface import CallHandler, PendingCall
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
-from actors.gateway.open_calls import Body, join_body
 from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import PERMIT_ROOT, PERMIT_WATCH, Method
 from config.auth_token_option import SIMPLE
@@ -31,6 +30,7 @@ from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.messages.authentication import PasswordHashFinished
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
+from storage.spool import Body, whole
 
 Step = Callable[[int, bytes], None]
 """Continues a call, given the code and body of the last step's answer."""
@@ -314,5 +314,5 @@ class Authentication:
         step = self.steps.pop(call_id, None)
         if step is None:
             return False
-        step(code, join_body(body))
+        step(code, whole(body))
         return True

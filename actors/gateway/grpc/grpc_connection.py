@@ -42,12 +42,12 @@ from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcMethod
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
-from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
+from storage.spool import Body
 
 OPEN_REQUEST_BYTES: Final = 1500
 """The approximate memory of a request of which only the head has arrived."""
@@ -311,18 +311,17 @@ class GrpcConnection:
             self._shared.sent_bytes += size
             self.responses.respond(stream_id, RESPONSE_BLOCK, MESSAGE_PREFIX.pack(0, size) + body, OK_TRAILERS)
         else:
-            self._answer_in_pieces(stream_id, entry, body)
+            self._answer_from_spool(stream_id, entry, body)
         self._on_output()
 
-    def _answer_in_pieces(self, stream_id: int, entry: GrpcMethod, pieces: tuple[bytes, ...]) -> None:
-        """Send a large response in pieces, without copying them."""
-        size = sum(map(len, pieces))
+    def _answer_from_spool(self, stream_id: int, entry: GrpcMethod, body: Body) -> None:
+        size = len(body)
         entry.sent += 1
         self._shared.sent_bytes += size
         responses = self.responses
         responses.send_headers(stream_id, RESPONSE_BLOCK)
-        for piece in (MESSAGE_PREFIX.pack(0, size), *pieces):
-            responses.send_data(stream_id, piece)
+        responses.send_data(stream_id, MESSAGE_PREFIX.pack(0, size))
+        responses.send_data(stream_id, body)
         responses.send_trailers(stream_id, OK_TRAILERS)
 
     def _refuse(self, stream_id: int, grpc_head: GrpcRequestHead) -> None:

@@ -23,7 +23,7 @@ from actors.gateway.grpc.grpc_headers_and_framing import (
 )
 from actors.gateway.grpc.method_metrics import GrpcMethod
 from actors.gateway.http2.responses_and_goaway import Http2Responses
-from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
+from actors.gateway.open_streams import HIGH_WATER_BYTES, Pieces, StreamHead
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 
 NOTIFY_BELOW_BYTES: Final = HIGH_WATER_BYTES // 4
@@ -104,7 +104,7 @@ class GrpcStreams:
             grpc_stream.entry.handled[code] += 1
             self._calls.cancel(grpc_stream.call_id)
 
-    def _on_stream(self, stream_id: int, messages: list[tuple[bytes, ...]], outcome: ErrorCode | None) -> int:
+    def _on_stream(self, stream_id: int, messages: list[Pieces], outcome: ErrorCode | None) -> int:
         """Send messages of the service; return the bytes that wait for the client, or 0 if they are few."""
         grpc_stream = self.open.get(stream_id)
         if grpc_stream is None:
@@ -125,7 +125,7 @@ class GrpcStreams:
         queued = responses.queued_bytes(stream_id, NOTIFY_BELOW_BYTES)
         return queued if queued >= NOTIFY_BELOW_BYTES else 0
 
-    def _send(self, responses: Http2Responses, stream_id: int, messages: list[tuple[bytes, ...]]) -> None:
+    def _send(self, responses: Http2Responses, stream_id: int, messages: list[Pieces]) -> None:
         small: list[bytes] = []
         total = small_bytes = 0
         for pieces in messages:
@@ -134,10 +134,10 @@ class GrpcStreams:
             small.append(MESSAGE_PREFIX.pack(0, size))
             small_bytes += size
             for piece in pieces:
-                if len(piece) > SHARED_PIECE_BYTES or small_bytes > SHARED_PIECE_BYTES:
+                if not isinstance(piece, bytes) or len(piece) > SHARED_PIECE_BYTES or small_bytes > SHARED_PIECE_BYTES:
                     responses.send_data(stream_id, b"".join(small))
                     small, small_bytes = [], 0
-                if len(piece) > SHARED_PIECE_BYTES:
+                if not isinstance(piece, bytes) or len(piece) > SHARED_PIECE_BYTES:
                     responses.send_data(stream_id, piece)
                 else:
                     small.append(piece)

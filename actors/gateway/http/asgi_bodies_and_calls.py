@@ -6,17 +6,17 @@ client while they are kept.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, too_large
 from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
-from actors.gateway.open_calls import Body
 from actors.gateway.rpc_table import Method
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.types import Millis
+from storage.spool import Body, SpoolUnreadable, part_of
 
 BODY_PIECE_BYTES: Final = 64 * 1024
 """The largest part of a response that is sent at a time."""
@@ -87,10 +87,10 @@ async def read_body(receive: Receive, bytes_max: int) -> AsyncIterator[bytes]:
 
 
 @contextmanager
-def unread(response: bytes) -> Iterator[None]:
-    """Return a context in which `response` counts as memory of the current request's client."""
+def unread(response: Body) -> Iterator[None]:
+    """Return a context in which `response` counts as memory of the current request's client, unless it is a spool."""
     responses = HOLDER.get().responses
-    responses[key := object()] = response
+    responses[key := object()] = response if isinstance(response, bytes) else b""
     try:
         yield
     finally:
@@ -126,19 +126,19 @@ async def send_head(send: Send, status: int, fields: list[tuple[bytes, bytes]]) 
     await send({"type": "http.response.start", "status": status, "headers": fields})
 
 
-async def send_body(send: Send, body: bytes, *, more_body: bool = False) -> None:
+async def send_body(send: Send, body: Body, *, more_body: bool = False) -> None:
     """Send the body of a response, or a part of it, in pieces.
 
     `send` waits while the client does not read, and other clients are served between the pieces. So an event of some
     megabytes can go to ten thousand clients at the same time.
     """
     end = 0
-    with unread(body):
+    with unread(body), suppress(SpoolUnreadable):  # the server closes a response that does not end
         while len(body) - end > BODY_PIECE_BYTES:
             begin, end = end, end + BODY_PIECE_BYTES
-            await send({"type": "http.response.body", "body": body[begin:end], "more_body": True})
+            await send({"type": "http.response.body", "body": part_of(body, begin, end), "more_body": True})
             await asyncio.sleep(0)
-        await send({"type": "http.response.body", "body": body[end:], "more_body": more_body})
+        await send({"type": "http.response.body", "body": part_of(body, end, len(body)), "more_body": more_body})
 
 
 async def send_text(send: Send, status: int, body: bytes, fields: list[tuple[bytes, bytes]]) -> None:

@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http.metrics_page import Sample
-from actors.gateway.open_calls import Body, join_body
 from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, METHODS, Method
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
+from storage.spool import Body, whole
 
 _RANGE: Final = METHODS[b"/etcdserverpb.KV/Range"]._replace(number=INTERNAL_METHOD_NUMBER)
 _STATUS: Final = METHODS[b"/etcdserverpb.Maintenance/Status"]
@@ -65,7 +65,7 @@ class HealthChecks:
 
         def on_answer(code: int, answer: Body) -> None:
             if not answered.done():
-                answered.set_result((code, join_body(answer)))
+                answered.set_result((code, whole(answer)))
 
         call_id = self._loop.submit(method, body, None, on_answer, NODE_CREDENTIALS)
         try:

@@ -19,11 +19,15 @@ import binascii
 import functools
 import json
 import re
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import chain
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
+from google.protobuf.message_factory import GetMessageClass
+
+from storage.spool import Body, part_of, slice_of
 
 _INT64: Final = (-(2**63), 2**63 - 1)
 _RANGES: Final[dict[int, tuple[int, int]]] = {
@@ -36,6 +40,10 @@ _AS_TEXT: Final = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,30})(?:\.[0-9]{1,30})?(?:[eE][+-]?[0-9]{1,2})?")
 VALUES_MAX: Final = 500_000
 """Values in one body. A message within the size limit has fewer, and Python's JSON parser cannot be interrupted."""
+_FIELD_HEAD_BYTES: Final = 20
+"""The tag and the length of a field are two varints."""
+_NESTED_PARTS: Final = 8
+"""A message in a field is rendered in parts too if it has the size of this many."""
 _SHOWN_CHARS_MAX: Final = 60
 """Characters of the client's input that appear in an error text."""
 quoted: Final[Callable[[str], str]] = json.encoder.encode_basestring
@@ -240,23 +248,32 @@ class JsonCodec:
             parts.append(f"{field.head}[{text}]" if field.repeated else field.head + text)
         return f"{{{','.join(parts)}}}"
 
-    def render_parts(self, parts: Iterator[Message]) -> Iterator[str]:
-        """Yield the text of a message that is split into parts, with its fields in the order of their numbers."""
+    def render_parts(self, pieces: Sequence[Body], part_bytes: int) -> Iterator[str]:
+        """Yield the text of a message in parts. `pieces` have its encoded fields in the order of their numbers.
+
+        Each part is made from about `part_bytes`, or from one larger key or value.
+
+        Raises:
+            DecodeError: a piece is not a message.
+        """
         self._fields()
         before = "{"
         open_array: _Field | None = None
-        for part in parts:
+        for part in chain.from_iterable(_parts_of(self._descriptor, piece, part_bytes) for piece in pieces):
             text: list[str] = []
-            for descriptor, value in part.ListFields():
+            for descriptor, value in [part] if isinstance(part, tuple) else part.ListFields():
                 field = self._by_number[descriptor.number]
                 if field is open_array:
-                    text.append("," + field.render(value))
-                    continue
-                if open_array is not None:
-                    text.append("]")
-                text.append(f"{before}{field.head}{'[' if field.repeated else ''}{field.render(value)}")
+                    text.append(",")
+                else:
+                    text.append(f"{']' if open_array else ''}{before}{field.head}{'[' if field.repeated else ''}")
                 open_array = field if field.repeated else None
                 before = ","
+                if isinstance(part, tuple):
+                    yield text.pop()
+                    yield from json_codec(descriptor.message_type).render_parts((value,), part_bytes)
+                else:
+                    text.append(field.render(value))
             yield "".join(text)
         yield ("]" if open_array is not None else "") + ("{}" if before == "{" else "}")
 
@@ -398,26 +415,32 @@ class JsonSplitter:
 # --- large responses -----------------------------------------------------------------------------------
 
 
-def parts_of(message_type: type[Message], body: bytes, part_bytes: int) -> Iterator[Message]:
+def _parts_of(descriptor: Any, body: Body, part_bytes: int) -> Iterator[Message | tuple[Any, Body]]:
     """Split an encoded message into messages of the same type, each with complete fields and about `part_bytes`.
 
-    Raises:
-        DecodeError: `body` is not a message.
+    A field that is a much larger message is not parsed, but given with its descriptor.
     """
-    size = len(body)
-    begin = at = 0
-    while at < size:
-        key, at = _varint(body, at)
-        if key & 7 == 2:
-            length, at = _varint(body, at)
-            at += length
-        elif key & 7 == 0:
-            _, at = _varint(body, at)
-        else:
-            raise DecodeError("unknown wire type")
-        if at - begin >= part_bytes or at >= size:
-            yield message_type.FromString(body[begin:at])
-            begin = at
+    message_type = GetMessageClass(descriptor)
+    begin = 0
+    while begin < len(body):
+        window = part_of(body, begin, begin + part_bytes + _FIELD_HEAD_BYTES)
+        at = 0
+        large: tuple[Any, Body] | None = None
+        while at < min(part_bytes, len(window)) and large is None:
+            key, content = _varint(window, at)
+            if key & 7 not in (0, 2):
+                raise DecodeError("unknown wire type")
+            length, content = _varint(window, content)
+            end = content + length if key & 7 == 2 else content
+            field = descriptor.fields_by_number.get(key >> 3)
+            if end - content > _NESTED_PARTS * part_bytes and field is not None and field.message_type is not None:
+                large = field, slice_of(body, begin + content, begin + end)
+            else:
+                at = end
+        yield message_type.FromString(part_of(body, begin, begin + at))
+        if large is not None:
+            yield large
+        begin += end
 
 
 def _varint(body: bytes, at: int) -> tuple[int, int]:

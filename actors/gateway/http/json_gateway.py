@@ -31,14 +31,14 @@ from actors.gateway.http.asgi_bodies_and_calls import (
     wait_for_disconnect,
 )
 from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
-from actors.gateway.http.json_encoding import JsonError, JsonSplitter, message_steps, parts_of, quoted
+from actors.gateway.http.json_encoding import JsonError, JsonSplitter, message_steps, quoted
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX, JsonRoute, json_routes
-from actors.gateway.open_calls import Body, join_body
-from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
+from actors.gateway.open_streams import HIGH_WATER_BYTES, Pieces, StreamHead
 from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.connection_errors import report_error
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
+from storage.spool import WHOLE_BYTES_MAX, Body, SpoolUnreadable, whole
 
 PART_BYTES: Final = 32 * 1024
 """Bytes of a response that are converted and sent in one step."""
@@ -164,7 +164,7 @@ class JsonGateway:
                 raise GrpcError(GrpcCode.UNIMPLEMENTED, f"method {route.entry.name} not implemented")
         except GrpcError as fault:
             await _send_fault(send, fault)
-        except ClientDisconnected:
+        except (ClientDisconnected, SpoolUnreadable):
             return
 
     # --- unary calls ----------------------------------------------------------------------------------
@@ -176,24 +176,22 @@ class JsonGateway:
         entry.received += 1
         began, status = self.calls.now_ms(), GrpcCode.CANCELED
         try:
-            code, body = await self._call_core(route, fields, message, receive)
+            code, answer = await self._call_core(route, fields, message, receive)
             status = fault_of(code).code if code else GrpcCode.OK
         finally:
             entry.ended(status, self.calls.now_ms() - began)
         if code:
             raise fault_of(code)
         entry.sent += 1
-        answer = join_body(body)
-        del body
         self.shared.sent_bytes += len(answer)
         if len(answer) <= PART_BYTES:
-            text = route.codec.render(route.response.FromString(answer)).encode()
+            text = route.codec.render(route.response.FromString(whole(answer))).encode()
             await send_head(send, 200, [_JSON, _FROM_GRPC, (b"content-length", b"%d" % len(text))])
             await send({"type": "http.response.body", "body": text})
             return
         await send_head(send, 200, [_JSON, _FROM_GRPC])
         with unread(answer):
-            async for piece in self.render(route, answer):
+            async for piece in self.render(route, (answer,)):
                 await send({"type": "http.response.body", "body": piece, "more_body": True})
         await send({"type": "http.response.body", "body": b""})
 
@@ -268,9 +266,9 @@ class JsonGateway:
         self.shared.received_bytes += len(message)
         return message
 
-    async def render(self, route: JsonRoute, answer: bytes) -> AsyncIterator[bytes]:
+    async def render(self, route: JsonRoute, pieces: Pieces) -> AsyncIterator[bytes]:
         """Yield a response as JSON, in pieces."""
-        texts = route.codec.render_parts(parts_of(route.response, answer, PART_BYTES))
+        texts = route.codec.render_parts(pieces, PART_BYTES)
         while True:
             async with self._time_slice():
                 text = next(texts, None)
@@ -296,8 +294,10 @@ class _StreamExchange:
         self._call_id = 0
         self._head_sent = False
         self._changed = asyncio.Event()
-        self._messages: deque[tuple[bytes, ...]] = deque()
+        self._messages: deque[Pieces] = deque()
         self._queued_bytes = 0
+        self._kept_bytes = 0
+        """What of them is in memory."""
         self._outcome: ErrorCode | None = None
         self._fault: GrpcError | None = None
         """The error in the client's request, if there is one."""
@@ -322,7 +322,7 @@ class _StreamExchange:
             await self._send_responses()
         finally:
             receiving.cancel()
-            self._holder.kept_bytes -= self._queued_bytes
+            self._keep(-self._kept_bytes)
             if self._outcome is None:
                 code = GrpcCode.CANCELED if self._fault is None else self._fault.code
                 self._entry.handled[code] += 1
@@ -377,12 +377,11 @@ class _StreamExchange:
 
     # --- from the service -----------------------------------------------------------------------------
 
-    def _on_stream(self, messages: list[tuple[bytes, ...]], outcome: ErrorCode | None) -> int:
+    def _on_stream(self, messages: list[Pieces], outcome: ErrorCode | None) -> int:
         """Queue messages of the service; return the bytes that wait for the client, or 0 if they are few."""
         self._messages += messages
-        size = sum(len(piece) for pieces in messages for piece in pieces)
-        self._queued_bytes += size
-        self._holder.kept_bytes += size
+        self._queued_bytes += sum(len(piece) for pieces in messages for piece in pieces)
+        self._keep(sum(map(_memory_bytes, messages)))
         self._outcome = outcome
         self._changed.set()
         return self._queued_bytes if outcome is None and self._queued_bytes >= NOTIFY_BELOW_BYTES else 0
@@ -405,23 +404,37 @@ class _StreamExchange:
                 await self._changed.wait()
 
     async def _send_messages(self) -> None:
-        """Send each message as one piece, which is one chunk in HTTP/1.1: some clients expect one line per chunk."""
+        """Send each message as one piece, which is one chunk in HTTP/1.1: some clients expect one line per chunk.
+
+        Only a message that is too large for the memory is sent in several.
+        """
         while self._messages and not self._client_disconnected:
-            message = b"".join(self._messages.popleft())
+            pieces = self._messages.popleft()
+            size = sum(map(len, pieces))
             self._entry.sent += 1
-            self._gateway.shared.sent_bytes += len(message)
-            if len(message) <= PART_BYTES:
-                text = self._route.codec.render(self._route.response.FromString(message)).encode()
+            self._gateway.shared.sent_bytes += size
+            texts = [b'{"result":']
+            if size <= PART_BYTES:
+                message = self._route.response.FromString(b"".join(map(whole, pieces)))
+                texts.append(self._route.codec.render(message).encode())
             else:
-                text = b"".join([piece async for piece in self._gateway.render(self._route, message)])
-            await self._write(b'{"result":%b}\n' % text)
-            self._on_message_sent(len(message))
+                async for text in self._gateway.render(self._route, pieces):
+                    texts.append(text)
+                    if size > WHOLE_BYTES_MAX:
+                        await self._write(b"".join(texts))
+                        texts = []
+            await self._write(b"".join([*texts, b"}\n"]))
+            self._keep(-_memory_bytes(pieces))
+            self._on_message_sent(size)
+
+    def _keep(self, size: int) -> None:
+        self._kept_bytes += size
+        self._holder.kept_bytes += size
 
     def _on_message_sent(self, size: int) -> None:
         """Notify the service if the queue has become short enough."""
         before = self._queued_bytes
         self._queued_bytes -= size
-        self._holder.kept_bytes -= size
         if before >= NOTIFY_BELOW_BYTES > self._queued_bytes and self._outcome is None:
             self._calls.stream_held(self._call_id, 0)
 
@@ -442,6 +455,10 @@ class _StreamExchange:
             await send_head(self._send, HTTP_STATUS[fault.code], [_JSON])
         body = f'{{"error":{_error_text(fault)}}}\n'.encode()
         await self._send({"type": "http.response.body", "body": body})
+
+
+def _memory_bytes(pieces: Pieces) -> int:
+    return sum(len(piece) for piece in pieces if isinstance(piece, bytes))
 
 
 # --- ASGI ----------------------------------------------------------------------------------------------

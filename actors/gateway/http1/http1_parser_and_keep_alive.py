@@ -21,6 +21,7 @@ from actors.gateway.http.asgi_over_http2 import AsgiApp, Receive, Send, with_hol
 from actors.gateway.http1.asgi_over_http1 import AsgiExchange
 from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_failure, encode_response, fields_bytes
 from actors.gateway.sharing.holder import Holder
+from storage.spool import Body
 
 HEAD_BYTES_MAX: Final = 64 * 1024
 """The size limit of the request line and header fields of one request."""
@@ -29,7 +30,7 @@ KEEP_ALIVE_MS: Final = 75_000
 """The time after which a connection without a request is closed; longer than usual scrape intervals."""
 _NO_PARSER: Final = HttpRequestParser(None)
 
-Respond = Callable[[int, Fields, bytes], None]
+Respond = Callable[[int, Fields, Body], None]
 """Receives the status, the header fields and the body of a response."""
 
 
@@ -291,11 +292,11 @@ class Http1Protocol:
         self._server.tasks.add(task)
         task.add_done_callback(self._server.tasks.discard)
 
-    def _respond(self, status: int, fields: Fields, body: bytes) -> None:
+    def _respond(self, status: int, fields: Fields, body: Body) -> None:
         """Send the response of the `DirectApi`; a large one in pieces."""
         request = self._requests[0]
         self._call_id = 0
-        if len(body) > BODY_PIECE_BYTES:
+        if not isinstance(body, bytes) or len(body) > BODY_PIECE_BYTES:
             self._run(request, partial(_send_response, status, fields, body))
             return
         self.transport.write(
@@ -343,6 +344,6 @@ class Http1Protocol:
             self.transport.close()
 
 
-async def _send_response(status: int, fields: Fields, body: bytes, _scope: Any, _receive: Receive, send: Send) -> None:
+async def _send_response(status: int, fields: Fields, body: Body, _scope: Any, _receive: Receive, send: Send) -> None:
     await send_head(send, status, fields)
     await send_body(send, body)

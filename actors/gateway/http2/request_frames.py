@@ -399,7 +399,7 @@ class Http2Connection(Http2ControlFrames):
     def needs_stall_check(self) -> bool:
         """Whether the connection waits for frames or a window update from the client."""
         return not self.closed and (
-            not self._settings_received or bool(self._continuation_stream_id) or bool(self.sender.unsent_bytes)
+            not self._settings_received or bool(self._continuation_stream_id) or self.sender.has_queued
         )
 
     def check_stalls(self, now: int) -> None:
@@ -414,7 +414,7 @@ class Http2Connection(Http2ControlFrames):
             self._end_connection(Http2ErrorCode.ENHANCE_YOUR_CALM, "a header block was not completed in time")
         elif self.sender.unsent_bytes > limits.unsent_bytes_max:
             self._end_connection(Http2ErrorCode.ENHANCE_YOUR_CALM, "the client does not read its responses")
-        elif self.sender.unsent_bytes:
+        else:
             for stream in [stream for stream in self.streams.values() if stream is not None and stream.queue]:
                 if stream.stall_allowed:
                     continue

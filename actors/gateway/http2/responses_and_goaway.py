@@ -14,6 +14,7 @@ from actors.gateway.http2.frames import Http2ErrorCode
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.send_flow_control import Sender, Stream
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from storage.spool import Body
 
 RESET_STREAMS_KEPT_MAX: Final = 4096
 """Reset streams that are remembered; frames that still arrive on them are ignored."""
@@ -96,7 +97,7 @@ class Http2Responses:
         if stream_id in self.streams:
             self.sender.send_headers(stream_id, block, end_stream=end_stream)
 
-    def send_data(self, stream_id: int, data: bytes) -> None:
+    def send_data(self, stream_id: int, data: Body) -> None:
         """Queue a part of a response; does nothing if the stream is gone."""
         if stream_id in self.streams:
             self.sender.send_data(stream_id, data)
@@ -130,6 +131,10 @@ class Http2Responses:
         """Return the bytes to write now; if `has_more_output` is set afterwards, call this again."""
         sender = self.sender
         sender.send_queued()
+        while sender.broken:
+            stream_id = sender.broken.pop()
+            self.reset(stream_id, Http2ErrorCode.INTERNAL_ERROR)
+            self._handler.on_reset(stream_id)
         if sender.finished:
             self._remove_finished()
         if sender.drained:

@@ -3,7 +3,7 @@
 Invariants:
 * DATA never exceeds the client's windows, and no frame exceeds its maximum frame size;
 * frames of one stream are sent in order; streams with queued data take turns, one frame each;
-* `unsent_bytes` is the sum of all queued DATA.
+* `unsent_bytes` is the sum of all queued DATA that is in memory; a spool is read frame by frame.
 """
 
 from collections import deque
@@ -27,6 +27,7 @@ from actors.gateway.http2.frames import (
 )
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.hpack import TABLE_SIZE_ZERO
+from storage.spool import Body, Spooled, SpoolUnreadable
 
 _DATA_HEAD: Final = Struct(">IBI")
 
@@ -58,7 +59,7 @@ class Stream:
         """Body bytes received; compared with content-length at the end."""
         self.receive_window = 0
         self.send_window = send_window
-        self.queue: deque[memoryview | bytes] = deque()
+        self.queue: deque[memoryview | Body] = deque()
         self.queued_bytes = 0
         self.queued_trailers: bytes | None = None
         """Trailers that are sent when the queue is empty."""
@@ -83,6 +84,7 @@ class Sender:
         "_output_bytes_per_turn",
         "_sendable",
         "_shrink_table",
+        "broken",
         "drained",
         "finished",
         "initial_window",
@@ -103,6 +105,8 @@ class Sender:
         self.unsent_bytes = 0
         self.finished: list[Stream] = []
         """Streams whose last frame is in `out`; the connection removes them."""
+        self.broken: list[int] = []
+        """Streams whose spool cannot be read; the connection resets them."""
         self.drained: list[int] = []
         """Streams whose handler is to be notified that their queue is short again."""
         self._frame_bytes_max = FRAME_BYTES_DEFAULT
@@ -207,15 +211,18 @@ class Sender:
             stream.ended = True
             self.finished.append(stream)
 
-    def send_data(self, stream_id: int, data: bytes) -> None:
+    def send_data(self, stream_id: int, data: Body) -> None:
         """Queue `data`; it is sent as the windows allow."""
         if not data:
             return
         stream = self.get_or_create_stream(stream_id)
         assert not stream.ended, f"data after the end of stream {stream_id}"
-        stream.queue.append(memoryview(data) if len(data) > self._frame_bytes_max else data)
         stream.queued_bytes += len(data)
-        self.unsent_bytes += len(data)
+        if isinstance(data, Spooled):
+            stream.queue.append(data)
+        else:
+            stream.queue.append(memoryview(data) if len(data) > self._frame_bytes_max else data)
+            self.unsent_bytes += len(data)
         self._update_sendable(stream)
 
     def send_trailers(self, stream_id: int, block: bytes) -> None:
@@ -237,7 +244,7 @@ class Sender:
 
     def discard_queued(self, stream: Stream) -> None:
         """Drop the queued data of a stream that was reset."""
-        self.unsent_bytes -= stream.queued_bytes
+        self.unsent_bytes -= sum([len(piece) for piece in stream.queue if not isinstance(piece, Spooled)])
         stream.queue.clear()
         stream.queued_bytes = 0
         self._sendable.pop(stream.stream_id, None)
@@ -259,6 +266,11 @@ class Sender:
         """Whether `send_queued` would send something in a new turn."""
         return bool(self._sendable) and self.window > 0
 
+    @property
+    def has_queued(self) -> bool:
+        """Whether DATA waits for the client, in memory or in a spool."""
+        return bool([stream for stream in self.streams.values() if stream is not None and stream.queue])
+
     def _update_sendable(self, stream: Stream) -> None:
         """Add the stream to those that can send, or remove it."""
         if stream.queue and stream.send_window > 0:
@@ -272,7 +284,11 @@ class Sender:
         while sendable and self.window > 0 and self.out_bytes < self._output_bytes_per_turn:
             stream_id = next(iter(sendable))
             stream = sendable.pop(stream_id)
-            self._send_frame(stream)
+            try:
+                self._send_frame(stream)
+            except SpoolUnreadable:
+                self.broken.append(stream_id)
+                continue
             if not stream.queue:
                 if stream.ended:
                     self._close(stream)
@@ -283,7 +299,12 @@ class Sender:
         """Send one DATA frame from the front of the stream's queue."""
         room = min(self.window, stream.send_window, self._frame_bytes_max)
         piece = stream.queue.popleft()
-        if len(piece) > room:
+        if isinstance(piece, Spooled):
+            if len(piece) > room:
+                stream.queue.appendleft(piece.part(room, len(piece)))
+            piece = piece.part(0, room).read()
+            self.unsent_bytes += len(piece)
+        elif len(piece) > room:
             rest = memoryview(piece)
             stream.queue.appendleft(rest[room:])
             piece = rest[:room]

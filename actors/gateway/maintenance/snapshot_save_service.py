@@ -1,7 +1,7 @@
 """The RPC `Maintenance.Snapshot`: streams the store as a file, followed by its SHA-256 (etcd-semantics, rule 29).
 
-The applier exports the file and reads it in pieces. The next piece is requested when the stream is writable, so a slow
-client needs the memory of one piece only.
+The applier exports the file as a spool. The next piece is read when the stream is writable, so a slow client needs the
+memory of one piece only.
 Invariant: the file of a stream that has ended is deleted.
 """
 
@@ -10,7 +10,7 @@ from typing import Final
 
 from actors.gateway.open_streams import Stream, StreamHandler
 from actors.runtime.effects import Effect, Send
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.etcd_version import STORAGE_VERSION
 from protocol.gateway_numbers import number_base
 from protocol.message import LocalMessage
@@ -18,6 +18,7 @@ from protocol.messages import maintenance
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
+from storage.spool import SpoolDirectory, Spooled, SpoolUnreadable
 
 STREAMS_MAX: Final = 4
 """Limit of snapshots at the same time, because each is a copy of the store on disk."""
@@ -29,7 +30,8 @@ BLOB_BYTES: Final = 32 * 1024
 class SnapshotService:
     """The snapshot streams of one gateway."""
 
-    def __init__(self, identity: NodeIdentity) -> None:
+    def __init__(self, identity: NodeIdentity, spools: SpoolDirectory) -> None:
+        self._spools = spools
         self.effects: list[Effect] = []
         """Messages to the applier, which the core sends at the end of the turn."""
         self._incarnation = identity.incarnation
@@ -64,23 +66,23 @@ class SnapshotService:
         effects, self.effects = self.effects, []
         return effects
 
-    def on_local(self, message: object) -> None:
-        """Pass a message of the applier to its stream."""
-        if isinstance(message, maintenance.SnapshotExported | maintenance.ExportPiece):
-            stream = self._streams.get(message.export_number)
-            if stream is None:
-                return
-            if isinstance(message, maintenance.ExportPiece):
-                stream.stream.run(stream.on_piece, message)
-            elif message.failure:
-                stream.fail(ErrorCode.INTERNAL if message.is_bug else ErrorCode.STOPPED)
-            else:
-                stream.on_exported(message.size)
+    def on_exported(self, message: maintenance.SnapshotExported) -> None:
+        """Give the file to its stream, or end that with an error."""
+        try:
+            file = None if message.spool is None else self._spools.take(message.spool)
+        except ClientError:
+            file = None
+        stream = self._streams.get(message.export_number)
+        if stream is not None and file is not None:
+            stream.stream.run(stream.on_exported, file)
+        elif stream is not None:
+            stream.fail(ErrorCode.INTERNAL if message.is_bug else ErrorCode.STOPPED)
 
     def applier_started(self) -> None:
-        """Fail all streams, because a restarted applier does not have their files."""
+        """Fail the streams that wait for their files, because a restarted applier does not know them."""
         for stream in list(self._streams.values()):
-            stream.fail()
+            if stream.file is None:
+                stream.fail()
 
 
 class _SnapshotStream:
@@ -90,9 +92,8 @@ class _SnapshotStream:
         self._service = service
         self.stream = stream
         self._export_number = 0
-        self._size = 0
-        self._sent = 0
-        self._piece_requested = False
+        self.file: Spooled | None = None
+        """What is not sent yet, after the export."""
         self._digest = hashlib.sha256()
 
     def on_message(self, body: bytes, now: Millis) -> None:
@@ -107,50 +108,44 @@ class _SnapshotStream:
         """Do nothing: the client has one message only."""
 
     def on_writable(self, now: Millis) -> None:
-        """Request the next piece."""
-        self._request_piece()
+        """Send the next piece."""
+        self._send_piece()
 
     def on_cancel(self) -> None:
         """Delete the file."""
+        self.file = None
         self._service.end(self._export_number)
 
-    def on_exported(self, size: int) -> None:
-        """Request the first piece of a file of `size` bytes."""
-        self._size = size
-        self._request_piece()
+    def on_exported(self, file: Spooled) -> None:
+        """Send the first piece."""
+        self.file = file
+        self._send_piece()
 
-    def on_piece(self, piece: maintenance.ExportPiece) -> None:
-        """Send a piece in messages of `BLOB_BYTES`, then request the next one or end."""
-        assert piece.offset == self._sent, f"piece at {piece.offset}, {self._sent} bytes were sent"
-        self._piece_requested = False
-        data = piece.data
-        if not data:
+    def fail(self, code: ErrorCode = ErrorCode.STOPPED) -> None:
+        """End the stream with an error, so that the client does not take the file for complete."""
+        self.on_cancel()
+        self.stream.end(code)
+
+    def _send_piece(self) -> None:
+        """Send a piece in messages of `BLOB_BYTES`, and the digest after the last."""
+        file = self.file
+        if file is None or not self.stream.can_send():
+            return
+        try:
+            data = file.part(0, PIECE_BYTES).read()
+        except SpoolUnreadable:
             self.fail()
             return
         self._digest.update(data)
         for at in range(0, len(data), BLOB_BYTES):
-            blob = data[at : at + BLOB_BYTES]
-            self._sent += len(blob)
-            self._send(blob, self._size - self._sent)
-        if self._sent < self._size:
-            self._request_piece()
+            self._send(data[at : at + BLOB_BYTES], max(0, len(file) - at - BLOB_BYTES))
+        if len(data) < len(file):
+            self.file = file.part(len(data), len(file))
+            self.stream.pause()
             return
         self._send(self._digest.digest(), 0)
-        self._service.end(self._export_number)
+        self.on_cancel()
         self.stream.end()
-
-    def fail(self, code: ErrorCode = ErrorCode.STOPPED) -> None:
-        """End the stream with an error, so that the client does not take the file for complete."""
-        self._service.end(self._export_number)
-        self.stream.end(code)
-
-    def _request_piece(self) -> None:
-        if self._size and not self._piece_requested and self.stream.can_send():
-            self._piece_requested = True
-            wanted = min(PIECE_BYTES, self._size - self._sent)
-            self._service.send(
-                maintenance.ReadExport(export_number=self._export_number, offset=self._sent, size=wanted)
-            )
 
     def _send(self, blob: bytes, remaining: int) -> None:
         response = rpc.SnapshotResponse(remaining_bytes=remaining, blob=blob, version=STORAGE_VERSION)

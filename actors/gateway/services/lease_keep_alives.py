@@ -7,10 +7,13 @@ from typing import Final
 
 from actors.gateway.internal_requests import SubmitRequest
 from actors.gateway.open_streams import Stream, StreamHandler
-from actors.gateway.request_batcher import RequestBatcher
+from actors.gateway.request_batcher import Request, RequestBatcher
 from actors.gateway.rpc_table import KEEP_ALIVE
 from protocol.errors import ErrorCode
+from protocol.log_entries.caller_identity import decode_with_identity, encode_with_identity
+from protocol.log_entries.command_batch import ReadKind
 from protocol.messages.gateway_raft import LeaseRequestsAnswered
+from protocol.protobuf.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from protocol.types import Millis
 
 KEEP_ALIVES_OPEN_MAX: Final = 10_000
@@ -84,11 +87,15 @@ class _KeepAliveStream:
 def answer_lease_requests(
     batcher: RequestBatcher,
     answer: Callable[[int, int, bytes], None],
+    read_keys: Callable[[Request], None],
     is_open: Callable[[int], bool],
     message: LeaseRequestsAnswered,
     now: Millis,
 ) -> None:
-    """Pass the lessor's answers to their calls; requests that did not reach the leader are sent again."""
+    """Pass the lessor's answers to their calls; requests that did not reach the leader are sent again.
+
+    A request for the keys of a lease continues with `read_keys`, as a linearizable read of this member.
+    """
     batch = batcher.inflight.get(message.batch_number)
     if batch is None:
         return
@@ -96,6 +103,8 @@ def answer_lease_requests(
     for position, (call_id, (code, body)) in enumerate(zip(batch.ids, message.results, strict=True)):
         if code == ErrorCode.NOT_LEADER:
             again.append(position)
+        elif not code and (read := _read_of_keys(batch.request(position), body)) is not None:
+            read_keys(read)
         else:
             answer(call_id, code, body)
     batch.left = len(again)
@@ -105,3 +114,18 @@ def answer_lease_requests(
         batcher.pause(now)
     else:
         batcher.done(message.batch_number)
+
+
+def _read_of_keys(request: Request, answer: bytes) -> Request | None:
+    """Return the read that adds the keys to the lessor's answer, or None if they are not wanted."""
+    call_id, kind, body = request
+    identity = None
+    if kind == ReadKind.AS_USER:
+        identity, kind, body = decode_with_identity(body)
+    if kind != ReadKind.LEASE_TIME_TO_LIVE or not LeaseTimeToLiveRequest.FromString(body).keys:
+        return None
+    if not LeaseTimeToLiveResponse.FromString(answer).grantedTTL:
+        return None
+    if identity is None:
+        return call_id, int(ReadKind.LEASE_KEYS), answer
+    return call_id, int(ReadKind.AS_USER), encode_with_identity(identity, int(ReadKind.LEASE_KEYS), answer)

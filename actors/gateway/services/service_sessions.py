@@ -16,15 +16,15 @@ from google.protobuf.message import DecodeError, Message
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.internal_requests import SubmitRequest
-from actors.gateway.open_calls import Body
 from actors.gateway.open_streams import Stream, StreamHandler, StreamHead, StreamMethod, StreamTable
 from actors.gateway.rpc_table import Method
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from actors.gateway.watch.watch_responses import Chunk
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
+from storage.spool import Body, whole
 
 
 class StoreRequest(NamedTuple):
@@ -244,7 +244,10 @@ class ServiceSession:
         """Keep events until `on_progress`, because more responses of the same delivery can follow."""
         if not self._events:
             self._shared.hub.subscribe_progress(self)
-        self._events += rpc.WatchResponse.FromString(chunk.payload).events
+        try:
+            self._events += rpc.WatchResponse.FromString(whole(chunk.payload)).events
+        except ClientError as error:
+            self.cancel(watcher, error.code)
 
     def on_progress(self) -> None:
         """Continue the flow with the events that have arrived."""
@@ -306,5 +309,5 @@ class MultiStepCalls:
         for stream in ended:
             messages, outcome = self._streams.take(stream)
             assert outcome is not None, "a unary call ends with its response"
-            answers.append((stream.call_id, outcome, b"".join(messages[0]) if messages else b""))
+            answers.append((stream.call_id, outcome, b"".join(map(whole, messages[0])) if messages else b""))
         return answers

@@ -34,6 +34,11 @@ class Delivery:
         self._chunks: dict[tuple[int, int, int, int], list[Chunk]] = {}
         self._cost_of: dict[Path, int] = {}
 
+    def events_of(self, low: int, high: int) -> list[Event]:
+        """Return the events of `keys[low:high]` in their order."""
+        positions = sorted([position for key in self.keys[low:high] for position in self._positions[key]])
+        return [self._events[position] for position in positions]
+
     def chunks(self, low: int, high: int, variant: int, start: int, group: Path) -> list[Chunk] | None:
         """Return the responses for `keys[low:high]` from revision `start` on; None if `group` has used its share."""
         wanted = (low, high, variant, max(start, self.first))
@@ -43,10 +48,11 @@ class Delivery:
         used = self._cost_of.setdefault(group, 0)
         if self.cost > ENCODED_COST_MAX and used > ENCODED_COST_MAX // len(self._cost_of):
             return None
-        positions = sorted([position for key in self.keys[low:high] for position in self._positions[key]])
-        events = [self._events[position] for position in positions if self._events[position].main >= start]
-        chunks = self._chunks[wanted] = split_events(events, variant, self.through)
-        cost = len(positions) + sum([len(chunk.payload) for chunk in chunks]) // BYTES_PER_COST
+        events = self.events_of(low, high)
+        chunks = self._chunks[wanted] = split_events(
+            [event for event in events if event.main >= start], variant, self.through
+        )
+        cost = len(events) + sum([len(chunk.payload) for chunk in chunks]) // BYTES_PER_COST
         self._cost_of[group] = used + cost
         self.cost += cost
         return chunks

@@ -24,9 +24,11 @@ from actors.gateway.open_streams import Stream
 from actors.gateway.sharing.holder import Path
 from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.sharing.queue import FairQueue
+from actors.gateway.sharing.spools import ClientSpools
 from actors.gateway.watch.delivery import Delivery
+from actors.gateway.watch.large_revision import LargeRevision
 from actors.gateway.watch.watch_responses import VARIANT, WITH_PREVIOUS, Chunk, Event, watch_id_field
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.message import LocalMessage
 from protocol.messages.event_subscription import (
     EventsApplied,
@@ -47,6 +49,8 @@ JOB_SKIPPED_MAX: Final = 1024
 """Limit of queued watchers that do not fit into a job, after which the search for more ends."""
 JOB_RANGE_BYTES_MAX: Final = 256 * 1024
 """Limit of the keys' bytes in a request for a slice, for more than one watcher."""
+REVISION_BYTES_MAX: Final = 4 * 1024 * 1024
+"""A revision whose events exceed this size goes through a `LargeRevision`."""
 CONSUMED_STEP_BYTES: Final = 1024 * 1024
 """The gateway acknowledges published events to the applier in steps of this size."""
 COST_PER_TURN: Final = 10_000
@@ -133,7 +137,7 @@ class _Job(NamedTuple):
     watchers: list[Watcher]
     main: int
     sub: int
-    incomplete_revision: list[Event]
+    incomplete_revision: list[Event] | LargeRevision[Watcher]
     """Events of a revision whose other events are in the next slice."""
 
 
@@ -157,7 +161,9 @@ def _events_of(records: tuple[bytes, ...], previous: tuple[bytes, ...]) -> list[
 class WatchHub:
     """The watchers of one gateway."""
 
-    def __init__(self, incarnation: Incarnation, revision: Callable[[], int], max_watchers: int) -> None:
+    def __init__(
+        self, incarnation: Incarnation, revision: Callable[[], int], max_watchers: int, spools: ClientSpools
+    ) -> None:
         """`revision` returns the newest revision that a client of this gateway has seen."""
         self.live = 0
         """All events up to this revision are published to this hub, or must be read from the log."""
@@ -178,6 +184,7 @@ class WatchHub:
         self.delivered = 0
         """The number of sent events, counted for each watcher, for the metrics."""
         self._incarnation = incarnation
+        self._spools = spools
         self._revision = revision
         self._index: KeyRanges[dict[Watcher, None]] = KeyRanges()
         self._session = 0
@@ -542,7 +549,7 @@ class WatchHub:
                 self._fall_behind(watcher, chunk.first)
                 return
             watcher.owner.send_events(watcher, chunk)
-            self.delivered += len(chunk.fields)
+            self.delivered += len(chunk.ends)
 
     def _fall_behind(self, watcher: Watcher, first: int) -> None:
         """Let a watcher read the log from revision `first` on, or from its later start."""
@@ -602,7 +609,9 @@ class WatchHub:
         if batch:
             self._read(batch, batch[0].next, 0, [])
 
-    def _read(self, watchers: list[Watcher], main: int, sub: int, incomplete_revision: list[Event]) -> None:
+    def _read(
+        self, watchers: list[Watcher], main: int, sub: int, incomplete_revision: list[Event] | LargeRevision[Watcher]
+    ) -> None:
         self._last_read_number += 1
         self._job = _Job(self._last_read_number, watchers, main, sub, incomplete_revision)
         ranges = {(watcher.key, b"\x00" if watcher.end is None else watcher.end): None for watcher in watchers}
@@ -618,17 +627,59 @@ class WatchHub:
         )
 
     def _send_read(self, job: _Job, watchers: list[Watcher], message: EventsRead) -> Task:
+        events = _events_of(message.records, message.previous)
         incomplete_revision = job.incomplete_revision
-        ended = []
-        if incomplete_revision and incomplete_revision[0].main < message.next_main:
-            incomplete_revision, ended = [], incomplete_revision
-        for event in _events_of(message.records, message.previous):
-            (incomplete_revision if event.main >= message.next_main else ended).append(event)
+        if isinstance(incomplete_revision, list):
+            events = incomplete_revision + events
+        else:
+            incomplete_revision.add_events([event for event in events if event.main == job.main])
+            if message.next_main == job.main:
+                self._read_on(watchers, message, incomplete_revision)
+                return
+            yield from self._send_large(incomplete_revision)
+            events = [event for event in events if event.main > job.main]
+        ended = [event for event in events if event.main < message.next_main]
         index: KeyRanges[dict[Watcher, None]] = KeyRanges()
         for watcher in watchers if ended else []:
             _group_in(index, watcher)[watcher] = None
             yield WATCHER_COST
         yield from self._deliver(index, ended, message.next_main - 1, WatcherState.READING)
+        self._read_on(watchers, message, self._kept(events[len(ended) :], watchers))
+
+    def _kept(self, events: list[Event], watchers: list[Watcher]) -> list[Event] | LargeRevision[Watcher]:
+        """Return the form in which the first events of a revision wait for the others."""
+        if sum([len(event.record) + len(event.previous) for event in events]) <= REVISION_BYTES_MAX:
+            return events
+        revision: LargeRevision[Watcher] = LargeRevision(events[0].main, self._spools)
+        for watcher in watchers:
+            if watcher.next <= revision.main:
+                revision.add_watcher(watcher, watcher.key, watcher.end, watcher.flags & VARIANT)
+        revision.add_events(events)
+        return revision
+
+    def _send_large(self, revision: LargeRevision[Watcher]) -> Task:
+        for response in revision.responses:
+            failure = ErrorCode.OK
+            try:
+                chunk = revision.chunk(response, response.watchers[0].owner.stream.head.credentials.holder)
+            except ClientError as error:
+                chunk, failure = None, error.code
+            for watcher in response.watchers:
+                if watcher.state is not WatcherState.READING:
+                    continue
+                if failure:
+                    watcher.owner.cancel(watcher, failure)
+                elif response.needs_another_pass or (chunk is not None and not watcher.owner.stream.is_writable):
+                    self._fall_behind(watcher, revision.main)
+                elif chunk is not None:
+                    watcher.owner.send_events(watcher, chunk)
+                    self.delivered += len(chunk.ends)
+                yield WATCHER_COST
+
+    def _read_on(
+        self, watchers: list[Watcher], message: EventsRead, incomplete_revision: list[Event] | LargeRevision[Watcher]
+    ) -> None:
+        """Move the cursors past a slice; read the rest of a revision that it has split."""
         unfinished = []
         for watcher in watchers:
             if watcher.state is not WatcherState.READING:

@@ -4,11 +4,13 @@ Invariants: the bytes are valid protobuf messages; only fragments divide the eve
 a response but the last have the flag `fragment`.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from storage.mvcc.record_format import PUT, frame, trailer
 from storage.mvcc.response_encoding import varint
+from storage.spool import Body, slice_of
 
 CHUNK_BYTES: Final = 1024 * 1024
 """Events of several revisions share a response up to this size; the events of one revision always do."""
@@ -71,9 +73,18 @@ class Chunk(NamedTuple):
     """The revision of the first event."""
     last: int
     """After this response the watcher has all events up to this revision."""
-    fields: tuple[bytes, ...]
-    payload: bytes
-    """All fields joined."""
+    ends: Sequence[int]
+    """Where each event ends in `payload`."""
+    payload: Body
+
+
+def _chunk(first: int, last: int, fields: list[bytes]) -> Chunk:
+    ends: list[int] = []
+    size = 0
+    for field in fields:
+        size += len(field)
+        ends.append(size)
+    return Chunk(first, last, ends, b"".join(fields))
 
 
 def split_events(events: Sequence[Event], variant: int, through: int) -> list[Chunk]:
@@ -86,7 +97,7 @@ def split_events(events: Sequence[Event], variant: int, through: int) -> list[Ch
         if not field:
             continue
         if size >= CHUNK_BYTES and event.main != last:
-            chunks.append(Chunk(first, last, tuple(fields), b"".join(fields)))
+            chunks.append(_chunk(first, last, fields))
             fields, size = [], 0
         if not fields:
             first = event.main
@@ -94,7 +105,7 @@ def split_events(events: Sequence[Event], variant: int, through: int) -> list[Ch
         fields.append(field)
         size += len(field)
     if fields:
-        chunks.append(Chunk(first, through, tuple(fields), b"".join(fields)))
+        chunks.append(_chunk(first, through, fields))
     return chunks
 
 
@@ -116,14 +127,11 @@ def canceled_response(
     return b"".join(parts)
 
 
-def fragments(head: bytes, fields: Sequence[bytes], bytes_max: int) -> Iterator[bytes]:
+def fragments(head: bytes, chunk: Chunk, bytes_max: int) -> Iterator[tuple[bytes, Body]]:
     """Yield the parts of one response, each at most `bytes_max` bytes unless one event alone is larger."""
-    part: list[bytes] = []
-    size = len(head)
-    for field in fields:
-        if part and size + len(field) > bytes_max:
-            yield b"".join((head, _FRAGMENT, *part))
-            part, size = [], len(head)
-        part.append(field)
-        size += len(field)
-    yield b"".join((head, *part))
+    ends = chunk.ends
+    sent = begin = 0
+    while sent < len(ends):
+        sent = max(sent + 1, bisect_right(ends, begin + bytes_max - len(head)))
+        yield head + _FRAGMENT if sent < len(ends) else head, slice_of(chunk.payload, begin, ends[sent - 1])
+        begin = ends[sent - 1]

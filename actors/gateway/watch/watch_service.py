@@ -31,7 +31,7 @@ from actors.gateway.watch.watch_responses import (
 )
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Millis
+from protocol.types import RESPONSE_BYTES_MAX, Millis
 
 FRAGMENT: Final = 8
 FRAGMENT_OVERHEAD_BYTES: Final = 512 * 1024
@@ -53,6 +53,8 @@ _REPORTED_UNCHANGED: Final = (
     ErrorCode.AUTH_OLD_REVISION,
     ErrorCode.USER_EMPTY,
     ErrorCode.INTERNAL,
+    ErrorCode.RESPONSE_TOO_LARGE,
+    ErrorCode.SPOOL_FAILED,
 )
 
 
@@ -342,11 +344,13 @@ class WatchStream:
         watcher.flags |= SENT_SINCE_CHECK
         head = self._service.header(chunk.last) + watcher.id_field
         payload = chunk.payload
-        if len(payload) < COPIED_EVENTS_BYTES_MAX:
+        if isinstance(payload, bytes) and len(payload) < COPIED_EVENTS_BYTES_MAX:
             self.stream.send(head + payload)
         elif watcher.flags & FRAGMENT and len(head) + len(payload) > self._service.max_response_bytes:
-            for part in fragments(head, chunk.fields, self._service.max_response_bytes):
-                self.stream.send(part)
+            for part in fragments(head, chunk, self._service.max_response_bytes):
+                self.stream.send(*part)
+        elif len(head) + len(payload) > RESPONSE_BYTES_MAX:
+            self.cancel(watcher, ErrorCode.RESPONSE_TOO_LARGE)
         else:
             self.stream.send(head, payload)
 

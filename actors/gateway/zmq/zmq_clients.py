@@ -14,13 +14,11 @@ import zmq
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import Flushable, GatewayLoop
-from actors.gateway.open_calls import Body
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.zmq.zmq_limits_and_timeouts import (
     CLIENTS_MAX,
     IDLE_CLIENT_S,
-    OUTBOX_BYTES_MAX,
     PIECE_BYTES_MAX,
     PIECES_IN_FLIGHT_BYTES,
     REPLY_FRAME_BYTES_MAX,
@@ -40,6 +38,7 @@ from protocol.messages.zmq_client import (
     ReplyBatch,
     ReplyPiece,
 )
+from storage.spool import Body, SpoolUnreadable, part_of
 
 _TEXTS: Final[dict[int, bytes]] = {int(code): error.text.encode() for code, error in WIRE_ERRORS.items()}
 SIZE_BITS: Final = 32
@@ -84,9 +83,10 @@ class ZmqClient:
         """By the client's call id: the loop's call id and the request size, packed into one integer."""
         self.bytes_open = 0
         self.replies: list[tuple[int, int, bytes]] = []
-        self.outbox: deque[Message] = deque()
-        """Large replies in pieces, each followed by its end, that are sent as the client acknowledges them."""
+        self.outbox: deque[tuple[int, Body, int]] = deque()
+        """Large replies, which are sent in pieces as the client acknowledges them: call id, body, bytes sent."""
         self.outbox_bytes = 0
+        """What of them is in memory."""
         self.bytes_sent = 0
         self.bytes_taken = 0
         self.connected_at = self.last_received_at = last_received_at
@@ -211,12 +211,9 @@ class ZmqClients:
         if code:
             body = _TEXTS[code]
         elif not isinstance(body, bytes) or len(body) > REPLY_FRAME_BYTES_MAX:
-            pieces = (body,) if isinstance(body, bytes) else body
-            size = sum(map(len, pieces))
-            if client.outbox_bytes + size <= OUTBOX_BYTES_MAX:
-                self._queue_pieces(client, call_id, pieces, size)
-                return
-            code, body = ErrorCode.RESPONSE_TOO_LARGE, _TEXTS[ErrorCode.RESPONSE_TOO_LARGE]
+            client.outbox.append((call_id, body, 0))
+            client.outbox_bytes += len(body) if isinstance(body, bytes) else 0
+            return
         client.replies.append((call_id, code, body))
 
     def _streams_of(self, client: ZmqClient) -> ClientStreams:
@@ -234,24 +231,23 @@ class ZmqClients:
         self._schedule_flush(client)
         client.frames.append(frame)
 
-    def _queue_pieces(self, client: ZmqClient, call_id: int, pieces: tuple[bytes, ...], size: int) -> None:
-        """Queue a large reply behind those that wait."""
-        for piece in pieces:
-            for at in range(0, len(piece), PIECE_BYTES_MAX):
-                part = piece if len(piece) <= PIECE_BYTES_MAX else piece[at : at + PIECE_BYTES_MAX]
-                client.outbox.append(ReplyPiece.make(call_id=call_id, piece=part))
-        client.outbox.append(ReplyBatch.make(replies=((call_id, 0, b""),)))
-        client.outbox_bytes += size
-
     def _send_pieces(self, client: ZmqClient) -> None:
         """Send pieces until `PIECES_IN_FLIGHT_BYTES` are unacknowledged; more follow after the next acknowledgement."""
         outbox = client.outbox
         while outbox and client.unread < PIECES_IN_FLIGHT_BYTES:
-            message = outbox.popleft()
-            frame = codec.encode(message)
+            call_id, body, sent = outbox.popleft()
+            try:
+                piece = part_of(body, sent, sent + PIECE_BYTES_MAX)
+            except SpoolUnreadable:
+                self.drop_slow_client(client.routing_id)
+                return
+            if piece:
+                outbox.appendleft((call_id, body, sent + len(piece)))
+                frame = codec.encode(ReplyPiece.make(call_id=call_id, piece=piece))
+            else:
+                client.outbox_bytes -= len(body) if isinstance(body, bytes) else 0
+                frame = codec.encode(ReplyBatch.make(replies=((call_id, 0, b""),)))
             client.bytes_sent += len(frame)
-            if isinstance(message, ReplyPiece):
-                client.outbox_bytes -= len(message.piece)
             if not self._send_frame(client.routing_id, frame):
                 return
 

@@ -16,8 +16,6 @@ PIECE_BYTES_MAX: Final = 1024 * 1024
 """Larger copies would block the loop."""
 PIECES_IN_FLIGHT_BYTES: Final = 4 * 1024 * 1024
 """Pieces are sent while the client has fewer unacknowledged bytes than this."""
-OUTBOX_BYTES_MAX: Final = 192 * 1024 * 1024
-"""Pieces that wait for one client; a reply that would exceed this is refused."""
 STALLED_CLIENT_S: Final = 60.0
 """A client is removed if it has pieces waiting and sends nothing for this time."""
 CALLS_OPEN_MAX: Final = 10_000

@@ -9,11 +9,11 @@ from functools import partial
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.open_streams import Pieces, StreamHead
 from actors.gateway.rpc_table import STREAM_METHODS_BY_NUMBER
 from actors.gateway.zmq.zmq_limits_and_timeouts import ITEMS_PER_STEP, STREAM_FRAME_BYTES_MAX
 from protocol import codec
-from protocol.errors import WIRE_ERRORS, ErrorCode
+from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
 from protocol.messages.zmq_client import (
     CALLS_PER_BATCH_MAX,
     STREAM_TAKEN_STEP_BYTES,
@@ -23,6 +23,7 @@ from protocol.messages.zmq_client import (
     StreamMessages,
     StreamTaken,
 )
+from storage.spool import whole
 
 
 class _Stream:
@@ -99,14 +100,19 @@ class ClientStreams:
             if stream is not None:
                 self._calls.cancel(stream.call)
 
-    def _on_stream(self, call_id: int, messages: list[tuple[bytes, ...]], outcome: ErrorCode | None) -> int:
+    def _on_stream(self, call_id: int, messages: list[Pieces], outcome: ErrorCode | None) -> int:
         stream = self.open.get(call_id)
         if stream is None:
             return 0
         part: list[bytes] = []
         size = 0
         for pieces in messages:
-            body = pieces[0] if len(pieces) == 1 else b"".join(pieces)
+            try:
+                body = b"".join(map(whole, pieces))
+            except ClientError as error:  # a frame holds whole messages, so such a watch needs `fragment`
+                self._calls.cancel(stream.call)
+                outcome = error.code
+                break
             if part and (size + len(body) > STREAM_FRAME_BYTES_MAX or len(part) >= CALLS_PER_BATCH_MAX):
                 self._queue_messages(call_id, part)
                 part, size = [], 0

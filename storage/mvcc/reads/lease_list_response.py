@@ -1,13 +1,15 @@
-"""The response to `Lease.LeaseLeases`: the ids of all leases, read in slices."""
+"""The lists in responses about leases, read in slices: the ids of all leases, and the keys of one."""
 
-from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import Identity
-from protocol.protobuf.rpc_pb2 import LeaseLeasesResponse, LeaseStatus
+from protocol.protobuf.rpc_pb2 import LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveResponse
 from protocol.types import LeaseId
-from storage.cluster_state.lease_store import leases_from
-from storage.engine.slice_budget import SLICE_ROWS
+from storage.cluster_state.lease_store import lease_record, leases_from
+from storage.engine.engine_interface import Engine
+from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.range_read import Slices
+from storage.mvcc.postponed import Slices
+from storage.mvcc.record_format import attached_key, attachment_bounds
+from storage.mvcc.response_encoding import varint
 
 
 def lease_list_slices(store: MvccStore, header: bytes, identity: Identity) -> Slices:
@@ -27,7 +29,26 @@ def lease_list_slices(store: MvccStore, header: bytes, identity: Identity) -> Sl
             break
         yield None
     found.sort(key=store.leases.order)
-    body = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease) for lease in found]).SerializeToString()
-    if len(body) > store.max_response_bytes:
-        raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-    return header + body
+    piece = header
+    for at in range(0, len(found), SLICE_ROWS):
+        if at:
+            yield piece
+            piece = b""
+        statuses = [LeaseStatus(ID=lease) for lease in found[at : at + SLICE_ROWS]]
+        piece += LeaseLeasesResponse(leases=statuses).SerializeToString()
+    return piece
+
+
+def lease_key_slices(engine: Engine, times: LeaseTimeToLiveResponse, header: bytes) -> Slices:
+    """Complete the leader's answer to a request for a time to live with the keys that are attached to the lease."""
+    if lease_record(engine, times.ID) is None:
+        return header + LeaseTimeToLiveResponse(ID=times.ID, TTL=-1).SerializeToString()
+    fields = [header, times.SerializeToString()]
+    budget = SliceBudget(SLICE_ROWS)
+    for row_key in engine.scan_keys(*attachment_bounds(times.ID)):
+        if budget.is_spent_by(row_key):
+            yield b"".join(fields)
+            fields = []
+        key = attached_key(row_key)
+        fields.append(b"\x2a" + varint(len(key)) + key)
+    return b"".join(fields)

@@ -1,10 +1,9 @@
 """Range reads at the current or an old revision, in slices.
 
-Implements docs/reference/etcd-semantics.md, rules 5 to 12. Long reads are generators that yield after `SLICE_ROWS` rows
-or `PIECE_BYTES`, so that the caller can do other work. They yield None or the next piece of a large response, and
-return the rest of the response, which is usually all of it.
+Implements docs/reference/etcd-semantics.md, rules 5 to 12. A long read is a generator that yields after `SLICE_ROWS`
+rows, so that the caller can do other work. It keeps no more than one slice of its response, unless it has to sort.
 Invariant: the first step of a generator fixes the state that it reads, so it does not see later writes. The caller must
-not compact the revision that it reads.
+not compact beyond the revision that it reads.
 """
 
 from collections.abc import Generator, Iterator
@@ -16,6 +15,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import RangeRequest
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget, further_steps
 from storage.mvcc.key_count import KeyCount
+from storage.mvcc.postponed import Slices
 from storage.mvcc.record_format import (
     LOG_END,
     PUT,
@@ -27,6 +27,7 @@ from storage.mvcc.record_format import (
     key_value_bytes,
     kv_bounds,
     log_key,
+    main_and_sub,
     old_bounds,
     old_range_bounds,
     parse_old_key,
@@ -40,24 +41,24 @@ from storage.mvcc.record_format import (
 from storage.mvcc.response_encoding import varint
 from storage.mvcc.unwritten_changes import Reader
 
-PIECE_BYTES: Final = 1024 * 1024
-"""Size of the pieces of large responses. To copy a whole response at once would delay other requests."""
+SORTED_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Limit of the memory of a read that must have all its rows to sort them."""
 _LOG_COUNT_REVISIONS_MAX: Final = 2_000
 """Up to this many revisions back, a count scans the revisions since then; for older revisions it scans the range."""
 _SERIALIZABLE: Final = b"\x38\x01"
 _TOP_ROWS_SLACK: Final = 1_000
 
-Slices = Generator[bytes | None, None, bytes]
+Position = tuple[int, int]
+"""The main and sub-revision of the first change that a read does not see."""
 
 
 class View(NamedTuple):
-    """The state that a read sees, and its limits."""
+    """The present state of the store."""
 
     reader: Reader
     keys: KeyCount
     revision: int
     compacted: int
-    max_response_bytes: int
 
 
 def check_range_shape(request: RangeRequest) -> None:
@@ -83,39 +84,42 @@ def check_revision_in_txn(wanted: int, current: int, compacted: int) -> None:
         raise ClientError(ErrorCode.COMPACTED)
 
 
-def range_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
+def range_slices(request: RangeRequest, view: View, header: bytes, before: Position | None = None) -> Slices:
     """Return the serialized RangeResponse for `request`, in slices.
 
+    A request without a revision reads the present state, or with `before` the state before that change.
+
     Raises:
-        ClientError: the request is refused, or its response would exceed `view.max_response_bytes`.
+        ClientError: the request is refused.
     """
-    if not request.key:
-        raise ClientError(ErrorCode.EMPTY_KEY)
-    if not (0 <= request.sort_order <= 2 and 0 <= request.sort_target <= 4):
-        raise ClientError(ErrorCode.INVALID_SORT_OPTION)
+    check_range_shape(request)
     check_revision(request.revision, view.revision, view.compacted)
     start, end = request_bounds(request.key, request.range_end)
-    at_old = 0 < request.revision < view.revision
+    if request.revision > 0:
+        before = (request.revision + 1, 0)
+    if before is not None and before[0] > view.revision:
+        before = None
     if request.count_only:
-        count = yield from _count(view, start, end, request.revision if at_old else 0)
+        count = yield from _count(view, start, end, before)
         return header + range_tail(False, count)
     if end is not None and end <= start:
         return header
-    plan = _plan(request)
-    if at_old:
-        records = records_at(view.reader, start, end, request.revision)
-    else:
+    plan = _plan(request, is_present=before is None)
+    if before is None:
         records = current_records(view.reader, start, end, reverse=plan.reverse)
-    collected = _Rows(request, plan, view.max_response_bytes)
-    for _ in collected.take(records):
-        if plan.fetch and not at_old and collected.count < 0:
+    else:
+        records = records_at(view.reader, start, end, before)
+    scan = _Scan(request, plan, header)
+    for piece in scan.in_key_order(records) if plan.sort_target < 0 else scan.in_sort_order(records, view.reader):
+        if plan.fetch and before is None and scan.count < 0:
             # Count before the first yield, because the current revision can change afterwards.
-            collected.count = view.keys.count(view.reader, start, end)
-        yield None
-    count = collected.count
+            scan.count = view.keys.count(view.reader, start, end)
+        yield piece
+    count = scan.count
     if count < 0:
-        count = yield from _count(view, start, end, request.revision if at_old else 0)
-    return (yield from _encode(request, plan, collected, count, header))
+        count = yield from _count(view, start, end, before)
+    scan.frames.append(range_tail(scan.more, count))
+    return b"".join(scan.frames)
 
 
 class _Plan(NamedTuple):
@@ -129,7 +133,7 @@ class _Plan(NamedTuple):
     """Scan backwards: descending keys of the current revision need no sort, and the scan stops at the limit."""
 
 
-def _plan(request: RangeRequest) -> _Plan:
+def _plan(request: RangeRequest, *, is_present: bool) -> _Plan:
     """Return what to fetch and how to sort it, exactly as etcd does (etcd-semantics, rules 8 and 9)."""
     filtered = bool(
         request.min_mod_revision
@@ -140,7 +144,7 @@ def _plan(request: RangeRequest) -> _Plan:
     order, target, limit = request.sort_order, request.sort_target, max(request.limit, 0)
     if target == RangeRequest.KEY:
         descending = order == RangeRequest.DESCEND
-        reverse = descending and request.revision <= 0
+        reverse = descending and is_present
         fetch = limit + 1 if limit and (reverse or not descending) else 0
         return _Plan(fetch, filtered, -1 if reverse or not descending else RangeRequest.KEY, descending, reverse)
     # Without an explicit order, etcd fetches limit + 1 pairs in key order and sorts those; with one, it fetches all.
@@ -148,81 +152,93 @@ def _plan(request: RangeRequest) -> _Plan:
     return _Plan(fetch, filtered, target, order == RangeRequest.DESCEND, False)
 
 
-class _Rows:
-    """The fetched records, their size, and the number of pairs in the range (-1: not known)."""
+class _Scan:
+    """Turns the records of a range into the pieces of its response; each method yields after a slice."""
 
-    def __init__(self, request: RangeRequest, plan: _Plan, bytes_max: int) -> None:
-        self.rows: list[bytes] = []
-        self.bytes = 0
+    def __init__(self, request: RangeRequest, plan: _Plan, header: bytes) -> None:
+        self.frames = [header]
+        """The part of the response that has not been yielded."""
         self.count = -1
+        """The number of pairs in the range; below 0: not known."""
+        self.more = False
         self._request = request
         self._plan = plan
-        self._bytes_max = bytes_max
 
-    def take(self, records: Iterator[bytes | None]) -> Iterator[None]:
-        """Fetch records up to the planned number; yield after each slice.
-
-        Raises:
-            ClientError: the records exceed the limit for a response.
-        """
-        request, plan, rows = self._request, self._plan, self.rows
-        seen = size = 0
+    def in_key_order(self, records: Iterator[bytes | None]) -> Iterator[bytes | None]:
+        """Encode the records as they come, up to the limit."""
+        request, filtered, frames = self._request, self._plan.filtered, self.frames
+        keys_only, fetch = request.keys_only, self._plan.fetch
+        seen = taken = 0
         budget = SliceBudget(SLICE_ROWS)
-        keep = request.limit + 1 if request.limit > 0 and plan.sort_target >= 0 else 0
-        strip = request.keys_only and plan.sort_target != RangeRequest.VALUE
         for record in records:
             if budget.is_spent_by(record):
-                yield
+                yield self._piece()
+            if record is None:
+                continue
+            seen += 1
+            if filtered and not _passes(request, record):
+                continue
+            taken += 1
+            if taken == fetch:
+                self.more = True
+                return
+            frames.append(without_value(record) if keys_only else record[:-TRAILER_BYTES])
+        self.count = seen
+
+    def in_sort_order(self, records: Iterator[bytes | None], reader: Reader) -> Iterator[bytes | None]:
+        """Fetch the planned number of records, sort them, and encode them up to the limit.
+
+        Values are left out while the records are sorted by something else, and are read again for the response.
+
+        Raises:
+            ClientError: what is sorted exceeds `SORTED_BYTES_MAX`.
+        """
+        request, plan = self._request, self._plan
+        rows: list[bytes] = []
+        strips = plan.sort_target != RangeRequest.VALUE
+        yield from self._fetch(records, rows, strips=strips)
+        rows = sorted_rows(rows, plan.sort_target, descending=plan.descending)
+        self.more = 0 < request.limit < len(rows)
+        if self.more:
+            del rows[request.limit :]
+        budget = SliceBudget(SLICE_ROWS)
+        for row in rows:
+            if request.keys_only:
+                record = without_value(row)
+            else:
+                record = frame(_logged(reader, *main_and_sub(row)) if strips else row)
+            self.frames.append(record)
+            if budget.is_spent_by(record):
+                yield self._piece()
+
+    def _fetch(self, records: Iterator[bytes | None], rows: list[bytes], *, strips: bool) -> Iterator[None]:
+        request, plan = self._request, self._plan
+        seen = size = 0
+        budget = SliceBudget(SLICE_ROWS)
+        keep = request.limit + 1 if request.limit > 0 else 0
+        for record in records:
+            if budget.is_spent_by(record):
+                yield None
             if record is None:
                 continue
             seen += 1
             if plan.filtered and not _passes(request, record):
                 continue
-            if strip:
-                rows.append(without_value(record) + record[-TRAILER_BYTES:])
-            else:
-                rows.append(record)
+            rows.append(without_value(record) + record[-TRAILER_BYTES:] if strips else record)
             size += len(rows[-1]) - TRAILER_BYTES
             if len(rows) == plan.fetch:
-                self.bytes = size
                 return
-            if keep and len(rows) >= 2 * keep + _TOP_ROWS_SLACK:
+            if keep and len(rows) >= 2 * keep + (_TOP_ROWS_SLACK if size <= SORTED_BYTES_MAX else 0):
                 rows[:] = sorted_rows(rows, plan.sort_target, descending=plan.descending)[:keep]
                 size = sum(map(len, rows)) - len(rows) * TRAILER_BYTES
-            if size > self._bytes_max:
+            if size > SORTED_BYTES_MAX:
                 raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-        self.bytes, self.count = size, seen
+        self.count = seen
 
-
-def _encode(request: RangeRequest, plan: _Plan, collected: _Rows, count: int, header: bytes) -> Slices:
-    rows = collected.rows
-    if plan.sort_target >= 0:
-        rows = sorted_rows(rows, plan.sort_target, descending=plan.descending)
-    more = 0 < request.limit < len(rows)
-    if more:
-        del rows[request.limit :]
-    if request.keys_only and plan.sort_target == RangeRequest.VALUE:
-        frames = [without_value(row) for row in rows]
-    elif collected.bytes > PIECE_BYTES:
-        return (yield from _in_pieces(rows, header, range_tail(more, count)))
-    else:
-        frames = [row[:-TRAILER_BYTES] for row in rows]
-    return b"%b%b%b" % (header, b"".join(frames), range_tail(more, count))
-
-
-def _in_pieces(rows: list[bytes], header: bytes, tail: bytes) -> Slices:
-    """Yield all pieces of a response except the last, which is returned."""
-    piece = [header]
-    size = 0
-    for row in rows:
-        piece.append(row[:-TRAILER_BYTES])
-        size += len(row)
-        if size > PIECE_BYTES:
-            yield b"".join(piece)
-            piece.clear()
-            size = 0
-    piece.append(tail)
-    return b"".join(piece)
+    def _piece(self) -> bytes:
+        piece = b"".join(self.frames)
+        self.frames.clear()
+        return piece
 
 
 def range_tail(more: bool, count: int) -> bytes:
@@ -266,42 +282,40 @@ def current_records(
     return map(itemgetter(1), reader.scan(*kv_bounds(start, end), reverse=reverse))
 
 
-def record_at(reader: Reader, key: bytes, revision: int) -> bytes | None:
-    """Return the record of `key` at `revision`, or None if it was not live."""
+def record_at(reader: Reader, key: bytes, before: Position) -> bytes | None:
+    """Return the record that `key` had before a change, or None if it was not live."""
     record = reader.get(b"k" + key)
-    if record is not None and trailer(record).main <= revision:
+    if record is not None and main_and_sub(record) < before:
         return record
-    versions = reader.scan(*old_bounds(key, revision))
-    newest = next(versions, None)
-    if newest is None or unpack_old_version(newest[1]).kind == TOMBSTONE:
-        return None
-    return _logged(reader, *parse_old_key(newest[0]))
+    for index_key, value in reader.scan(*old_bounds(key, before[0])):
+        version = parse_old_key(index_key)
+        if version < before:
+            return None if unpack_old_version(value).kind == TOMBSTONE else _logged(reader, *version)
+    return None
 
 
 def records_at(
-    reader: Reader, start: bytes, end: bytes | None, revision: int, *, read: bool = True
+    reader: Reader, start: bytes, end: bytes | None, before: Position, *, read: bool = True
 ) -> Iterator[bytes | None]:
-    """Yield the records live at `revision` in key order, and None for each scanned row that yields no record.
+    """Yield the records that were live before a change in key order, and None for each other scanned row.
 
     With `read` False, records of old versions are not read; `UNREAD` takes their place, for counting.
     """
     if end == start + b"\x00":
-        yield record_at(reader, start, revision)
+        yield record_at(reader, start, before)
         return
     current = reader.scan(*kv_bounds(start, end))
-    old = _old_groups(reader, start, end, revision)
-    yield from _merge_at(reader if read else None, current, old, revision)
+    old = _old_groups(reader, start, end, before)
+    yield from _merge_at(reader if read else None, current, old, before)
 
 
 def _merge_at(
     reader: Reader | None,
     current: Iterator[tuple[bytes, bytes]],
     old: Iterator[tuple[bytes, bytes, bytes] | None],
-    revision: int,
+    before: Position,
 ) -> Iterator[bytes | None]:
-    """Merge live pairs with the newest old version of each key. A live pair not newer than `revision` has
-    precedence.
-    """
+    """Merge live pairs with the newest old version of each key. A live pair that is old enough has precedence."""
     group = _next_group(old)
     while group is None:
         yield None
@@ -311,7 +325,7 @@ def _merge_at(
         while group is None or (group and group[0] < key):
             yield None if group is None else _old_record(reader, group)
             group = _next_group(old)
-        if trailer(record).main <= revision:
+        if main_and_sub(record) < before:
             yield record
         else:
             yield _old_record(reader, group) if group and group[0] == key else None
@@ -336,13 +350,13 @@ def _next_group(
 
 
 def _old_groups(
-    reader: Reader, start: bytes, end: bytes | None, revision: int
+    reader: Reader, start: bytes, end: bytes | None, before: Position
 ) -> Iterator[tuple[bytes, bytes, bytes] | None]:
-    """Yield (user key, index key, index value) of each key's newest old version up to `revision`."""
+    """Yield (user key, index key, index value) of each key's newest old version before a change."""
     taken = b""
     for index_key, value in reader.scan(*old_range_bounds(start, end)):
         escaped = index_key[1:-16]
-        if escaped == taken or parse_old_key(index_key)[0] > revision:
+        if escaped == taken or parse_old_key(index_key) >= before:
             yield None
             continue
         taken = escaped
@@ -364,26 +378,26 @@ def _logged(reader: Reader, main: int, sub: int) -> bytes:
     return record
 
 
-def _count(view: View, start: bytes, end: bytes | None, revision: int) -> Generator[None, None, int]:
-    """Return the number of keys in the range that are live now (`revision` 0), or were live at `revision`."""
-    if not revision:
+def _count(view: View, start: bytes, end: bytes | None, before: Position | None) -> Generator[None, None, int]:
+    """Return the number of keys in the range that are live now, or were live before a change."""
+    if before is None:
         return view.keys.count(view.reader, start, end)
-    if view.revision - revision <= _LOG_COUNT_REVISIONS_MAX:
-        return (yield from _count_by_log(view, start, end, revision))
+    if view.revision - before[0] < _LOG_COUNT_REVISIONS_MAX:
+        return (yield from _count_by_log(view, start, end, before))
     count = 0
     budget = SliceBudget(SLICE_ROWS)
-    for record in records_at(view.reader, start, end, revision, read=False):
+    for record in records_at(view.reader, start, end, before, read=False):
         if budget.is_spent_by(record):
             yield
         count += record is not None
     return count
 
 
-def _count_by_log(view: View, start: bytes, end: bytes | None, revision: int) -> Generator[None, None, int]:
-    """Return the current count minus the creations and plus the deletions since `revision`."""
+def _count_by_log(view: View, start: bytes, end: bytes | None, before: Position) -> Generator[None, None, int]:
+    """Return the current count minus the creations and plus the deletions from a change on."""
     count = view.keys.count(view.reader, start, end)
     budget = SliceBudget(SLICE_ROWS)
-    for _, record in view.reader.scan(log_key(revision + 1, 0), LOG_END):
+    for _, record in view.reader.scan(log_key(*before), LOG_END):
         if budget.is_spent_by(record):
             yield
         version: Trailer = trailer(record)

@@ -11,8 +11,8 @@ from typing import Final
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import RangeRequest
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
+from storage.mvcc.postponed import Slices
 from storage.mvcc.reads.range_read import (
-    Slices,
     View,
     check_revision,
     current_records,
@@ -41,7 +41,7 @@ def page_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
     if end is not None and end <= start:
         return header
     if 0 < request.revision < view.revision:
-        records = records_at(view.reader, start, end, request.revision)
+        records = records_at(view.reader, start, end, (request.revision + 1, 0))
     else:
         records = current_records(view.reader, start, end)
     rows: list[bytes] = []

@@ -18,6 +18,7 @@ from protocol.protobuf.rpc_pb2 import (
     DowngradeRequest,
     HashKVRequest,
     HashRequest,
+    LeaseTimeToLiveResponse,
     RangeRequest,
     TxnRequest,
 )
@@ -26,16 +27,17 @@ from storage.cluster_state.alarms_and_refusals import READS_REFUSED_IF_CORRUPT
 from storage.cluster_state.hash_kv import hash_kv_response_slices, hash_response_slices
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.lease_list_response import lease_list_slices
-from storage.mvcc.reads.range_read import Slices, View, plain_key, range_slices, single_response
+from storage.mvcc.postponed import Slices, joined
+from storage.mvcc.reads.lease_list_response import lease_key_slices, lease_list_slices
+from storage.mvcc.reads.range_read import View, plain_key, range_slices, single_response
 from storage.mvcc.reads.range_stream_page import page_slices
 from storage.mvcc.reads.status_response import StatusFields, status_body
 from storage.mvcc.record_format import KV
-from storage.mvcc.txns.txn_execution import read_only_slices
 from storage.v2.v2_reads import v2_response_slices
 
 _ANY_COMPACTION: Final = 1 << 62
-_NO_COMPACTION: Final = -1
+NO_COMPACTION: Final = -2
+"""Below the compacted revision of a new store, which is -1."""
 _PERMISSIONS: Final = (
     ReadKind.PERMIT_ROOT,
     ReadKind.PERMIT_RANGE,
@@ -46,7 +48,7 @@ _PERMISSIONS: Final = (
 
 
 class ReadJob(NamedTuple):
-    """A read in progress. No compaction above revision `compaction_max` can write while it runs."""
+    """A read in progress. No compaction can walk beyond revision `compaction_max` while it runs."""
 
     slices: Slices
     compaction_max: int
@@ -54,6 +56,11 @@ class ReadJob(NamedTuple):
     """First piece of a large response, if the first slice has yielded one."""
     deferred: bool = False
     """True for a defragmentation, which the applier does and answers."""
+
+
+def job_of(result: Result) -> ReadJob:
+    """Return a job that gives the result of a read which has ended."""
+    return ReadJob(_ended(result), _ANY_COMPACTION, None)
 
 
 def begin_read(
@@ -80,7 +87,7 @@ def begin_read(
         if kind == ReadKind.DOWNGRADE_VALIDATE:
             return 0, header + store.downgrade.validate(DowngradeRequest.FromString(body).version)
         if kind == ReadKind.DEFRAGMENT:
-            return ReadJob(_no_slices(), _ANY_COMPACTION, None, deferred=True)
+            return ReadJob(_ended((0, b"")), _ANY_COMPACTION, None, deferred=True)
         show = AUTH_READS.get(kind)
         if show is not None:
             return 0, header + show(store.auth, body)
@@ -92,6 +99,9 @@ def begin_read(
             return 0, b""
         if kind == ReadKind.AS_USER:
             return begin_read(store, *decode_with_identity(body)[1:], header, status)
+        if kind == ReadKind.TXN:
+            response = joined([header, store.read_txn(TxnRequest.FromString(body))])
+            return (0, response) if isinstance(response, bytes) else ReadJob(response.read(), store.compacted, None)
         slices, compaction_max = _slices(store, kind, body, header, identity)
         try:
             piece = next(slices)
@@ -137,15 +147,17 @@ def choose_begin_read(store: MvccStore, *, is_corrupt: bool) -> Callable[..., Re
     return begin_authorized_read if store.auth.enabled else begin_read
 
 
-def _no_slices() -> Slices:
+def _ended(result: Result) -> Slices:
     yield from ()
-    return b""
+    if result[0]:
+        raise ClientError(ErrorCode(result[0]))
+    return result[1]
 
 
 def advance_read(job: ReadJob) -> Result | bytes | None:
     """Run one more slice; return the next piece of a large response, or the result after the last slice.
 
-    The result's body follows the pieces. A read that has returned a piece no longer fails.
+    The result's body follows the pieces.
     """
     try:
         return next(job.slices)
@@ -158,25 +170,20 @@ def advance_read(job: ReadJob) -> Result | bytes | None:
 def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: Identity) -> tuple[Slices, int]:
     """Return the sliced form of a read and the highest revision to which the store can be compacted while it runs."""
     if kind == ReadKind.HASH:
-        return hash_response_slices(store.engine, store.state(), HashRequest.FromString(body), header), _NO_COMPACTION
+        return hash_response_slices(store.engine, store.state(), HashRequest.FromString(body), header), NO_COMPACTION
     if kind == ReadKind.HASH_KV:
         return hash_kv_response_slices(
             store.engine, store.state(), HashKVRequest.FromString(body), header
-        ), _NO_COMPACTION
+        ), NO_COMPACTION
     if kind == ReadKind.V2:
-        return v2_response_slices(store, body), _NO_COMPACTION
+        return v2_response_slices(store, body), store.revision
     if kind == ReadKind.LEASES:
         return lease_list_slices(store, header, identity), _ANY_COMPACTION
-    view = View(store.engine, store.keys, store.revision, store.compacted, store.max_response_bytes)
-    if kind == ReadKind.RANGE:
+    if kind == ReadKind.LEASE_KEYS:
+        return lease_key_slices(store.engine, LeaseTimeToLiveResponse.FromString(body), header), _ANY_COMPACTION
+    if kind in (ReadKind.RANGE, ReadKind.RANGE_PAGE):
         request = RangeRequest.FromString(body)
-        at_old = 0 < request.revision < store.revision
-        return range_slices(request, view, header), request.revision if at_old else _ANY_COMPACTION
-    if kind == ReadKind.RANGE_PAGE:
-        request = RangeRequest.FromString(body)
-        at_old = 0 < request.revision < store.revision
-        return page_slices(request, view, header), request.revision if at_old else _ANY_COMPACTION
-    if kind == ReadKind.TXN:
-        txn = TxnRequest.FromString(body)
-        return read_only_slices(txn, view, header), store.compacted
+        read = range_slices if kind == ReadKind.RANGE else page_slices
+        slices = read(request, View(store.engine, store.keys, store.revision, store.compacted), header)
+        return slices, request.revision if request.revision > 0 else store.revision
     raise ClientError(ErrorCode.UNIMPLEMENTED)

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
+from storage.spool import whole
 from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from testing.bursts import PREFIX
@@ -39,7 +40,7 @@ class BurstReplay(Replay):
         elif call.request.method == "v2_read":
             response = unpack_v2_response(call.body)
             revision = response.etcd_index // INDEXES_PER_REVISION
-            nodes = json.loads(response.text).get("node", {}).get("nodes", [])
+            nodes = json.loads(whole(response.text)).get("node", {}).get("nodes", [])
             shown = sorted((node["key"].encode(), node["value"].encode()) for node in nodes)
             stored = sorted((key, pair.value) for key, pair in self.model.past[revision].items() if PREFIX in key)
             is_right = shown == stored and revision >= self.revisions[least]

@@ -23,6 +23,7 @@ from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.mvcc.record_format import PUT, key_value_bytes, log_key, record_key, trailer
+from storage.spool import whole
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION, index_of
@@ -33,10 +34,9 @@ from testing.simulator.clients.calls_and_history import Call
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import finish_read
+from testing.simulator.storage.store_driver import finish_read, finish_results
 
 _MEMBER: Final = MemberId(1)
-_RESPONSE_BYTES_MAX: Final = 1 << 26
 
 
 class _ReferenceStore:
@@ -44,7 +44,7 @@ class _ReferenceStore:
 
     def __init__(self) -> None:
         disk = SimDisk(Random(0))
-        self.store = MvccStore(SimEngine(disk, "store"), ClusterId(1), _MEMBER, max_response_bytes=_RESPONSE_BYTES_MAX)
+        self.store = MvccStore(SimEngine(disk, "store"), ClusterId(1), _MEMBER)
 
     def apply(self, entry: Entry, commands: list[Command]) -> Iterator[Result]:
         """Apply an entry with the `commands` that are new; return their results."""
@@ -54,7 +54,7 @@ class _ReferenceStore:
             parts: list[int | bytes] = [part for command in commands for part in command]
             entry = entry._replace(data=encode_batch(origin, parts))
         applied = self.store.apply(entry)
-        return iter(() if applied is None else applied.results)
+        return iter(() if applied is None else finish_results(applied))
 
     def read(self, body: bytes) -> bytes:
         """Return the response to a v2 read."""
@@ -211,7 +211,7 @@ def check_waits(records: Iterable[V2WaitRecord], replay: V2Replay) -> int:
         if record.event is not None:
             received += 1
             index = record.event.etcd_index
-            if expected is None or index != expected[0] or not _is_shown(record.event.text, expected[1]):
+            if expected is None or index != expected[0] or not _is_shown(whole(record.event.text), expected[1]):
                 raise SimulationFailed("v2 waits miss nothing", f"{what} got {record.event}, expected {expected}")
         elif record.is_cleared:
             if record.first_index // INDEXES_PER_REVISION >= replay.model.compacted:

@@ -93,7 +93,9 @@ class AuthActorFactory(ProductionActorFactory):
     def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
         """Return a gateway core with `SimPasswords`."""
         passwords = SimPasswords(random.Random(node.rng.getrandbits(64)))
-        return GatewayCore(identity, self._config, Authenticator(SimpleTokens(60_000), passwords))
+        return GatewayCore(
+            identity, self._config, node.faulty_disk.disk, Authenticator(SimpleTokens(60_000), passwords)
+        )
 
     def submit(self, gateway: GatewayCore, call: Any, now: Millis) -> None:
         """Pass a call to the gateway."""

@@ -15,6 +15,7 @@ from actors.runtime.actor_interface import Actor, Source
 from config.cluster_settings import ClusterConfig
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
+from storage.spool import part_of
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
 
@@ -276,7 +277,7 @@ class StreamClients(Generic[Client]):
                 client = self._open.get(stream.call_id)
                 if client is None:
                     continue
-                bodies = [b"".join(pieces) for pieces in messages]
+                bodies = [b"".join(part_of(piece, 0, len(piece)) for piece in pieces) for pieces in messages]
                 held = client.sent(stream.call_id, bodies, ended=outcome is not None)
                 if outcome is None:
                     table.held(stream.call_id, held, Millis(0))

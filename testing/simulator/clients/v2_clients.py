@@ -16,6 +16,7 @@ from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 from protocol.v2.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
+from storage.spool import whole
 from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from testing.simulator.checks.v2_replay import V2WaitRecord
@@ -111,7 +112,7 @@ class V2Client(SimClient):
     def _remember_answer(self, call: Call, body: bytes) -> None:
         workload = self._workload
         assert isinstance(workload, V2Workload), "made above"
-        node = json.loads(unpack_v2_response(body).text).get("node", {})
+        node = json.loads(whole(unpack_v2_response(body).text)).get("node", {})
         if "value" in node:
             workload.seen[node["key"].encode()] = (node["value"].encode(), node["modifiedIndex"])
 

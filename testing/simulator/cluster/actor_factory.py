@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from actors.applier.applier_actor import ApplierActor
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.open_calls import join_body
 from actors.raft.raft_actor import RaftActor
 from actors.runtime.actor_interface import Actor
 from actors.snapshots.snapshot_exporter import SnapshotExporter
@@ -20,6 +19,7 @@ from protocol.messages.actor_lifecycle import SpawnRequested
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 from storage.cluster_state.hash_kv import hash_slices
+from storage.spool import part_of
 from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.clients.method_table import GATEWAY_METHODS
 from testing.simulator.storage.memory_engine import SimEngine
@@ -107,7 +107,7 @@ class ProductionActorFactory:
 
     def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
         """Return a gateway core."""
-        return GatewayCore(identity, self._config)
+        return GatewayCore(identity, self._config, node.faulty_disk.disk)
 
     def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
         """Return a snapshot sender, receiver or exporter."""
@@ -126,7 +126,7 @@ class ProductionActorFactory:
 
     def drain_answers(self, gateway: GatewayCore) -> list[tuple[int, int, bytes]]:
         """Take the gateway's responses: call id, code, body."""
-        answers = [(call_id, code, join_body(body)) for call_id, code, body in gateway.answers]
+        answers = [(call_id, code, part_of(body, 0, len(body))) for call_id, code, body in gateway.answers]
         gateway.answers.clear()
         return answers
 

@@ -14,7 +14,7 @@ from protocol.types import Index, Millis, Revision, Term
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
 from storage.mvcc.reads.status_response import StatusFields
-from testing.simulator.storage.store_driver import finish_read
+from testing.simulator.storage.store_driver import finish_read, finish_results
 
 COMPACTION_STEP_ROWS = 100
 
@@ -38,7 +38,7 @@ def apply_batch(store: MvccStore, message: gateway_raft.ProposeBatch) -> applier
     answer = applier_gateway.CommandsApplied(
         incarnation=applied.origin.incarnation,
         batch_number=applied.origin.batch_number,
-        results=tuple(applied.results),
+        results=finish_results(applied),
         applied=store.applied,
         revision=Revision(store.revision),
     )

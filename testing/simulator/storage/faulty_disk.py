@@ -93,6 +93,10 @@ class FaultyDisk:
         """Return whether the file or directory exists."""
         return self.disk.exists(path)
 
+    def free_bytes(self) -> int:
+        """Return what is left of the capacity."""
+        return self.disk.free_bytes()
+
     def make_dir(self, path: str) -> None:
         """Create a directory and its parents."""
         self.count_operation()

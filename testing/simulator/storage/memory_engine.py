@@ -5,7 +5,7 @@ so that a power cut leaves the old one or the new one.
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from weakref import WeakSet
 
@@ -47,10 +47,6 @@ class SimEngine:
     def classify_error(self, error: Exception) -> Exception:
         """Return the error unchanged: this engine has no errors of its own."""
         return error
-
-    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the values of `keys`, in their order."""
-        return [self.get(key) for key in keys]
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Return the pairs of the range as they are now."""

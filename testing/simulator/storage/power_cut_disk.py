@@ -7,6 +7,7 @@ survives every crash.
 """
 
 import random
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -128,6 +129,10 @@ class SimDisk:
     def used_bytes(self) -> int:
         """Return the size of all files."""
         return sum(len(inode.seen) for inode in self._names.values())
+
+    def free_bytes(self) -> int:
+        """Return what is left of the capacity."""
+        return sys.maxsize if self.capacity_bytes is None else self.capacity_bytes - self.used_bytes()
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
         """Open a file, or create it."""

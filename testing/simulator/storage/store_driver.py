@@ -41,7 +41,7 @@ from storage.engine.engine_interface import Engine
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.early_put_replies import can_reply_early, early_put_results
 from storage.mvcc.key_writer import PENDING_BYTES_MAX
-from storage.mvcc.mvcc_store import MvccStore
+from storage.mvcc.mvcc_store import BatchResults, MvccStore
 from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, begin_authorized_read, begin_read
 from storage.mvcc.reads.status_response import StatusFields
 from storage.mvcc.record_format import (
@@ -49,6 +49,8 @@ from storage.mvcc.record_format import (
     ATTACHMENT_END,
     KV,
     KV_END,
+    attached_key,
+    attachment_bounds,
     attachment_key,
     key_value_bytes,
     lease_key,
@@ -136,6 +138,20 @@ def finish_read(job: ReadJob) -> Result:
         pieces.append(step or b"")
 
 
+def finish_results(applied: BatchResults) -> tuple[Result, ...]:
+    """Return the results of an entry with their postponed responses, which are read now."""
+    postponed = iter(applied.postponed)
+    return tuple(
+        finish_read(ReadJob(next(postponed).read(), 0, None)) if result[0] == ErrorCode.QUEUED else result
+        for result in applied.results
+    )
+
+
+def attached_keys(engine: Engine, lease: int) -> list[bytes]:
+    """Return the keys attached to `lease`, in order."""
+    return [attached_key(row_key) for row_key in engine.scan_keys(*attachment_bounds(lease))]
+
+
 class StoreDriver:
     """Applies entries to a store one after the other, and checks the store's invariants after each."""
 
@@ -143,11 +159,10 @@ class StoreDriver:
         self,
         open_engine: Callable[[], Engine],
         *,
-        max_response_bytes: int = 64 << 20,
         pending_bytes_max: int = PENDING_BYTES_MAX,
     ) -> None:
         self._open_engine = open_engine
-        self._bounds = {"max_response_bytes": max_response_bytes, "pending_bytes_max": pending_bytes_max}
+        self._pending_bytes_max = pending_bytes_max
         self.entries: list[Entry] = []
         self.batch_number = 0
         self.term = Term(1)
@@ -161,6 +176,13 @@ class StoreDriver:
 
     def do_as(self, identity: Identity | None, *requests: Request) -> list[Answer]:
         """Apply `requests` as one batch with the given identity."""
+        results = finish_results(self.apply_requests(requests, identity))
+        return [
+            self._parse(_COMMANDS[type(request)][1], *result) for request, result in zip(requests, results, strict=True)
+        ]
+
+    def apply_requests(self, requests: Sequence[Request], identity: Identity | None = None) -> BatchResults:
+        """Apply `requests` as one batch; return the results without reading the postponed ones."""
         self.batch_number += 1
         kinds_and_bodies: list[int | bytes] = []
         for request in requests:
@@ -169,16 +191,10 @@ class StoreDriver:
                 kinds_and_bodies += [kind, body]
             else:
                 kinds_and_bodies += [int(CommandKind.AS_USER), encode_with_identity(identity, kind, body)]
-        return self._answers(requests, kinds_and_bodies)
-
-    def _answers(self, requests: Sequence[Request], kinds_and_bodies: list[int | bytes]) -> list[Answer]:
         origin = Origin(MEMBER, Incarnation(1), self.batch_number)
-        applied = self.apply(EntryKind.COMMANDS, encode_batch(origin, kinds_and_bodies))
+        applied: BatchResults | None = self.apply(EntryKind.COMMANDS, encode_batch(origin, kinds_and_bodies))
         assert applied is not None, "a new batch has results"
-        return [
-            self._parse(_COMMANDS[type(request)][1], *result)
-            for request, result in zip(requests, applied.results, strict=True)
-        ]
+        return applied
 
     def one(self, request: Request) -> Answer:
         """Apply one request as a batch."""
@@ -280,8 +296,7 @@ class StoreDriver:
             kind, body = CommandKind.AS_NODE, bytes((kind,)) + body
         elif self.identity is not None:
             kind, body = CommandKind.AS_USER, encode_with_identity(self.identity, kind, body)
-        result: Result = self.apply(EntryKind.COMMANDS, encode_batch(origin, [int(kind), body])).results[0]
-        return result
+        return finish_results(self.apply(EntryKind.COMMANDS, encode_batch(origin, [int(kind), body])))[0]
 
     def v2(self, command: V2Command) -> V2Response:
         """Apply a command of the v2 API that clients can send."""
@@ -313,7 +328,7 @@ class StoreDriver:
         self.check()
 
     def _open(self) -> MvccStore:
-        return MvccStore(self._open_engine(), CLUSTER, MEMBER, **self._bounds)
+        return MvccStore(self._open_engine(), CLUSTER, MEMBER, pending_bytes_max=self._pending_bytes_max)
 
     def _begin(self, kind: ReadKind, body: bytes, status: StatusFields) -> Any:
         store = self.store

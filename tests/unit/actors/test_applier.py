@@ -19,7 +19,7 @@ from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
 from protocol.message import Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
 from protocol.messages.applier_gateway import (
-    CommandAnswered,
+    CallAnswered,
     CommandsApplied,
     ReadsServed,
     StoreProgressed,
@@ -315,12 +315,13 @@ def test_long_read_returns_a_consistent_snapshot_while_writes_go_on(node: Node) 
     """A range over several slices does not contain later writes, and short reads are answered before it."""
     keys = [b"%06d" % number for number in range(3 * SLICE_ROWS)]
     node.apply(node.puts(*keys[:1000]), node.puts(*keys[1000:]))
-    assert sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed) == []
+    (served,) = sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed)
+    assert served.results == ((0, ErrorCode.PENDING, b""),)
     assert node.actor.deadline == node.now
     node.apply(node.puts(b"000000a", b"zzz"))
     assert sent(node.read(ReadKind.RANGE, range_of(b"zzz")), ReadsServed)
-    (served,) = sent(node.work(), ReadsServed)
-    response = RangeResponse.FromString(served.results[0][2])
+    (late,) = sent(node.work(), CallAnswered)
+    response = RangeResponse.FromString(late.body)
     assert [pair.key for pair in response.kvs] == keys
     assert (response.count, response.header.revision) == (len(keys), len(keys) + 1)
 
@@ -332,8 +333,8 @@ def test_count_of_a_long_page_ignores_later_writes(node: Node) -> None:
     limit = 2 * SLICE_ROWS
     node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00", limit=limit))
     node.apply(node.puts(b"000000a", b"zzz"))
-    (served,) = sent(node.work(), ReadsServed)
-    response = RangeResponse.FromString(served.results[0][2])
+    (late,) = sent(node.work(), CallAnswered)
+    response = RangeResponse.FromString(late.body)
     assert [pair.key for pair in response.kvs] == keys[:limit]
     assert (response.count, response.more) == (len(keys), True)
 
@@ -342,8 +343,8 @@ def test_answer_over_max_response_bytes_is_refused(node: Node) -> None:
     """The error tells the client to read in pages."""
     big = PutRequest(key=b"a", value=b"x" * 700_000), PutRequest(key=b"b", value=b"x" * 700_000)
     node.apply(node.commands(*[part for put in big for part in (CommandKind.PUT, put.SerializeToString())]))
-    (served,) = sent(node.read(ReadKind.RANGE, range_of(b"a", b"z")) + node.work(), ReadsServed)
-    assert served.results == ((0, ErrorCode.RESPONSE_TOO_LARGE, b""),)
+    (late,) = sent(node.read(ReadKind.RANGE, range_of(b"a", b"z")) + node.work(), CallAnswered)
+    assert late.code == ErrorCode.RESPONSE_TOO_LARGE
 
 
 def test_physical_compaction_is_answered_after_the_last_slice(node: Node) -> None:
@@ -354,8 +355,8 @@ def test_physical_compaction_is_answered_after_the_last_slice(node: Node) -> Non
     (answer,) = sent(node.apply(node.commands(CommandKind.COMPACT, body)), CommandsApplied)
     assert answer.results == ((ErrorCode.PENDING, b""),)
     assert node.actor.deadline == node.now
-    (late,) = sent(node.work(), CommandAnswered)
-    assert (late.incarnation, late.batch_number, late.position, late.code) == (GATEWAY, 4, 0, ErrorCode.OK)
+    (late,) = sent(node.work(), CallAnswered)
+    assert (late.ticket, late.code) == ((GATEWAY, 4, 0), ErrorCode.OK)
     assert CompactionResponse.FromString(late.body).header.revision == 1501
     assert node.actor.store is not None
     assert not node.actor.store.compacting
@@ -370,8 +371,8 @@ def test_compaction_waits_for_reads_at_older_revisions(node: Node) -> None:
     node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00", revision=old_revision))
     compaction = CompactionRequest(revision=2 * len(keys) + 1).SerializeToString()
     node.apply(node.commands(CommandKind.COMPACT, compaction))
-    (served,) = sent(node.work(), ReadsServed)
-    response = RangeResponse.FromString(served.results[0][2])
+    (late,) = sent(node.work(), CallAnswered)
+    response = RangeResponse.FromString(late.body)
     assert [pair.mod_revision for pair in response.kvs] == list(range(2, old_revision + 1))
     assert node.actor.store is not None
     assert not node.actor.store.compacting
@@ -430,7 +431,7 @@ def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path
     node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00"))
     index = stage_snapshot(node, tmp_path, "t9")
     effects = node.turn(InstallSnapshot(stage="t9", index=index, term=Term(2)))
-    assert sent(effects, ReadsServed)[0].results == ((0, ErrorCode.LEADER_CHANGED, b""),)
+    assert [late.code for late in sent(effects, CallAnswered)] == [ErrorCode.LEADER_CHANGED]
     assert sent(effects, SnapshotInstalled) == [SnapshotInstalled(index=index, revision=6)]
     assert sent(effects, StoreProgressed)[0].applied == index
     assert not (node.root / "stage" / "t9").exists()
@@ -624,16 +625,16 @@ def test_defragmentation_runs_in_background_and_frees_space(node: Node) -> None:
     origin = Origin(MEMBER, GATEWAY, 1)
     body = DefragmentRequest().SerializeToString()
     ask = ServeReads(batch_number=7, data=encode_batch(origin, [ReadKind.DEFRAGMENT, body, ReadKind.DEFRAGMENT, body]))
-    assert sent(node.turn(ask), ReadsServed) == []
+    assert [code for _, code, _ in sent(node.turn(ask), ReadsServed)[0].results] == [ErrorCode.PENDING] * 2
     assert len(node.background) == 1
     effects: list[Effect] = []
     while node.background:
         effects += node.run_background()
         assert store.engine.get(b"kk") is not None
     kinds = [effect.message.kind for effect in effects if isinstance(effect, Send)]
-    assert kinds == ["StoreProgressed", "ReadsServed", "ReadsServed"]
+    assert kinds == ["StoreProgressed", "CallAnswered", "CallAnswered"]
     assert sent(effects, StoreProgressed)[0].logical_bytes == store.size < before
-    assert [message.results for message in sent(effects, ReadsServed)] == [((0, 0, b""),), ((1, 0, b""),)]
+    assert [(late.ticket[2], late.code) for late in sent(effects, CallAnswered)] == [(0, 0), (1, 0)]
 
 
 def test_stop_waits_for_one_table_of_a_defragmentation(node: Node) -> None:
@@ -644,7 +645,7 @@ def test_stop_waits_for_one_table_of_a_defragmentation(node: Node) -> None:
     assert node.turn(StopActor()) == []
     effects = node.run_background()
     assert node.background == []
-    assert len(sent(effects, ReadsServed)) == 1
+    assert len(sent(effects, CallAnswered)) == 1
     assert any(isinstance(effect, Halt) for effect in effects)
 
 

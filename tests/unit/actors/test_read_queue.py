@@ -1,99 +1,115 @@
-"""The read queue: long reads run in slices, large answers are sent in pieces, and flow control stops reads."""
+"""The applier's answers: what goes with its batch, what follows later, and what a failure of a response means."""
 
 from random import Random
+from typing import Any
 
 import pytest
 
-from actors.applier import read_queue
-from actors.applier.read_queue import (
-    JOBS_MAX,
-    MESSAGE_ANSWERS_BYTES_MAX,
-    SMALL_BYTES_MAX,
-    UNACKNOWLEDGED_BYTES_MAX,
-    ReadQueue,
-)
+from actors.applier.read_queue import DISCARDED_READS_MAX, EAGER_JOBS_MAX, ReadQueue
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
-from protocol.errors import ErrorCode
+from protocol import codec
+from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.log_entries.command_batch import ReadKind
-from protocol.message import Message
-from protocol.messages.applier_gateway import AnswerPiece, ReadsServed
-from protocol.protobuf.rpc_pb2 import RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse
-from protocol.types import Incarnation
+from protocol.messages.applier_gateway import CallAnswered, ReadsServed, ResumeCall, Ticket
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import RESPONSE_BYTES_MAX, Incarnation
 from storage.engine.slice_budget import SLICE_ROWS
-from storage.mvcc.reads.range_read import PIECE_BYTES
+from storage.mvcc.postponed import ROOM_BYTES
 from storage.mvcc.reads.status_response import StatusFields
+from storage.spool import FREE_BYTES_MIN, IN_MEMORY_BYTES_MAX, SPOOL_DIR, SpoolDirectory, whole
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
 
-BATCH = (Incarnation(1), 5)
 STATUS = StatusFields(0, 0)
 LARGE_BYTES = 400_000
-KEYS = [b"big/%03d" % number for number in range(20)]
-ALL = RangeRequest(key=b"big/", range_end=b"big0")
+EVERYTHING = [(b"big/%03d" % number, bytes([number]) * LARGE_BYTES) for number in range(20)]
+BIG: dict[str, Any] = {"key": b"big/", "range_end": b"big0"}
+ALL = rpc.RangeRequest(**BIG)
+KINDS = {rpc.RangeRequest: ReadKind.RANGE, rpc.TxnRequest: ReadKind.TXN, rpc.HashKVRequest: ReadKind.HASH_KV}
 
 
 class Reader:
-    """A store with large values, its read queue, and a gateway that joins the pieces of answers."""
+    """A store with large values, its read queue, and the part of a gateway that collects the answers."""
 
-    def __init__(self) -> None:
-        disk = SimDisk(Random(1))
-        self.driver = StoreDriver(lambda: SimEngine(disk, "store"))
-        for number, key in enumerate(KEYS):
-            self.driver.put(key, bytes([number]) * LARGE_BYTES)
-        self.queue = ReadQueue(InternalErrors(ActorMetrics()))
-        self.answers: dict[int, tuple[int, bytes]] = {}
-        self.sent: list[Message] = []
-        self.unacknowledged_bytes = 0
-        self._pieces: dict[int, bytes] = {}
+    def __init__(self, response_bytes_max: int = RESPONSE_BYTES_MAX) -> None:
+        self.driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
+        for key, value in EVERYTHING:
+            self.driver.put(key, value)
+        self.store = self.driver.store
+        self.spools = SpoolDirectory(SimDisk(Random(1)), "applier")
+        self.queue = ReadQueue(self.spools, response_bytes_max, InternalErrors(ActorMetrics()))
+        self.answers: dict[Ticket, tuple[int, bytes]] = {}
+        self.queued: dict[Ticket, tuple[int, bytes] | None] = {}
+        self.largest_message_bytes = 0
+        self._batch_number = 1000
 
-    def send_requests(self, *requests: RangeRequest | TxnRequest) -> None:
-        """Send requests in one batch."""
-        kinds = {RangeRequest: ReadKind.RANGE, TxnRequest: ReadKind.TXN}
-        commands = [(int(kinds[type(request)]), request.SerializeToString()) for request in requests]
-        self.receive(self.queue.serve(self.driver.store, BATCH, commands, STATUS))
+    def read(self, *requests: Any) -> list[Ticket]:
+        """Send reads in one batch."""
+        self._batch_number += 1
+        reads = [(int(KINDS[type(request)]), request.SerializeToString()) for request in requests]
+        served = self._received(self.queue.serve(self.store, Incarnation(1), self._batch_number, reads, STATUS))
+        assert isinstance(served, ReadsServed)
+        return [self._note((Incarnation(1), self._batch_number, at), *rest, reads[at]) for at, *rest in served.results]
+
+    def write(self, *requests: Any) -> list[Ticket]:
+        """Apply commands in one entry."""
+        compacted = self.store.compacted
+        applied = self.driver.apply_requests(requests)
+        results = self.queue.postpone(self.store, applied, compacted)
+        assert sum(len(body) for _, body in results) < ROOM_BYTES + 2 * LARGE_BYTES
+        _, incarnation, number = applied.origin
+        return [self._note((incarnation, number, at), *result, None) for at, result in enumerate(results)]
+
+    def _note(self, ticket: Ticket, code: int, body: bytes, read: tuple[int, bytes] | None) -> Ticket:
+        if code == ErrorCode.QUEUED:
+            self.queued[ticket] = read
+        elif code != ErrorCode.PENDING:
+            self.answers[ticket] = (code, body)
+        return ticket
+
+    def _received(self, effect: Effect) -> Any:
+        assert isinstance(effect, Send)
+        encoded = codec.encode(effect.message)
+        self.largest_message_bytes = max(self.largest_message_bytes, len(encoded))
+        return codec.decode(encoded)
 
     def receive(self, effects: list[Effect]) -> None:
-        """Receive the queue's messages, as a gateway does."""
-        for effect in effects:
-            assert isinstance(effect, Send)
-            message = effect.message
-            self.sent.append(message)
-            if isinstance(message, AnswerPiece):
-                self._pieces[message.position] = self._pieces.get(message.position, b"") + message.piece
-                self.unacknowledged_bytes += len(message.piece)
-                continue
-            assert isinstance(message, ReadsServed)
-            for position, code, body in message.results:
-                assert position not in self.answers, "a read is answered once"
-                self.answers[position] = (code, self._pieces.pop(position, b"") + body)
+        """Take late answers and their spools."""
+        for message in map(self._received, effects):
+            assert isinstance(message, CallAnswered)
+            assert message.ticket not in self.answers, "a call is answered once"
+            body = message.body if message.spool is None else whole(self.spools.take(message.spool))
+            self.answers[message.ticket] = (message.code, body)
+
+    def step(self) -> None:
+        """Resume one queued call, and run one slice of a job and one of the compaction, as far as it may go."""
+        if self.queued:
+            ticket = next(iter(self.queued))
+            self.queue.resume(self.store, ResumeCall(ticket=ticket, read=self.queued.pop(ticket)), STATUS)
+        if self.queue.has_work(self.store):
+            self.receive(self.queue.advance(self.store, STATUS))
+        if self.store.compacting and self.store.cursor <= (needed := self.queue.oldest_needed(self.store)):
+            self.store.compact_step(SLICE_ROWS, needed)
 
     def work(self) -> None:
-        """Advance the queue while it has work, without acknowledgements."""
-        while self.queue.has_work:
-            self.receive(self.queue.advance(self.driver.store, STATUS))
+        """Run until all is answered; no spool may be left."""
+        while self.queued or self.queue.has_work(self.store) or self.store.compacting:
+            self.step()
+        assert self.spools.disk.list(SPOOL_DIR) == []
 
-    def acknowledge(self) -> None:
-        """Acknowledge all received pieces."""
-        self.queue.acknowledged(self.unacknowledged_bytes)
-        self.unacknowledged_bytes = 0
-
-    def pairs(self, position: int) -> list[tuple[bytes, bytes]]:
-        """Return the pairs of a Range answer."""
-        code, body = self.answers[position]
+    def response(self, ticket: Ticket, form: Any = rpc.RangeResponse) -> Any:
+        """Return a successful answer."""
+        code, body = self.answers[ticket]
         assert code == ErrorCode.OK
-        return [(pair.key, pair.value) for pair in RangeResponse.FromString(body).kvs]
+        return form.FromString(body)
 
-    @property
-    def largest_message_bytes(self) -> int:
-        """The size of the largest message."""
-        sizes = [len(message.piece) for message in self.sent if isinstance(message, AnswerPiece)]
-        sizes += [
-            sum(len(body) for *_, body in message.results) for message in self.sent if isinstance(message, ReadsServed)
-        ]
-        return max(sizes)
+
+def pairs(found: Any) -> list[tuple[bytes, bytes]]:
+    """Return the keys and values of `KeyValue` messages."""
+    return [(pair.key, pair.value) for pair in found]
 
 
 @pytest.fixture
@@ -102,126 +118,126 @@ def reader() -> Reader:
     return Reader()
 
 
-EVERYTHING = [(key, bytes([number]) * LARGE_BYTES) for number, key in enumerate(KEYS)]
-
-
-def test_reads_over_the_message_limit_wait_for_the_next_message(reader: Reader) -> None:
-    """All 200 reads of a batch are answered, and no message exceeds its limit."""
-    reader.send_requests(*(RangeRequest(key=KEYS[number % 20]) for number in range(200)))
+def test_gets_beyond_the_room_of_their_batch_are_answered_later(reader: Reader) -> None:
+    """All 60 are answered, and no message has much more than the room."""
+    tickets = reader.read(*(rpc.RangeRequest(key=key) for key, _ in EVERYTHING * 3))
     assert 0 < len(reader.answers) < 20
-    while len(reader.answers) < 200:
-        reader.work()
-        reader.acknowledge()
-    assert [reader.pairs(number) for number in range(200)] == [[EVERYTHING[number % 20]] for number in range(200)]
-    assert reader.largest_message_bytes < MESSAGE_ANSWERS_BYTES_MAX + LARGE_BYTES + 1000
-
-
-def test_large_range_is_sent_in_pieces(reader: Reader) -> None:
-    """The joined answer has all pairs, the count and the header."""
-    reader.send_requests(ALL)
     reader.work()
-    assert reader.pairs(0) == EVERYTHING
-    response = RangeResponse.FromString(reader.answers[0][1])
-    assert (response.count, response.header.revision) == (20, 21)
-    assert reader.largest_message_bytes <= PIECE_BYTES + LARGE_BYTES + 1000
+    assert [pairs(reader.response(ticket).kvs) for ticket in tickets] == [[pair] for pair in EVERYTHING * 3]
+    assert reader.largest_message_bytes < ROOM_BYTES + 2 * LARGE_BYTES
 
 
 @pytest.mark.parametrize(
-    "options",
+    ("options", "expected"),
     [
-        {"sort_target": RangeRequest.MOD, "sort_order": RangeRequest.DESCEND},
-        {"limit": 15},
-        {"revision": 16},
-        {"min_mod_revision": 3},
-        {"keys_only": True, "sort_target": RangeRequest.VALUE, "sort_order": RangeRequest.DESCEND},
+        ({}, EVERYTHING),
+        ({"sort_target": rpc.RangeRequest.MOD, "sort_order": rpc.RangeRequest.DESCEND}, EVERYTHING[::-1]),
+        ({"sort_target": rpc.RangeRequest.VALUE, "sort_order": rpc.RangeRequest.DESCEND}, EVERYTHING[::-1]),
+        ({"sort_order": rpc.RangeRequest.DESCEND, "revision": 16}, EVERYTHING[:15][::-1]),
+        ({"limit": 15}, EVERYTHING[:15]),
+        ({"min_mod_revision": 3}, EVERYTHING[1:]),
     ],
 )
-def test_range_options_work_in_pieces(reader: Reader, options: dict[str, int]) -> None:
-    """The joined pieces equal the answer in one message."""
-    request = RangeRequest(key=ALL.key, range_end=ALL.range_end, **options)  # type: ignore[arg-type]
-    reader.send_requests(request)
+def test_large_range_travels_in_a_spool_and_ignores_later_writes(
+    reader: Reader, options: dict[str, int], expected: list[tuple[bytes, bytes]]
+) -> None:
+    """Its keys are deleted and compacted after its first slice."""
+    (ticket,) = reader.read(rpc.RangeRequest(**BIG, **options))
+    reader.driver.delete(**BIG)
+    reader.driver.compact(reader.store.revision)
     reader.work()
-    whole = reader.driver.read(ReadKind.RANGE, request, RangeResponse)
-    assert RangeResponse.FromString(reader.answers[0][1]) == whole.response
+    response = reader.response(ticket)
+    assert pairs(response.kvs) == expected
+    assert (response.count, response.header.revision) == (15 if "revision" in options else 20, 21)
+    assert reader.largest_message_bytes < 1000
 
 
-def test_large_txn_of_ranges_is_sent_in_pieces(reader: Reader) -> None:
-    """The joined answer has all responses in order."""
-    reader.send_requests(
-        TxnRequest(success=[RequestOp(request_range=ALL), RequestOp(request_range=RangeRequest(key=KEYS[3]))])
-    )
+def test_txn_sees_its_own_changes_in_order_when_its_response_is_read_later(reader: Reader) -> None:
+    """Large ranges stand before, between and after the writes, and later entries change everything."""
+    (first, _), (second, _) = EVERYTHING[:2]
+    everything = rpc.RequestOp(request_range=ALL)
+    put = rpc.RequestOp(request_put=rpc.PutRequest(key=first, value=b"new", prev_kv=True))
+    deletion = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=second, range_end=b"big0", prev_kv=True))
+    nested = rpc.RequestOp(request_txn=rpc.TxnRequest(success=[everything, deletion]))
+    (ticket,) = reader.write(rpc.TxnRequest(success=[everything, put, nested, everything]))
+    reader.driver.put(first, b"later")
+    reader.driver.compact(reader.store.revision)
     reader.work()
-    response = TxnResponse.FromString(reader.answers[0][1])
-    assert [len(answer.response_range.kvs) for answer in response.responses] == [20, 1]
-    assert reader.largest_message_bytes <= PIECE_BYTES + LARGE_BYTES + 1000
+    before, was_put, inner, after = reader.response(ticket, rpc.TxnResponse).responses
+    between, deleted = inner.response_txn.responses
+    assert pairs(before.response_range.kvs) == EVERYTHING
+    assert pairs([was_put.response_put.prev_kv]) == EVERYTHING[:1]
+    assert pairs(between.response_range.kvs) == [(first, b"new"), *EVERYTHING[1:]]
+    assert pairs(deleted.response_delete_range.prev_kvs) == EVERYTHING[1:]
+    assert pairs(after.response_range.kvs) == [(first, b"new")]
 
 
-def test_count_of_a_page_of_large_values_ignores_later_writes(reader: Reader) -> None:
-    """The page is long because of its bytes, not its number of keys."""
-    reader.send_requests(RangeRequest(key=ALL.key, range_end=ALL.range_end, limit=10))
-    reader.driver.put(b"big/new")
+def test_every_put_of_a_batch_gets_its_previous_value(reader: Reader) -> None:
+    """Together they are 20 times the room of the entry."""
+    values = [bytes([number]) * LARGE_BYTES for number in range(200)]
+    tickets = reader.write(*(rpc.PutRequest(key=b"big/000", value=value, prev_kv=True) for value in values[1:]))
     reader.work()
-    response = RangeResponse.FromString(reader.answers[0][1])
-    assert (len(response.kvs), response.count, response.more) == (10, 20, True)
+    assert [reader.response(ticket, rpc.PutResponse).prev_kv.value for ticket in tickets] == values[:-1]
 
 
-def test_reads_stop_until_the_gateway_acknowledges(reader: Reader) -> None:
-    """The unacknowledged bytes are limited. After an acknowledgement the reads continue."""
-    reader.send_requests(*[ALL] * 40)
+@pytest.mark.parametrize("cause", [ErrorCode.RESPONSE_TOO_LARGE, ErrorCode.SPOOL_FAILED])
+def test_response_without_room_fails_a_read_and_leaves_the_outcome_of_a_write_open(cause: ErrorCode) -> None:
+    """It exceeds the limit of responses, or would take the last space of the disk."""
+    reader = Reader(3 * IN_MEMORY_BYTES_MAX if cause is ErrorCode.RESPONSE_TOO_LARGE else RESPONSE_BYTES_MAX)
+    if cause is ErrorCode.SPOOL_FAILED:
+        reader.spools.disk.capacity_bytes = FREE_BYTES_MIN + 3 * IN_MEMORY_BYTES_MAX
+    (read,) = reader.read(ALL)
     reader.work()
-    assert len(reader.answers) < 40
-    assert reader.unacknowledged_bytes < UNACKNOWLEDGED_BYTES_MAX + PIECE_BYTES + LARGE_BYTES
-    while len(reader.answers) < 40:
-        assert not reader.queue.has_work
-        reader.acknowledge()
-        assert reader.queue.has_work
-        reader.work()
-    assert all(reader.pairs(number) == EVERYTHING for number in range(40))
-
-
-def test_new_gateway_resets_the_flow_control(reader: Reader) -> None:
-    """The previous gateway acknowledges nothing any more. Another gateway does not acknowledge for it."""
-    reader.send_requests(*[ALL] * 40)
+    (write,) = reader.write(rpc.DeleteRangeRequest(**BIG, prev_kv=True))
     reader.work()
-    reader.queue.gateway_started("gateway2")
-    reader.queue.acknowledged(1 << 30, "gateway2")
-    assert not reader.queue.has_work
-    reader.queue.gateway_started()
-    assert reader.queue.has_work
+    assert (reader.answers[read], reader.answers[write]) == ((cause, b""), (ErrorCode.RESPONSE_LOST, b""))
+    assert WIRE_ERRORS[ErrorCode.RESPONSE_LOST].outcome_unknown
+    assert reader.store.keys.total == 0
 
 
-def test_long_reads_are_limited_to_jobs_max_and_short_ones_are_answered_first(reader: Reader) -> None:
-    """Each long read can hold a whole answer in memory."""
-    for number in range(2 * SLICE_ROWS):
-        reader.driver.put(b"row/%05d" % number)
-    rows = RangeRequest(key=b"row/", range_end=b"row0")
-    short = RangeRequest(key=b"row/", range_end=b"row0", limit=1)
-    reader.send_requests(
-        *[rows] * (JOBS_MAX + read_queue.DISCARDED_READS_MAX - 1), short, *[rows] * 30, RangeRequest(key=b"row/00001")
-    )
-    assert len(reader.queue._jobs) == JOBS_MAX
-    short_at = JOBS_MAX + read_queue.DISCARDED_READS_MAX - 1
-    assert set(reader.answers) == {short_at, short_at + 31}
-    reader.work()
-    assert len(reader.answers) == short_at + 32
-    assert len({reader.answers[at][1] for at in range(short_at)}) == 1
+def test_short_reads_pass_long_ones_of_their_batch(reader: Reader) -> None:
+    """Only a few long reads begin without the gateway, and only a few more are tried."""
+    short = rpc.RangeRequest(**BIG, limit=1)
+    long_count = EAGER_JOBS_MAX + DISCARDED_READS_MAX - 1
+    tickets = reader.read(*[ALL] * long_count, short, ALL, short, rpc.RangeRequest(key=b"big/001"))
+    assert reader.queue.in_progress == EAGER_JOBS_MAX
+    assert list(reader.answers) == [tickets[long_count], tickets[-1]]
 
 
-def test_end_answers_all_reads_with_its_code(reader: Reader) -> None:
-    """This includes reads in progress and waiting reads."""
-    reader.send_requests(*[ALL] * 30)
-    reader.receive(reader.queue.end(ErrorCode.STOPPED, reader.driver.store))
-    assert {code for code, _ in reader.answers.values()} == {ErrorCode.STOPPED}
-    assert len(reader.answers) == 30
-    assert not reader.queue.has_work
+def test_dropped_calls_leave_no_job_no_file_and_no_hold_on_a_compaction(reader: Reader) -> None:
+    """A restarted gateway drops all of its calls."""
+    reader.read(ALL, ALL)
+    reader.write(*[rpc.TxnRequest(success=[rpc.RequestOp(request_range=ALL)])] * 3)
+    reader.queued.clear()
+    reader.driver.compact(reader.store.revision)
+    while not reader.spools.disk.list(SPOOL_DIR):
+        reader.step()
+    assert reader.queue.oldest_needed(reader.store) < reader.store.compacted
+    reader.queue.gateway_started("gateway")
+    assert not reader.queue.has_work(reader.store)
+    assert reader.queue.oldest_needed(reader.store) == reader.store.compacted
+    assert (reader.answers, reader.spools.disk.list(SPOOL_DIR)) == ({}, [])
 
 
-def test_large_results_of_commands_are_sent_in_pieces(reader: Reader) -> None:
-    """Codes and small bodies stay in the message; the large bodies are replaced by empty ones."""
-    large = bytes(range(256)) * (PIECE_BYTES // 100)
-    results = ((0, b"small"), (0, large), (int(ErrorCode.KEY_NOT_FOUND), b""), (0, b"x" * (SMALL_BYTES_MAX + 1)))
-    effects, left = reader.queue.in_pieces(BATCH, results)
-    assert left == ((0, b"small"), (0, b""), (int(ErrorCode.KEY_NOT_FOUND), b""), (0, b""))
-    reader.receive(effects)
-    assert reader._pieces == {1: large, 3: results[3][1]}
-    assert reader.largest_message_bytes == PIECE_BYTES
+@pytest.mark.parametrize("request_", [ALL, rpc.HashKVRequest()], ids=["ranges", "hashes"])
+def test_compactions_go_on_while_long_reads_overlap_without_end(reader: Reader, request_: Any) -> None:
+    """Two reads are always open, and a new compaction comes before the last one is finished."""
+    tickets: list[Ticket] = []
+    for step in range(200):
+        if len(tickets) - len(reader.answers) < 2:
+            tickets += reader.read(request_)
+        if step % 5 == 0:
+            reader.driver.put(b"small")
+            reader.driver.compact(reader.store.revision)
+        reader.step()
+    assert max(reader.store.cursor, reader.store.finished) > reader.store.revision - 15
+    assert len(reader.answers) > 3
+    assert {code for code, _ in reader.answers.values()} == {ErrorCode.OK}
+
+
+def test_end_answers_running_and_postponed_calls_with_its_code(reader: Reader) -> None:
+    """Their files are removed."""
+    tickets = reader.read(ALL) + reader.write(*[rpc.TxnRequest(success=[rpc.RequestOp(request_range=ALL)])] * 3)
+    reader.receive(reader.queue.end(ErrorCode.STOPPED, reader.store))
+    assert reader.answers == dict.fromkeys(tickets, (ErrorCode.STOPPED, b""))
+    assert not reader.queue.has_work(reader.store)

@@ -1,5 +1,7 @@
 """Shared by tests of the gateway's core: a core, messages of other actors, and requests."""
 
+from random import Random
+
 from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.rpc_table import METHODS, Method
@@ -13,6 +15,7 @@ from protocol.messages.authentication import AuthChanged
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
+from testing.simulator.storage.power_cut_disk import SimDisk
 
 ME = MemberId(2)
 OTHER = MemberId(7)
@@ -38,7 +41,9 @@ def make_core(
         storage=StorageConfig(quota_bytes=quota_bytes),
         compaction=compaction or CompactionConfig(),
     )
-    core = GatewayCore(NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config, authenticator)
+    core = GatewayCore(
+        NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config, SimDisk(Random(1)), authenticator
+    )
     if caught_up:
         core.handle(auth_disabled(), Source("applier"), Millis(0))
         mark_caught_up(core)

@@ -10,6 +10,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from random import Random
 from types import FrameType, SimpleNamespace
 
 import pytest
@@ -47,6 +48,7 @@ from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId
 from testing.fuzz.expensive_requests import ExpensiveRequest, hello
 from testing.simulator.cluster.fake_raft_and_applier import elect_own_node
+from testing.simulator.storage.power_cut_disk import SimDisk
 
 CALL_S = 2e-7
 """The time per function call on the gateway's clock, which is about the real time."""
@@ -60,7 +62,7 @@ class RefusingCore(GatewayCore):
     """A core that gets a refusal for each of its requests to the store, one turn later."""
 
     def __init__(self, identity: NodeIdentity, config: ClusterConfig) -> None:
-        super().__init__(identity, config)
+        super().__init__(identity, config, SimDisk(Random(1)))
         self.unanswered: list[Message] = []
 
     def end_turn(self, now: Millis) -> list[Effect]:

@@ -6,7 +6,6 @@ from typing import Any
 from google.protobuf.message import Message
 from zmq_node import SingleNodeCore
 
-from actors.gateway.open_calls import join_body
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from actors.runtime.actor_interface import Source
@@ -20,6 +19,7 @@ from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, StoreId, Term
 from storage.mvcc.mvcc_store import MvccStore
+from storage.spool import whole
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -49,9 +49,7 @@ class ServiceWorld:
             nodes=(node,), limits=LimitsConfig(**limits), watch=WatchConfig(max_watchers=max_watchers)
         )
         identity = NodeIdentity(ClusterId(1), MemberId(2), "n", StoreId(3), Incarnation(1), ())
-        store = MvccStore(
-            SimEngine(SimDisk(random.Random(1)), "store"), ClusterId(1), MemberId(2), max_response_bytes=1 << 26
-        )
+        store = MvccStore(SimEngine(SimDisk(random.Random(1)), "store"), ClusterId(1), MemberId(2))
         self.core = SingleNodeCore(identity, config, store)
         self.now = Millis(0)
         self.answers: dict[int, Answer] = {}
@@ -128,7 +126,7 @@ class ServiceWorld:
             core.end_turn(self.now)
             moved = bool(core.answers or core.streams.dirty)
             for call_id, code, body in core.answers:
-                response = self._forms[call_id].FromString(join_body(body)) if not code else None
+                response = self._forms[call_id].FromString(whole(body)) if not code else None
                 self.answers[call_id] = (ErrorCode(code), response)
             core.answers = []
             dirty, core.streams.dirty = core.streams.dirty, []

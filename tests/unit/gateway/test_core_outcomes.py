@@ -128,8 +128,8 @@ def test_physical_compaction_is_answered_when_it_is_done(gateway: GatewayCore) -
     tell(gateway, "applier", applied(batch_number, 0, ErrorCode.PENDING))
     assert gateway.answers == [(1, 0, b"response")]
     gateway.check_invariants()
-    answered = applier_gateway.CommandAnswered(
-        incarnation=INCARNATION, batch_number=batch_number, position=1, code=0, body=b"compacted"
+    answered = applier_gateway.CallAnswered(
+        ticket=(INCARNATION, batch_number, 1), code=0, body=b"compacted", spool=None, applied=9, revision=9
     )
     tell(gateway, "applier", answered)
     tell(gateway, "applier", answered)

@@ -1,6 +1,7 @@
 """The gateway's core: batches, refusals, deadlines and changes of leader."""
 
 from collections.abc import Iterator
+from random import Random
 
 import pytest
 from core_parts import mark_caught_up
@@ -18,6 +19,7 @@ from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
+from testing.simulator.storage.power_cut_disk import SimDisk
 
 ME = MemberId(2)
 INCARNATION = Incarnation(4)
@@ -27,7 +29,7 @@ def core(**limits: int) -> GatewayCore:
     """Return a gateway that knows no leader."""
     node = NodeConfig(name="n", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3")
     config = ClusterConfig(nodes=(node,), limits=LimitsConfig(**limits), storage=StorageConfig(quota_bytes=4096))
-    made = GatewayCore(NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config)
+    made = GatewayCore(NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config, SimDisk(Random(1)))
     mark_caught_up(made)
     return made
 

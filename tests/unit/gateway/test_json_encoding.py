@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.grpc.method_metrics import all_methods
-from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, parts_of, read_message
+from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, read_message
 from actors.gateway.http.json_paths import PATHS, json_routes
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from protocol.protobuf import mvcc_pb2 as mvcc
@@ -57,8 +57,7 @@ def test_written_json_is_read_back_and_equals_json_format(message: Any, part_byt
     assert read_message(type(message), text.encode()) == message
     expected = json_format.MessageToDict(message, preserving_proto_field_name=True)
     assert json.loads(text) == expected
-    parts = parts_of(type(message), message.SerializeToString(deterministic=True), part_bytes)
-    assert "".join(codec.render_parts(parts)) == text
+    assert "".join(codec.render_parts([message.SerializeToString(deterministic=True)], part_bytes)) == text
 
 
 @given(responses())

@@ -1,12 +1,13 @@
 """One of a node's gateways, without sockets: barriers, tokens, limits, periodic tasks and metrics."""
 
+from random import Random
+
 import pytest
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.auth.simple_tokens import SimpleTokens
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.http.metrics_page import MetricsPage, Sample
-from actors.gateway.open_calls import join_body
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import METHODS, WATCH
 from actors.gateway.sharing.holder import Holder
@@ -26,7 +27,9 @@ from protocol.messages.several_gateways import BarrierPassed, RequestBarrier, To
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from storage.spool import whole
 from testing.simulator.cluster.size_and_settings import plain_config
+from testing.simulator.storage.power_cut_disk import SimDisk
 
 NOW = Millis(0)
 MEMBER = MemberId(1)
@@ -47,7 +50,7 @@ def leadership(members: int) -> LeadershipChanged:
 
 def serving_core(gateway: int = 1, config: ClusterConfig | None = None) -> GatewayCore:
     """Return a gateway of the leader that has caught up."""
-    core = GatewayCore(identity_of(gateway), config or plain_config(1))
+    core = GatewayCore(identity_of(gateway), config or plain_config(1), SimDisk(Random(1)))
     core.start(NOW)
     core.handle(leadership(1), Source("raft"), NOW)
     no_auth = AuthChanged(applied=Index(0), enabled=False, revision=1, root_users=(), token_changes=())
@@ -82,7 +85,7 @@ def test_serializable_member_list_has_the_change_that_raft_sent_before_the_barri
         core.handle(leadership(members), Source("raft"), NOW)
         core.handle(BarrierPassed(number=number), Source("raft"), NOW)
         core.end_turn(NOW)
-    lists = [rpc.MemberListResponse.FromString(join_body(body)) for _, _, body in core.answers]
+    lists = [rpc.MemberListResponse.FromString(whole(body)) for _, _, body in core.answers]
     assert [len(response.members) for response in lists] == [2, 3]
 
 
@@ -149,9 +152,9 @@ def test_token_that_is_used_at_one_gateway_stays_valid_at_the_other() -> None:
     assert [token for token in ("a.1", "b.2", "c.3") if other.identity(token, 1, Millis(1400))] == ["a.1"]
 
 
-@pytest.mark.parametrize(("gateways", "mebibytes"), [(1, 256), (2, 128), (4, 128)])
+@pytest.mark.parametrize(("gateways", "mebibytes"), [(1, 256), (2, 128), (4, 64)])
 def test_gateways_divide_the_limits_of_the_node(gateways: int, mebibytes: int) -> None:
-    """The largest response must still fit."""
+    """Together they have the limits of the node."""
     share = share_of_one_gateway(plain_config(1).model_copy(update={"gateways": gateways}))
     assert share.limits.max_connections * gateways == 10_000
     assert share.limits.max_open_streams * gateways == 100_000

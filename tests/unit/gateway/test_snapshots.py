@@ -1,6 +1,7 @@
 """The RPC `Maintenance.Snapshot` at the gateway."""
 
 import hashlib
+import weakref
 
 import pytest
 from core_parts import INCARNATION, make_core, mark_caught_up
@@ -42,9 +43,10 @@ class Saver:
             effects = [effect for effect in self.gateway.end_turn(NOW) if isinstance(effect, Send)]
             for effect in effects:
                 self._serve(effect.message)
+            has_output = bool(self.gateway.streams.dirty)
             self._take()
             self.gateway.check_invariants()
-            if not effects:
+            if not effects and not has_output:
                 return self
 
     def _serve(self, message: object) -> None:
@@ -53,12 +55,15 @@ class Saver:
         if isinstance(message, maintenance.ExportSnapshot):
             assert message.incarnation == INCARNATION
             self.export_number = message.export_number
-            self._tell(
-                maintenance.SnapshotExported(export_number=message.export_number, size=len(self.file), failure="")
-            )
-        elif isinstance(message, maintenance.ReadExport):
-            data = self.file[message.offset : message.offset + message.size]
-            self._tell(maintenance.ExportPiece(export_number=message.export_number, offset=message.offset, data=data))
+            self._tell(maintenance.SnapshotExported(export_number=message.export_number, spool=self._export()))
+
+    def _export(self) -> str | None:
+        if not self.file:
+            return None
+        directory = self.gateway.spools.directory
+        path = directory.new_path("gateway")
+        directory.disk.open(path, create=True).write_at(0, self.file)
+        return path
 
     def _tell(self, message: LocalMessage) -> None:
         self.gateway.handle(message, Source("applier"), NOW)
@@ -70,8 +75,8 @@ class Saver:
             messages, self.outcome = streams.take(stream)
             taken = [b"".join(pieces) for pieces in messages]
             self.messages += [rpc.SnapshotResponse.FromString(message) for message in taken]
-            if self.slow and self.outcome is None:
-                self.held += sum(map(len, taken))
+            if self.outcome is None:
+                self.held += sum(map(len, taken)) * self.slow
                 streams.held(self.call_id, self.held, NOW)
 
     def catch_up(self) -> None:
@@ -101,7 +106,7 @@ def test_snapshot_is_the_file_followed_by_its_sha256(gateway: GatewayCore, size:
 
 
 def test_slow_client_delays_the_next_piece(gateway: GatewayCore) -> None:
-    """The gateway requests it when the client has read the previous ones."""
+    """The gateway reads it when the client has read the previous ones."""
     file = bytes(4 * HIGH_WATER_BYTES)
     saver = Saver(gateway, 1, file, slow=True).run()
     assert saver.outcome is None
@@ -115,14 +120,11 @@ def test_slow_client_delays_the_next_piece(gateway: GatewayCore) -> None:
 
 
 def test_cancelled_snapshot_deletes_the_file(gateway: GatewayCore) -> None:
-    """A late piece is ignored."""
+    """The stream is the last to hold it."""
     saver = Saver(gateway, 1, bytes(4 * HIGH_WATER_BYTES), slow=True).run()
+    file = weakref.ref(gateway._snapshots._streams[saver.export_number].file.source)
     gateway.streams.cancel(1)
-    saver.run()
-    assert saver.asked[-1] == "DropExport"
-    gateway.handle(
-        maintenance.ExportPiece(export_number=saver.export_number, offset=0, data=b"x"), Source("applier"), NOW
-    )
+    assert file() is None
 
 
 def test_snapshot_over_the_limit_is_refused(gateway: GatewayCore) -> None:
@@ -135,13 +137,11 @@ def test_snapshot_over_the_limit_is_refused(gateway: GatewayCore) -> None:
 
 
 def test_failed_snapshot_ends_with_an_error_and_without_digest(gateway: GatewayCore) -> None:
-    """The applier restarts, or its disk is full."""
-    saver = Saver(gateway, 1, bytes(4 * HIGH_WATER_BYTES), slow=True).run()
+    """The applier restarts before the file is written, or its disk is full."""
+    saver = Saver(gateway, 1, bytes(4096))
+    gateway.end_turn(NOW)
     gateway.handle(actor_lifecycle.ActorStarted(actor="applier", incarnation=INCARNATION), Source("supervisor"), NOW)
-    assert saver.run().outcome == ErrorCode.STOPPED
+    assert (saver.run().outcome, saver.messages) == (ErrorCode.STOPPED, [])
     mark_caught_up(gateway)
-    again = Saver(gateway, 2, bytes(4 * HIGH_WATER_BYTES), slow=True).run()
-    failed = maintenance.SnapshotExported(export_number=again.export_number, size=0, failure="the disk is full")
-    gateway.handle(failed, Source("applier"), NOW)
-    assert again.run().outcome == ErrorCode.STOPPED
-    assert all(len(message.blob) != 32 for message in saver.messages + again.messages)
+    again = Saver(gateway, 2, b"").run()
+    assert (again.outcome, again.messages) == (ErrorCode.STOPPED, [])

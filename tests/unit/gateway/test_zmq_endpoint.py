@@ -324,7 +324,6 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_clients, "REPLY_FRAME_BYTES_MAX", 1000)
     monkeypatch.setattr(zmq_clients, "PIECE_BYTES_MAX", 700)
     monkeypatch.setattr(zmq_clients, "PIECES_IN_FLIGHT_BYTES", 3000)
-    monkeypatch.setattr(zmq_clients, "OUTBOX_BYTES_MAX", 100_000)
 
 
 class AcknowledgingClient:
@@ -379,21 +378,6 @@ def test_large_reply_is_sent_in_pieces_as_client_acknowledges(node: SingleNode, 
     values = [rpc.RangeResponse.FromString(client.answers[call_id][1]).kvs[0].value for call_id in (4, 5, 6)]
     assert values == [b"x" * 50_000, b"y" * 2_000, b"v"]
     assert node.on_loop(lambda: node.client_port.idle)
-    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port._clients)) == 0
-
-
-@pytest.mark.usefixtures("small_limits")
-def test_waiting_pieces_are_limited_per_client(node: SingleNode, peer: RawZmqClient) -> None:
-    """A reply over the limit becomes an error; pieces that already wait are still sent."""
-    client = AcknowledgingClient(peer)
-    peer.send(batch((1, PUT, put(b"a", b"x" * 50_000))))
-    client.receive()
-    peer.send(batch(*((call_id, RANGE, get(b"a")) for call_id in range(2, 5))))
-    while len(client.answers) < 4:
-        client.receive()
-        client.acknowledge()
-    codes = [client.answers[call_id][0] for call_id in (2, 3, 4)]
-    assert codes == [0, ErrorCode.RESPONSE_TOO_LARGE, ErrorCode.RESPONSE_TOO_LARGE] or codes[:2] == [0, 0]
     assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port._clients)) == 0
 
 

@@ -13,6 +13,7 @@ from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.open_streams import StreamHead, StreamTable
 from actors.gateway.rpc_table import WATCH
 from actors.gateway.sharing.holder import NODE, Holder
+from actors.gateway.sharing.spools import ClientSpools
 from actors.gateway.watch.delivery_and_catch_up import WatchHub
 from actors.gateway.watch.watch_service import WatchService
 from actors.runtime.actor_metrics import ActorMetrics
@@ -24,6 +25,7 @@ from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, Revision, Term
 from storage.mvcc.response_encoding import header_bytes
+from storage.spool import SpoolDirectory, whole
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -194,7 +196,8 @@ class WatchWorld:
         self.shown = 1
         self.table = StreamTable(1000, 1000, InternalErrors(ActorMetrics()))
         self.table.require_leader.on_leader_changed(MemberId(1), Millis(0))
-        self.hub = WatchHub(Incarnation(1), lambda: self.shown, 1000)
+        self.spools = ClientSpools(SpoolDirectory(SimDisk(random.Random(1)), "gateway"), 1 << 30)
+        self.hub = WatchHub(Incarnation(1), lambda: self.shown, 1000, self.spools)
         self.now = Millis(0)
 
         def header(revision: int) -> bytes:
@@ -287,7 +290,7 @@ class WatchWorld:
         for stream in dirty:
             messages, outcome = self.table.take(stream)
             client = self.clients[stream.call_id]
-            client.waiting += [b"".join(pieces) for pieces in messages]
+            client.waiting += [b"".join(map(whole, pieces)) for pieces in messages]
             client.outcome = outcome if outcome is not None else client.outcome
             self.table.held(stream.call_id, sum(map(len, client.waiting)), self.now)
         self.table.check()

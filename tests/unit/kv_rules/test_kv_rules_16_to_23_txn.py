@@ -257,24 +257,13 @@ def test_rule_23_other_branch_is_not_checked(store: StoreDriver) -> None:
     assert answer.code == ErrorCode.OK
 
 
-def test_rule_23_too_large_response_does_not_undo_writes(store: StoreDriver) -> None:
-    """Writes must not depend on the member that responds."""
-    store.store.max_response_bytes = 10_000
-    store.put(b"big", b"x" * 20_000)
-    answer = store.one(TxnRequest(success=[put_op(b"a"), range_op(b"big"), put_op(b"b")]))
-    assert answer.code == ErrorCode.RESPONSE_TOO_LARGE
-    assert store.range(b"a", b"z", count_only=True).response.count == 3
-    assert store.store.revision == 3
-
-
-def test_rule_23_commands_of_an_entry_share_the_response_limit(store: StoreDriver) -> None:
-    """This limits the memory for the responses to one entry. All commands are applied."""
-    store.store.max_response_bytes = 50_000
-    store.put(b"big", b"x" * 20_000)
+def test_rule_23_response_does_not_depend_on_the_other_commands_of_its_entry(store: StoreDriver) -> None:
+    """Those that do not fit into the entry's room are read afterwards."""
+    store.store.room_bytes = 50_000
+    old, new = b"x" * 20_000, b"y" * 20_000
+    store.put(b"big", old)
     txn = TxnRequest(success=[range_op(b"big"), put_op(b"a")])
-    putting = PutRequest(key=b"big", value=b"y" * 20_000, prev_kv=True)
-    answers = store.do(txn, putting, txn, DeleteRangeRequest(key=b"big", prev_kv=True), PutRequest(key=b"b"))
-    assert [answer.code for answer in answers] == [0, 0, *[ErrorCode.RESPONSE_TOO_LARGE] * 2, 0]
-    assert store.store.revision == 7
-    assert store.range(b"big").response.count == 0
-    assert store.one(txn).code == ErrorCode.OK, "each entry has its own limit"
+    putting = PutRequest(key=b"big", value=new, prev_kv=True)
+    first, put, second, deleted = store.do(txn, putting, txn, DeleteRangeRequest(key=b"big", prev_kv=True))
+    found = [answer.response.responses[0].response_range.kvs[0].value for answer in (first, second)]
+    assert found == [put.response.prev_kv.value, deleted.response.prev_kvs[0].value] == [old, new]

@@ -24,8 +24,8 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import Index, LeaseId, Term
-from storage.cluster_state.lease_store import LEASE_TTL_S_MAX, attached_count, attached_keys, lease_record, leases_from
-from testing.simulator.storage.store_driver import StoreDriver
+from storage.cluster_state.lease_store import LEASE_TTL_S_MAX, attached_count, lease_record, leases_from
+from testing.simulator.storage.store_driver import StoreDriver, attached_keys
 
 WHOLE = (b"\x00", b"\x00")
 int64 = st.integers(-(1 << 63), (1 << 63) - 1)

@@ -109,7 +109,7 @@ def test_kind_that_is_not_allowed_is_refused() -> None:
 
 def test_every_error_code_has_a_text() -> None:
     """`WIRE_ERRORS` has every code that a client can get, each with its own text."""
-    internal = {ErrorCode.OK, ErrorCode.PENDING}
+    internal = {ErrorCode.OK, ErrorCode.PENDING, ErrorCode.QUEUED}
     assert set(WIRE_ERRORS) == set(ErrorCode) - internal
     texts = [error.text for code, error in WIRE_ERRORS.items() if code is not ErrorCode.DUPLICATE_BATCH]
     assert len(texts) == len(set(texts))

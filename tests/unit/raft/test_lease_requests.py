@@ -1,7 +1,7 @@
 """Lease requests on their way to the leader's lessor and back."""
 
 from protocol.types import MemberId
-from raft.client_requests.forwarded_lease_requests import LEASE_REQUESTS_QUEUED_MAX, SMALL_REPLY_BYTES_MAX
+from raft.client_requests.forwarded_lease_requests import LEASE_REQUESTS_QUEUED_MAX
 from testing.simulator.raft_core.core_cluster import CoreCluster
 
 N2 = MemberId(2)
@@ -40,21 +40,6 @@ def test_lessor_gets_request_again_after_lost_reply() -> None:
     cluster.wire.clear()
     cluster.advance(cluster.config.election_timeout_ms)
     assert [again.context for again in leader.take_lease_requests()] == [request.context]
-
-
-def test_large_reply_uses_the_bulk_link_and_is_not_repeated() -> None:
-    """On a slow link the follower repeats its request many times before the reply has arrived."""
-    cluster = CoreCluster()
-    leader = cluster.elect(1).core
-    for size in (SMALL_REPLY_BYTES_MAX + 1, SMALL_REPLY_BYTES_MAX):
-        submit(cluster, size)
-        cluster.settle()
-        (request,) = leader.take_lease_requests()
-        leader.lease_requests_served(request.requester, request.context, ((0, bytes(size)),), cluster.now)
-        is_large = size > SMALL_REPLY_BYTES_MAX
-        assert leader.outbox.pop().bulk == is_large
-        cluster.advance(cluster.config.election_timeout_ms)
-        assert len(leader.take_lease_requests()) == (not is_large)
 
 
 def test_leader_limits_waiting_lease_requests() -> None:

@@ -102,7 +102,7 @@ def restored(file: BoltFile, *, bump: int = 0, mark_compacted: bool = False) -> 
     engine = fresh_engine()
     built = StoreBuilder(engine, Term(1), Index(1)).build(file, bump=bump, mark_compacted=mark_compacted)
     driver = StoreDriver(lambda: engine)
-    driver.store = MvccStore(engine, CLUSTER, MEMBER, max_response_bytes=64 << 20)
+    driver.store = MvccStore(engine, CLUSTER, MEMBER)
     driver.check()
     return driver, built
 

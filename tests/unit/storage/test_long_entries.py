@@ -18,8 +18,8 @@ from storage.engine.progress_reports import PROGRESS_ROWS
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.key_writer import DELETION_BYTES
 from storage.mvcc.mvcc_store import MvccStore
+from storage.mvcc.postponed import ROOM_BYTES
 from storage.mvcc.txns.txn_compares import SCANNED_PAIRS_MIN
-from storage.mvcc.txns.txn_execution import RANGES_SECONDS_MAX
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER
@@ -29,7 +29,6 @@ LEASE = 7
 EVERYTHING = {"key": b"k", "range_end": b"l"}
 PENDING_BYTES_MAX = 200_000
 """About 300 deletions."""
-RESPONSE_BYTES_MAX = 1 << 26
 ROWS_PER_DELETION = 5
 
 
@@ -88,9 +87,7 @@ class Store:
         self.engine.rows = self.engine.written_max = self.engine.unreported_max = 0
 
     def _open(self) -> MvccStore:
-        return MvccStore(
-            self.engine, CLUSTER, MEMBER, max_response_bytes=RESPONSE_BYTES_MAX, pending_bytes_max=PENDING_BYTES_MAX
-        )
+        return MvccStore(self.engine, CLUSTER, MEMBER, pending_bytes_max=PENDING_BYTES_MAX)
 
     def apply(self, kind: CommandKind, *requests: Any) -> list[Result]:
         """Apply an entry with requests of one kind; return their results."""
@@ -211,14 +208,14 @@ def test_compares_read_each_pair_once_per_field(kind: str) -> None:
     assert store.engine.rows <= SCANNED_PAIRS_MIN + (1 + fields) * KEYS
 
 
-def test_ranges_of_txn_are_not_read_after_time_limit() -> None:
-    """The changes of the txn remain. The test's clock advances by a second per 1,000 rows."""
+def test_long_ranges_of_txn_are_not_read_while_it_is_applied() -> None:
+    """They would stop the member that responds for as long as they take together."""
     store = Store()
-    everything = rpc.RangeRequest(**EVERYTHING, limit=1, sort_target=rpc.RangeRequest.VALUE)
+    everything = rpc.RangeRequest(**EVERYTHING, limit=1, sort_target=rpc.RangeRequest.VALUE, sort_order=1)
     operations = [rpc.RequestOp(request_range=everything)] * 100
     operations.append(rpc.RequestOp(request_put=rpc.PutRequest(key=b"after")))
-    assert store.apply(CommandKind.TXN, rpc.TxnRequest(success=operations)) == [(ErrorCode.TIMEOUT, b"")]
-    assert store.engine.rows <= RANGES_SECONDS_MAX * 1000 + 2 * KEYS
+    assert store.apply(CommandKind.TXN, rpc.TxnRequest(success=operations)) == [(ErrorCode.QUEUED, b"")]
+    assert store.engine.rows <= 10_000
     assert store.store.keys.total == KEYS + 1
 
 
@@ -244,8 +241,8 @@ def test_refreshes_by_v2_clients_are_written_in_parts_with_limited_responses() -
     assert 0 < store.engine.written_bytes_max <= 2 * (PENDING_BYTES_MAX + 2 * size)
     assert store.engine.unreported_max < refreshes, "each command reports progress"
     answered = [len(body) for code, body in results if not code]
-    assert RESPONSE_BYTES_MAX - 12 * size - 1000 < sum(answered) <= RESPONSE_BYTES_MAX
-    assert results[len(answered) :] == [(ErrorCode.RESPONSE_TOO_LARGE, b"")] * (refreshes - len(answered))
+    assert 0 < sum(answered) <= 6 * ROOM_BYTES + 1000
+    assert results[len(answered) :] == [(ErrorCode.QUEUED, b"")] * (refreshes - len(answered))
     assert store.store.revision == 2 + KEYS + refreshes
 
 

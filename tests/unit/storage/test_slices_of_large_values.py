@@ -117,7 +117,7 @@ SCANS: dict[str, Scan] = {
 def test_slice_of_large_values_is_short(name: str, key: bytes) -> None:
     """Rows that a scan skips count too. In a store of 20 GB, a get waited 40 ms for each slice of a compaction."""
     engine = CountingEngine(SimDisk(Random(1)), "store")
-    driver = StoreDriver(lambda: engine, max_response_bytes=1 << 30)
+    driver = StoreDriver(lambda: engine)
     for number in range(KEYS):
         driver.put(key % number, VALUE)
     slices = SCANS[name](driver)

@@ -241,6 +241,7 @@ def test_listing_shows_one_state_while_entries_are_applied(
 ) -> None:
     """A long read runs in slices. Its response is that of its first slice."""
     monkeypatch.setattr(v2_reads, "SLICE_ROWS", 1)
+    monkeypatch.setattr(v2_reads, "KEPT_VALUE_BYTES_MAX", 2)
     for number in range(5):
         driver.change(SET, f"/d/file{number}", "1")
         driver.change(SET, f"/d/directory{number}", directory=True)
@@ -249,16 +250,18 @@ def test_listing_shows_one_state_while_entries_are_applied(
     expected = driver.v2_read(read)
     job = begin_read(driver.store, ReadKind.V2, encode_v2_read(read), b"", StatusFields(0, 0))
     assert isinstance(job, ReadJob)
+    pieces = []
     for step in range(100):
         result = advance_read(job)
-        if result is not None:
+        if isinstance(result, tuple):
             break
+        pieces.append(result or b"")
         driver.change(DELETE, f"/d/file{4 - step % 5}")
         driver.change(DELETE, f"/d/directory{4 - step % 5}", directory=True)
         driver.delete(b"/d/implied%d/x" % (4 - step % 5))
         driver.change(SET, f"/d/new{step}", "2")
     assert step > 10, "the read must take several slices"
-    assert unpack_v2_response(result[1]) == expected
+    assert unpack_v2_response(b"".join([*pieces, result[1]])) == expected
 
 
 def test_path_has_at_most_128_parts(driver: V2Driver) -> None:
@@ -281,15 +284,32 @@ def test_key_of_v3_with_many_parts_does_not_delay_listings(driver: V2Driver, key
     assert driver.events() == []
 
 
-def test_listing_is_limited_by_the_size_of_its_json() -> None:
-    """Many small nodes, or characters that JSON escapes, need much more memory than their values."""
-    bytes_max = 1 << 14
-    for count, value in ((bytes_max // 60, b""), (8, b"\1" * 1000)):
-        driver = V2Driver(max_response_bytes=bytes_max)
-        for number in range(count):
-            driver.put(b"/%d" % number, value)
-        assert driver.begin_v2_read(V2Read(b"/", recursive=True, now_ns=0)) == (ErrorCode.RESPONSE_TOO_LARGE, b"")
-        assert driver.v2_read(V2Read(b"/1", recursive=True, now_ns=0)).http_status == 200
+@pytest.mark.sources
+def test_listing_is_limited_by_its_paths_and_not_by_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It sorts its nodes in memory, and reads large values a second time."""
+    monkeypatch.setattr(v2_reads, "SORTED_BYTES_MAX", 1000)
+    monkeypatch.setattr(v2_reads, "KEPT_VALUE_BYTES_MAX", 1000)
+    driver = V2Driver()
+    for number in range(10):
+        driver.put(b"/%d" % number, b"%d" % number * 900)
+    assert [node["value"] for node in driver.get("/")["node"]["nodes"]] == [str(each) * 900 for each in range(10)]
+    for number in range(10, 20):
+        driver.put(b"/%d" % number, b"")
+    assert driver.begin_v2_read(V2Read(b"/", recursive=True, now_ns=0)) == (ErrorCode.RESPONSE_TOO_LARGE, b"")
+
+
+def test_postponed_responses_equal_those_that_are_made_at_once() -> None:
+    """They have the old and the new value, or the value that a comparison has found."""
+    at_once, postponing = V2Driver(), V2Driver()
+    postponing.store.room_bytes = 0
+    for action, value, fields in (
+        (SET, "one", {}),
+        (SET, "two", {}),
+        (UPDATE, "", {"refresh": True, "expires_ns": NOW_NS + SECOND_NS}),
+        (V2Action.COMPARE_AND_SWAP, "three", {"previous_value": b"other"}),
+        (DELETE, "", {}),
+    ):
+        assert postponing.change(action, "/a", value, **fields) == at_once.change(action, "/a", value, **fields)
 
 
 def test_compaction_deletes_events_with_their_versions(driver: V2Driver) -> None:

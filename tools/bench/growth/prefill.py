@@ -93,5 +93,5 @@ def prefill(store: Path, shape: Shape, keys: int) -> None:
 def count_keys(store: Path) -> None:
     """Count the keys of a closed store and save the counts, so that the next start is a normal one."""
     engine = RocksEngine(store.parent, store.name, StorageConfig())
-    MvccStore(engine, ClusterId(1), MemberId(1), max_response_bytes=0).save_counts()
+    MvccStore(engine, ClusterId(1), MemberId(1)).save_counts()
     engine.close()

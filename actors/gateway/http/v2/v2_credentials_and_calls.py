@@ -16,11 +16,11 @@ from actors.gateway.auth.identity_from_credentials import RequiredAccess
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http.asgi_bodies_and_calls import call_core
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME, Receive
-from actors.gateway.open_calls import join_body
 from actors.gateway.rpc_table import METHODS, Method, Route, RoutingDecision
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.protobuf import rpc_pb2 as rpc
+from storage.spool import Body, whole
 
 _BASIC: Final = b"basic "
 _NUMBER: Final = 90
@@ -97,6 +97,13 @@ class V2Calls:
         return Credentials(common_name=name)
 
     async def call(self, method: Method, message: bytes, credentials: Credentials, receive: Receive) -> bytes:
+        """Return the response of a call in memory; raises as `call_for_body`."""
+        try:
+            return whole(await self.call_for_body(method, message, credentials, receive))
+        except ClientError as error:
+            raise CallRefused(error.code) from None
+
+    async def call_for_body(self, method: Method, message: bytes, credentials: Credentials, receive: Receive) -> Body:
         """Return the response of a call.
 
         Raises:
@@ -106,7 +113,7 @@ class V2Calls:
         code, body = await call_core(self.shared.calls, method, message, None, credentials, receive)
         if code:
             raise CallRefused(code)
-        return join_body(body)
+        return body
 
     async def call_v3(self, path: str, request: Message, credentials: Credentials, receive: Receive) -> bytes:
         """Return the response of the v3 RPC with this gRPC path; raises as `call`."""

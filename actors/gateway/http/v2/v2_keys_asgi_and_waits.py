@@ -43,7 +43,7 @@ from actors.gateway.http.v2.v2_keys_parameters import (
     parse_v2_request,
 )
 from actors.gateway.http1.http1_messages import Fields
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.open_streams import Pieces, StreamHead
 from actors.gateway.rpc_table import Route
 from actors.gateway.services.v2_wait_service import V2_WAIT, encode_v2_wait
 from protocol.errors import ErrorCode
@@ -51,6 +51,7 @@ from protocol.log_entries.command_batch import ReadKind
 from protocol.types import ClusterId
 from protocol.v2.v2_command import V2Read, encode_v2_read
 from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from storage.spool import Body
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 
 _TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff")]
@@ -117,7 +118,7 @@ class V2KeysApi:
         method, message = store_call(request)
         if is_write_of_guest(request, credentials) and calls.must_authorize():
             await calls.call(_PERMIT_COMMAND, message, credentials, receive)
-        return store_response(await calls.call(method, message, credentials, receive), request.omit_nodes)
+        return store_response(await calls.call_for_body(method, message, credentials, receive), request.omit_nodes)
 
 
 class _WaitExchange:
@@ -143,7 +144,7 @@ class _WaitExchange:
             disconnected.cancel()
             self._calls.cancel(call_id)
 
-    def _on_stream(self, messages: list[tuple[bytes, ...]], outcome: ErrorCode | None) -> int:
+    def _on_stream(self, messages: list[Pieces], outcome: ErrorCode | None) -> int:
         for head, text in messages:
             self._responses.put_nowait(unpack_v2_response(head)._replace(text=text))
         if outcome is not None:
@@ -178,6 +179,6 @@ async def _redirect(send: Send, method: str, path: bytes, query: bytes) -> None:
     await _respond(send, method, 301, fields, text)
 
 
-async def _respond(send: Send, method: str, status: int, fields: Fields, body: bytes) -> None:
+async def _respond(send: Send, method: str, status: int, fields: Fields, body: Body) -> None:
     await send_head(send, status, [*fields, (b"content-length", b"%d" % len(body))])
     await send_body(send, b"" if method == "HEAD" else body)

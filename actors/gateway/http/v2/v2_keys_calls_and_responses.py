@@ -11,9 +11,12 @@ from protocol.errors import WIRE_ERRORS
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.v2.v2_command import V2_REMOVALS, V2Command, encode_v2_command, encode_v2_read
 from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from storage.spool import Body, part_of
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_json import error_json, without_nodes
 
+_ACTION_BYTES: Final = 64
+"""A response names its action within this many bytes."""
 _WRITE: Final = v2_method("write", Route.COMMAND, CommandKind.V2, quota=True)
 _DELETE: Final = v2_method("delete", Route.COMMAND, CommandKind.V2)
 _READ: Final = v2_method("read", Route.LINEARIZABLE, ReadKind.V2)
@@ -37,11 +40,11 @@ def is_write_of_guest(request: V2Request, credentials: Credentials) -> bool:
     return not credentials.common_name and isinstance(request.content, V2Command)
 
 
-def store_response(data: bytes, omit_nodes: bool) -> V2Response:
+def store_response(data: Body, omit_nodes: bool) -> V2Response:
     """Return the response for the result of a successful call."""
     response = unpack_v2_response(data)
     if omit_nodes and response.http_status < 300:
-        return response._replace(text=without_nodes(response.text))
+        return response._replace(text=without_nodes(part_of(response.text, 0, _ACTION_BYTES)))
     return response
 
 

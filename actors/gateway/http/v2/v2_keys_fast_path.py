@@ -24,11 +24,11 @@ from actors.gateway.http.v2.v2_keys_calls_and_responses import (
 from actors.gateway.http.v2.v2_keys_parameters import METHODS, V2_KEYS, V2Wait, clean_path, form_of, parse_v2_request
 from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_response
 from actors.gateway.http1.http1_parser_and_keep_alive import Respond
-from actors.gateway.open_calls import Body, join_body
 from actors.gateway.sharing.holder import Holder
 from protocol.types import ClusterId
 from protocol.v2.v2_command import V2Read
 from protocol.v2.v2_errors import V2Error
+from storage.spool import Body
 from storage.v2.v2_dispatch import read_metric
 
 _PREFIX: Final = V2_KEYS.encode() + b"/"
@@ -128,11 +128,16 @@ class _Call:
 
     def on_answer(self, code: int, body: Body) -> None:
         """Send the response."""
-        response = refusal_response(CallRefused(code)) if code else store_response(join_body(body), self._omit_nodes)
+        response = refusal_response(CallRefused(code)) if code else store_response(body, self._omit_nodes)
         fields = response_fields(self._cluster_id, response)
         fields.append((b"content-length", b"%d" % len(response.text)))
         fields.extend(self._cors_fields)
-        if self._cache is not None and not code and _can_be_repeated(response.text):
+        if (
+            self._cache is not None
+            and not code
+            and isinstance(response.text, bytes)
+            and _can_be_repeated(response.text)
+        ):
             counter = read_metric(recursive=self._recursive, failed=response.http_status != 200)
             encoded = encode_response(response.http_status, fields, response.text, keep_alive=True)
             self._cache.add(self._received, encoded, counter, self._generation)

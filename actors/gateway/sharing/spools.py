@@ -1,0 +1,59 @@
+"""The limit on the files of large responses that their clients have not read yet (`storage.spool`)."""
+
+from functools import partial
+from typing import Final
+from weakref import ReferenceType, ref
+
+from actors.gateway.sharing.holder import Holder
+from actors.gateway.sharing.limit import SharedLimit
+from protocol.errors import ClientError, ErrorCode
+from protocol.node_identity import NodeIdentity
+from storage.engine.disk_interface import Disk
+from storage.spool import Body, Spool, SpoolDirectory, SpoolFile
+
+SPOOL_FILES_MAX: Final = 1000
+"""Each file needs a descriptor, so it counts at least as this part of the limit."""
+
+
+class ClientSpools:
+    """Counts a file for its client until the last reference to it is gone, wherever in a transport that is."""
+
+    def __init__(self, directory: SpoolDirectory, bytes_max: int) -> None:
+        self.directory = directory
+        self._limit: SharedLimit[int] = SharedLimit(bytes_max, self._evict)
+        self._files: dict[int, ReferenceType[SpoolFile]] = {}
+        self._last_number = 0
+        self._closed: list[int] = []
+        """Files that still count. The garbage collector can close one at any time, also while `_limit` is changed."""
+
+    @staticmethod
+    def of(gateway: NodeIdentity, disk: Disk, bytes_max: int) -> "ClientSpools":
+        """Return the spools of a gateway whose data directory is `disk`."""
+        return ClientSpools(SpoolDirectory(disk, f"gateway-{gateway.gateway}-{gateway.incarnation}"), bytes_max)
+
+    def new_spool(self) -> Spool:
+        """Return a spool for a response that the gateway makes itself; `admit` must follow when it is complete."""
+        return Spool(self.directory, None, self._limit.limit)
+
+    def admit(self, holder: Holder, body: Body) -> None:
+        """Count the file of a response, if it has one. At the limit, files of larger holders become unreadable.
+
+        Raises:
+            ClientError: the limit is reached, and `holder` is the one to lose.
+        """
+        if isinstance(body, bytes):
+            return
+        while self._closed:
+            number = self._closed.pop()
+            self._limit.release(number)
+            del self._files[number]
+        self._last_number += 1
+        if not self._limit.take(holder, self._last_number, max(len(body), self._limit.limit // SPOOL_FILES_MAX)):
+            raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
+        self._files[self._last_number] = ref(body.source)
+        body.source.on_close = partial(self._closed.append, self._last_number)
+
+    def _evict(self, number: int) -> None:
+        file = self._files[number]()
+        if file is not None:
+            file.close()

@@ -1,0 +1,212 @@
+"""The one way of a response of any size from the applier to a gateway: a file in the directory `spool`.
+
+The applier writes a large response to a file while it reads it, and sends only the file's name. The gateway opens the
+file, removes its name, and reads a piece whenever the client has room for one. So neither process has the response in
+memory, small responses pass it, and a slow client holds nothing of the store. The files are never synced, and most are
+deleted before the kernel writes them to the disk.
+Invariants: a spool leaves `FREE_BYTES_MIN` of the disk to the log and the store; an error of the disk fails only the
+response.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from protocol.errors import ClientError, DiskFailed, ErrorCode
+from storage.engine.disk_interface import Disk, DiskFile
+
+SPOOL_DIR: Final = "spool"
+IN_MEMORY_BYTES_MAX: Final = 2 * 1024 * 1024
+"""A response up to this size needs no file. It is above the default size of the largest value."""
+WHOLE_BYTES_MAX: Final = 48 * 1024 * 1024
+FREE_BYTES_MIN: Final = 128 * 1024 * 1024
+"""Room for the next file of the log, and for a flush of the store."""
+
+
+class SpoolUnreadable(Exception):
+    """A spool cannot be read. It is no `DiskFailed`, which would halt the node, because nothing durable is lost."""
+
+
+class SpoolFile:
+    """An open file without a name. Its space is freed by `close`, or when the last `Spooled` of it is gone."""
+
+    def __init__(self, file: DiskFile) -> None:
+        self._file: DiskFile | None = file
+        self.on_close: Callable[[], None] | None = None
+
+    def __del__(self) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Free the file, also if it is still needed."""
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+            if self.on_close is not None:
+                self.on_close()
+
+    @property
+    def file(self) -> DiskFile:
+        """The file; raises `SpoolUnreadable` after `close`."""
+        if self._file is None:
+            raise SpoolUnreadable("the file has lost its place to other clients")
+        return self._file
+
+
+class Spooled:
+    """Bytes in a file, which are read when they are needed. Any number of streams can share them."""
+
+    def __init__(self, source: SpoolFile, offset: int, size: int) -> None:
+        self.source = source
+        self._offset = offset
+        self._size = size
+
+    def __len__(self) -> int:
+        return self._size
+
+    def part(self, begin: int, end: int) -> "Spooled":
+        """Return the bytes from `begin` up to `end`, or up to the last, without reading them."""
+        end = min(end, self._size)
+        return Spooled(self.source, self._offset + begin, max(0, end - begin))
+
+    def read(self) -> bytes:
+        """Return all bytes; raise `SpoolUnreadable` if the disk fails."""
+        try:
+            data = self.source.file.read_at(self._offset, self._size)
+        except DiskFailed as error:
+            raise SpoolUnreadable(str(error)) from error
+        if len(data) < self._size:
+            raise SpoolUnreadable(f"{len(data)} of {self._size} bytes are in the file")
+        return data
+
+
+Body = bytes | Spooled
+"""A response, or a part of one."""
+
+
+def whole(body: Body) -> bytes:
+    """Return a response in memory, for the few readers that cannot take it in pieces.
+
+    Raises:
+        ClientError: it exceeds `WHOLE_BYTES_MAX`, or cannot be read.
+    """
+    if isinstance(body, bytes):
+        return body
+    if len(body) > WHOLE_BYTES_MAX:
+        raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
+    try:
+        return body.read()
+    except SpoolUnreadable as error:
+        raise ClientError(ErrorCode.SPOOL_FAILED) from error
+
+
+def slice_of(body: Body, begin: int, end: int) -> Body:
+    """Return `body` from `begin` up to `end`, or up to its last byte, without reading a file."""
+    return body[begin:end] if isinstance(body, bytes) else body.part(begin, end)
+
+
+def part_of(body: Body, begin: int, end: int) -> bytes:
+    """As `slice_of`, but read the bytes."""
+    return body[begin:end] if isinstance(body, bytes) else body.part(begin, end).read()
+
+
+class SpoolDirectory:
+    """The spools of a node, as one process sees them."""
+
+    def __init__(self, disk: Disk, process: str) -> None:
+        """`process` is a name that no other process of the node has or had, and makes the names of files unique."""
+        self.disk = disk
+        self._process = process
+        self._files = 0
+
+    def new_path(self, reader: str) -> str:
+        """Return the path for a new file that the actor `reader` will take. Raises `DiskFailed`."""
+        self.disk.make_dir(SPOOL_DIR)
+        self._files += 1
+        return f"{SPOOL_DIR}/{reader}.{self._process}.{self._files}"
+
+    def take(self, path: str) -> Spooled:
+        """Return the content of a file, and remove its name. Raise `ClientError` if that fails."""
+        try:
+            source = SpoolFile(self.disk.open(path))
+            self.remove(path)
+            return Spooled(source, 0, source.file.size())
+        except DiskFailed as error:
+            raise ClientError(ErrorCode.SPOOL_FAILED) from error
+
+    def remove(self, path: str) -> None:
+        """Remove a file if it is there."""
+        with suppress(DiskFailed):
+            self.disk.remove(path)
+
+    def clear(self, reader: str | None = None) -> None:
+        """Remove the files for the actor `reader` after its restart, or all after the restart of their writer."""
+        for name in self.disk.list(SPOOL_DIR):
+            if reader is None or name.startswith(f"{reader}."):
+                self.remove(f"{SPOOL_DIR}/{name}")
+
+
+class Spool:
+    """Collects one response: in memory while it is small, then in a file."""
+
+    def __init__(self, directory: SpoolDirectory, reader: str | None, bytes_max: int) -> None:
+        """`reader` is the actor that takes the file after `finish`; None: this process, with `body`."""
+        self.size = 0
+        self._directory = directory
+        self._reader = reader
+        self._bytes_max = bytes_max
+        self._pieces: list[bytes] = []
+        self._written = 0
+        self._path: str | None = None
+        self._file: SpoolFile | None = None
+
+    def write(self, piece: bytes) -> None:
+        """Append bytes.
+
+        Raises:
+            ClientError: the response exceeds its limit, or the disk has no room for it. Call `discard` then.
+        """
+        self.size += len(piece)
+        if self.size > self._bytes_max:
+            raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
+        self._pieces.append(piece)
+        if self.size - self._written > IN_MEMORY_BYTES_MAX:
+            self._flush()
+
+    def finish(self) -> bytes | str:
+        """Return a small response, or the path of the file of a large one. Raises as `write`."""
+        if self._path is None:
+            return b"".join(self._pieces)
+        self._flush()
+        self._file = None
+        return self._path
+
+    def body(self) -> Body:
+        """Return the response to the process that has written it. Raises as `write`."""
+        if self._file is None:
+            return b"".join(self._pieces)
+        self._flush()
+        return Spooled(self._file, 0, self.size)
+
+    def discard(self) -> None:
+        """Delete what was written."""
+        self._pieces, self._file = [], None
+        if self._path is not None:
+            self._directory.remove(self._path)
+
+    def _flush(self) -> None:
+        disk, data = self._directory.disk, b"".join(self._pieces)
+        try:
+            if disk.free_bytes() - len(data) < FREE_BYTES_MIN:
+                raise ClientError(ErrorCode.SPOOL_FAILED)
+            if self._file is None:
+                path = self._directory.new_path(self._reader or "own")
+                self._file = SpoolFile(disk.open(path, create=True))
+                if self._reader is None:
+                    disk.remove(path)
+                else:
+                    self._path = path
+            self._file.file.write_at(self._written, data)
+        except DiskFailed as error:
+            raise ClientError(ErrorCode.SPOOL_FAILED) from error
+        self._pieces, self._written = [], self.size

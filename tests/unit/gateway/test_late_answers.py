@@ -1,0 +1,151 @@
+"""Calls that the applier answers after their batch, and the spools of their responses."""
+
+from typing import Any
+
+import pytest
+from core_parts import INCARNATION, TIMEOUT_MS, applied, get, lead, make_core, method, only_turn, put, served, tell
+
+from actors.gateway.auth.credentials_from_headers import Credentials
+from actors.gateway.gateway_core import FORGET_CLOSED_MS, GatewayCore
+from actors.gateway.late_answers import HOLDER_RESUMED_MAX, RESUMED_MAX
+from actors.gateway.sharing.holder import Holder
+from actors.runtime.effects import Send
+from protocol.errors import ErrorCode
+from protocol.log_entries.command_batch import ReadKind, decode_batch
+from protocol.messages import actor_lifecycle, gateway_raft
+from protocol.messages.applier_gateway import CallAnswered, DropCalls, ReadsUnconfirmed, ResumeCall, Ticket
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import Incarnation, Index, Millis, Revision
+from storage.spool import SPOOL_DIR, SpoolUnreadable, whole
+
+SPOOL_BYTES_MAX = 1 << 20
+FIRST, SECOND = Holder("10.0.0.1"), Holder("10.0.0.2")
+
+
+@pytest.fixture
+def gateway() -> GatewayCore:
+    """Return a gateway with a leader."""
+    core = make_core(max_spool_bytes=SPOOL_BYTES_MAX)
+    lead(core, 1)
+    return core
+
+
+def late(gateway: GatewayCore, holders: list[Holder], code: ErrorCode, name: str = "Range") -> list[Ticket]:
+    """Send one call for each holder in one batch, whose results are all `code`; the call ids count from 1."""
+    for call_id, holder in enumerate(holders, 1):
+        body = get() if name == "Range" else put()
+        gateway.submit(call_id, method(name), body, Millis(0), None, Credentials(holder=holder))
+    number = only_turn(gateway).batch_number
+    results = [(position, int(code), b"") for position in range(len(holders))]
+    tell(gateway, "applier", served(number, *results) if name == "Range" else applied(number, *[code] * len(holders)))
+    return [(INCARNATION, number, position) for position in range(len(holders))]
+
+
+def answer(gateway: GatewayCore, ticket: Ticket, body: bytes = b"late", *, in_spool: bool = False) -> None:
+    """Answer a call as the applier does."""
+    spool = None
+    if in_spool:
+        spool = gateway.spools.directory.new_path("gateway")
+        gateway.spools.directory.disk.open(spool, create=True).write_at(0, body)
+    fields = {"code": 0, "body": b"" if in_spool else body, "applied": Index(9), "revision": Revision(9)}
+    tell(gateway, "applier", CallAnswered(ticket=ticket, spool=spool, **fields))
+    assert gateway.spools.directory.disk.list(SPOOL_DIR) == []
+
+
+def sent(gateway: GatewayCore, kind: type, now: int = 0) -> list[Any]:
+    """End a turn; return its messages of one kind."""
+    gateway.wake(Millis(now))
+    effects = gateway.end_turn(Millis(now))
+    gateway.check_invariants()
+    return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, kind)]
+
+
+def test_long_read_of_one_client_does_not_wait_behind_the_hundred_of_another(gateway: GatewayCore) -> None:
+    """Each answer gives its place to the next queued read."""
+    tickets = late(gateway, [FIRST] * 100 + [SECOND], ErrorCode.QUEUED)
+    resumed = sent(gateway, ResumeCall)
+    assert {message.ticket for message in resumed} == {*tickets[:HOLDER_RESUMED_MAX], tickets[-1]}
+    assert resumed[0].read == (ReadKind.RANGE, get())
+    answer(gateway, tickets[0])
+    assert [message.ticket for message in sent(gateway, ResumeCall)] == [tickets[HOLDER_RESUMED_MAX]]
+    assert gateway.answers == [(1, 0, b"late")]
+
+
+def test_many_connections_of_one_client_leave_places_for_others(gateway: GatewayCore) -> None:
+    """No more calls are resumed than there are places."""
+    crowd = [Holder("10.0.0.1") for _ in range(50)]
+    tickets = late(gateway, [*crowd, *[SECOND] * 5], ErrorCode.QUEUED)
+    resumed = {message.ticket for message in sent(gateway, ResumeCall)}
+    assert len(resumed) == RESUMED_MAX
+    assert len(resumed & set(tickets[50:])) == HOLDER_RESUMED_MAX
+
+
+def test_work_on_a_response_is_not_limited_by_the_usual_timeout(gateway: GatewayCore) -> None:
+    """Two gigabytes take longer."""
+    (ticket,) = late(gateway, [FIRST], ErrorCode.PENDING)
+    assert sent(gateway, DropCalls, now=3 * TIMEOUT_MS) == []
+    answer(gateway, ticket)
+    assert gateway.answers == [(1, 0, b"late")]
+
+
+def test_applier_is_told_about_cancelled_calls_and_unknown_batches(gateway: GatewayCore) -> None:
+    """It would keep their responses, and hold up compactions. A spool that comes all the same is removed."""
+    (ticket,) = late(gateway, [FIRST], ErrorCode.PENDING, "Put")
+    gateway.cancel(1)
+    tell(gateway, "applier", applied(77, 0, ErrorCode.QUEUED))
+    (dropped,) = sent(gateway, DropCalls, now=FORGET_CLOSED_MS)
+    assert set(dropped.tickets) == {ticket, (INCARNATION, 77, 1)}
+    answer(gateway, ticket, in_spool=True)
+    assert gateway.answers == []
+
+
+def test_late_answer_waits_for_the_confirmation_of_its_read(gateway: GatewayCore) -> None:
+    """The leader's applier can finish a long read before raft knows that it still leads."""
+    gateway.submit(1, method("Range"), get(), Millis(0), None)
+    number = only_turn(gateway).batch_number
+    tell(gateway, "applier", ReadsUnconfirmed(incarnation=INCARNATION, batch_number=number))
+    tell(gateway, "applier", served(number, (0, ErrorCode.PENDING, b"")))
+    answer(gateway, (INCARNATION, number, 0), in_spool=True)
+    assert (gateway.answers, gateway.revision) == ([], 0)
+    tell(gateway, "raft", gateway_raft.ReadsConfirmed(batch_number=number))
+    assert [(call_id, whole(body)) for call_id, _, body in gateway.answers] == [(1, b"late")]
+
+
+def test_long_read_is_sent_again_after_one_restart_and_answered_after_two(gateway: GatewayCore) -> None:
+    """It may be what ends the applier."""
+    late(gateway, [FIRST], ErrorCode.PENDING)
+    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(8)))
+    (again,) = sent(gateway, gateway_raft.RequestReads)
+    reads = decode_batch(again.data).commands
+    assert (ReadKind.RANGE, get()) in reads
+    tell(gateway, "applier", served(again.batch_number, *[(at, ErrorCode.PENDING, b"") for at in range(len(reads))]))
+    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
+    assert gateway.answers == [(1, ErrorCode.LOST_TWICE, b"")]
+
+
+def test_largest_holder_of_unread_spools_loses_and_a_write_keeps_its_outcome_open(gateway: GatewayCore) -> None:
+    """A file that its client has read does not count any more."""
+    third = bytes(SPOOL_BYTES_MAX // 3)
+    tickets = late(gateway, [FIRST] * 4 + [SECOND, FIRST], ErrorCode.PENDING, "Put")
+    for ticket in tickets[:5]:
+        answer(gateway, ticket, third, in_spool=True)
+    assert [code for _, code, _ in gateway.answers] == [0, 0, 0, ErrorCode.RESPONSE_LOST, 0]
+    assert whole(gateway.answers[4][2]) == third
+    with pytest.raises(SpoolUnreadable, match="lost its place"):
+        gateway.answers[2][2].read()
+    gateway.answers.clear()
+    answer(gateway, tickets[5], 3 * third, in_spool=True)
+    assert [code for _, code, _ in gateway.answers] == [0]
+
+
+def test_keys_of_a_lease_are_read_at_this_member_after_the_leaders_answer(gateway: GatewayCore) -> None:
+    """So no message between members depends on their number."""
+    request = rpc.LeaseTimeToLiveRequest(ID=5, keys=True).SerializeToString()
+    gateway.submit(1, method("LeaseTimeToLive", "Lease"), request, Millis(0), None)
+    (asked,) = sent(gateway, gateway_raft.SendLeaseRequests)
+    times = rpc.LeaseTimeToLiveResponse(ID=5, TTL=3, grantedTTL=9).SerializeToString()
+    tell(gateway, "raft", gateway_raft.LeaseRequestsAnswered(batch_number=asked.batch_number, results=((0, times),)))
+    (read,) = sent(gateway, gateway_raft.RequestReads)
+    assert list(decode_batch(read.data).commands) == [(ReadKind.LEASE_KEYS, times)]
+    tell(gateway, "applier", served(read.batch_number, (0, 0, b"complete")))
+    assert gateway.answers == [(1, 0, b"complete")]
