@@ -270,7 +270,7 @@ class RaftActor(ActorEffects):
         core = self.core
         if core is None:
             return
-        if isinstance(message, peer.ClusterDescription) and message.store not in (NO_STORE, self.identity.store):
+        if type(message) is peer.ClusterDescription and message.store not in (NO_STORE, self.identity.store):
             # Before the admission: the only member with the data may have been added later, and be unknown here.
             self.lost_data.on_known_with_other_directory(core, source.member, now)
         record = core.configuration.members.get(source.member)

@@ -11,6 +11,7 @@ from flag_nodes import ACTD, READY, FlagNode, etcdctl
 
 from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 BOOTSTRAPPED = "has already been bootstrapped"
 
 

@@ -176,7 +176,12 @@ def forgets_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lessor, "_note_run", lambda lessor, now: setattr(lessor, "_ran_at", now))
 
 
-@planted("a keep-alive answered for a lease that has ended", LEASE_NODES, "ended lease stays ended", 12)
+@planted(
+    "a keep-alive answered for a lease that has ended",
+    LEASE_NODES,
+    {"ended lease stays ended", "no lease expires early"},
+    12,
+)
 def keeps_expired_leases_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every keep-alive is answered with a TTL."""
     original = Lessor.keep_alive

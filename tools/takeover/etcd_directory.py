@@ -101,6 +101,10 @@ def locked(path: Path) -> Iterator[None]:
     """
     try:
         lock = os.open(path / DATABASE, os.O_RDONLY)
+    except FileNotFoundError:
+        raise StartRefused(
+            f"{path / DATABASE}: is missing; restore it, or run etcd once, which rebuilds it from a complete log"
+        ) from None
     except OSError as error:
         raise StartRefused(f"{path / DATABASE}: cannot be read: {error.strerror}") from error
     try:
