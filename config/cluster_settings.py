@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from config.auth_token_option import TokenOptions, parse_token_options
 from config.dashboard_settings import DashboardConfig
 from config.node_addresses_and_directories import NodeConfig
+from protocol.errors import ConfigError
 from protocol.gateway_numbers import GATEWAYS_MAX
 from protocol.node_identity import InitialCluster, InitialMember, cluster_id_of, member_id_of
 from protocol.types import RESPONSE_BYTES_MAX, ClusterId, MemberId
@@ -337,8 +338,15 @@ class ClusterConfig(BaseModel):
         return PurePath(node.data_dir) if node.data_dir else PurePath(self.data_dir, node.name)
 
     def node(self, name: str) -> NodeConfig:
-        """Return the node called `name`."""
-        return next(node for node in self.nodes if node.name == name)
+        """Return the node called `name`.
+
+        Raises:
+            ConfigError: there is none.
+        """
+        for node in self.nodes:
+            if node.name == name:
+                return node
+        raise ConfigError(f"there is no node {name!r}; the nodes are {', '.join([node.name for node in self.nodes])}")
 
     def member_id(self, name: str) -> MemberId:
         """Return the member id of the node called `name`."""

@@ -39,7 +39,8 @@ from config.flags.node_from_flags import NodePlan, plan
 from config.flags.precedence import read_settings
 from config.flags.translation.initial_cluster_flags import advertise_own_address
 from config.flags.translation.log_flags import LogPlan
-from protocol.errors import ActdError, ConfigError, StartRefused
+from protocol.errors import ActdError, ConfigError
+from tools.command import describe
 from tools.launch import PRODUCTION_ROLES, check_keys, preload
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory
 from tools.takeover.takeover_process import take_over_in_child
@@ -106,8 +107,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return refuse(f"{error}. See 'actd --help'.", EXIT_USAGE)
     except ConfigError as error:
         return refuse(f"{error}. See 'actd --help'.", EXIT_REFUSED)
-    except StartRefused as error:
-        return refuse(str(error), EXIT_REFUSED)
+    except KeyboardInterrupt:
+        return refuse("interrupted", EXIT_REFUSED)
+    except Exception as error:  # noqa: BLE001 - no command ends with a traceback
+        return refuse(describe(error), EXIT_REFUSED)
     configure_logs(node.log.style, node.log.level, outputs)
     systemd = notifier()
     if takes_over:

@@ -24,6 +24,7 @@ import typer
 from setuptools import Distribution, find_packages, setup
 
 from tools.actd import COMMANDS
+from tools.command import Command
 from tools.compile.import_compiled import INTERPRETED_VARIABLE, PACKAGES, ROOT, place
 
 PROTOCOL_IMPORT: Final = re.compile(r"^(\s*(?:from|import) )protocol\b", re.MULTILINE)
@@ -32,7 +33,7 @@ DATA_FILES: Final = ("*.json", "*.so", "py.typed", "static/**/*")
 Stages = tuple[Callable[[Path], None], ...]
 """Functions that write the files of a package to a directory."""
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("build_packages", __doc__)
 
 
 class PlatformDistribution(Distribution):

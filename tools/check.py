@@ -25,6 +25,8 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from tools.command import Command
+
 Part = tuple[str, list[str]]
 ROOT: Final = Path(__file__).parent.parent
 
@@ -69,7 +71,7 @@ would keep the promise of a minute."""
 NO_TESTS: Final = 5
 """The exit status of pytest if the markers exclude all tests."""
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("check", __doc__)
 
 
 def _lines(directory: Path, *command: str) -> list[str]:

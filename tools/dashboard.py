@@ -7,6 +7,7 @@ not depend on it. If authentication is enabled, log in as a user of the store.
 import asyncio
 import contextlib
 import socket
+import ssl
 import sys
 from pathlib import Path
 from typing import Annotated, Final
@@ -16,14 +17,16 @@ import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from actd import CurveKeys
+from actd.connection.initial_endpoints import initial_endpoints
 from dashboard.application import build_app
 from dashboard.command_options import DashboardSettings
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
+from protocol.errors import ConfigError
+from tools.command import Command
 
-EXIT_REFUSED: Final = 2
 STOP_TIMEOUT_S: Final = 1
 
-app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+app = Command("dashboard", __doc__)
 
 
 class QuietServer(uvicorn.Server):
@@ -45,12 +48,6 @@ class QuietServer(uvicorn.Server):
         for task in self.server_state.tasks:
             task.cancel()
         await super().shutdown(sockets)
-
-
-def refuse(reason: str) -> typer.Exit:
-    """Print why the dashboard was not started, and return the exception to raise."""
-    typer.secho(f"dashboard: {reason}", fg=typer.colors.RED, err=True)
-    return typer.Exit(EXIT_REFUSED)
 
 
 @app.command()
@@ -79,9 +76,14 @@ def dashboard(
             listener = open_listener(listen, allow_insecure=allow_insecure_listen)
         names = DashboardSettings.host_names | {listener.getsockname()[0], *(host_name or ())}
         curve = CurveKeys.load(curve_key, curve_servers) if curve_key and curve_servers else None
-        settings = DashboardSettings(tuple(endpoints.split(",")), frozenset(names), curve, ca_file, controls_fd)
+        settings = DashboardSettings(initial_endpoints(endpoints), frozenset(names), curve, ca_file, controls_fd)
     except (ListenRefused, ValueError) as error:
-        raise refuse(str(error)) from error
+        raise ConfigError(str(error)) from error
+    try:
+        if ca_file:
+            ssl.create_default_context(cafile=ca_file)
+    except OSError as error:
+        raise ConfigError(f"--ca-file {ca_file}: {error.strerror}") from error
     server = QuietServer(build_app(settings))
     if listen_fd < 0:
         typer.echo(url_of(listener))

@@ -20,13 +20,14 @@ from rich.table import Table
 from testing.fuzz.cpu_and_memory_limits import InputFailed, InputRunner
 from testing.fuzz.libfuzzer_worker import REPORT
 from testing.fuzz.target_table import TARGETS
+from tools.command import Command
 
 CACHE: Final = Path.home() / ".cache" / "actd" / "fuzz"
 FOUND: Final = Path("fuzz-found")
 START_S_MAX: Final = 120
 """Extra time of a worker process for its imports, its seed inputs and its report."""
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("fuzz", __doc__)
 
 
 @app.command()

@@ -21,18 +21,20 @@ import typer
 from rich.console import Console
 from rich.progress import track
 
+from protocol.errors import ActdError
+from tools.command import Command
+
 EXIT_DIFFERENT: Final = 1
-EXIT_FAILED: Final = 2
 TIMEOUT_S: Final = 60
 KEY_NOT_FOUND: Final = 100
 TTL_TOLERANCE_S: Final = 3
 """Both servers round times to live to seconds, and are read one after the other."""
 SHOWN_DIFFERENCES: Final = 20
 
-app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+app = Command("import-v2", __doc__)
 
 
-class ImportFailed(Exception):
+class ImportFailed(ActdError):
     """A server cannot be reached, or has refused a request; the text says which and why."""
 
 
@@ -55,11 +57,15 @@ class V2Server:
     """The API v2 of one server; `url` can contain a name and password."""
 
     def __init__(self, url: str, context: Callable[[], ssl.SSLContext]) -> None:
-        parts = urlsplit(url)
+        try:
+            parts = urlsplit(url)
+            port = parts.port or 2379
+        except ValueError as error:
+            raise ImportFailed(f"{url}: {error}") from error
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise ImportFailed(f"{url}: must begin with http:// or https:// and have a host")
-        self.name = f"{parts.scheme}://{parts.hostname}:{parts.port or 2379}"
-        address = parts.hostname, parts.port or 2379
+        self.name = f"{parts.scheme}://{parts.hostname}:{port}"
+        address = parts.hostname, port
         self._connection = (
             http.client.HTTPSConnection(*address, timeout=TIMEOUT_S, context=context())
             if parts.scheme == "https"
@@ -191,15 +197,11 @@ def main(
         return made
 
     paths = ["/", *(hidden or ())]
-    try:
-        with closing(V2Server(source, context)) as old_server, closing(V2Server(to, context)) as new_server:
-            if not compare:
-                copied, known = copy_changes(old_server, new_server, paths, delete=delete, console=console)
-                console.print(f"{copied} of {known} keys and directories copied")
-            old, new = old_server.read(paths)[0], new_server.read(paths)[0]
-    except (ImportFailed, OSError) as error:
-        typer.secho(f"import: {error}", fg=typer.colors.RED, err=True)
-        raise typer.Exit(EXIT_FAILED) from error
+    with closing(V2Server(source, context)) as old_server, closing(V2Server(to, context)) as new_server:
+        if not compare:
+            copied, known = copy_changes(old_server, new_server, paths, delete=delete, console=console)
+            console.print(f"{copied} of {known} keys and directories copied")
+        old, new = old_server.read(paths)[0], new_server.read(paths)[0]
     found = differences(old, new)
     for line in found[:SHOWN_DIFFERENCES]:
         console.print(line, markup=False, highlight=False)

@@ -23,24 +23,20 @@ from actors.tls.x509_builder import (
     write_pair,
 )
 from protocol.curve_key_format import key_file_text
+from protocol.errors import ConfigError
+from tools.command import Command
 
 CA_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 365
 REVOKED_DAYS: Final = 30
 PEER_CA: Final = "peer-ca"
 
-app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+app = Command("keygen", __doc__)
 
 Directory = Annotated[Path, typer.Option("--dir", help="directory of the keys and certificates")]
-Days = Annotated[float, typer.Option(min=0.01, help="validity in days")]
+Days = Annotated[float, typer.Option(min=0.01, max=36_500, help="validity in days")]
 Force = Annotated[bool, typer.Option("--force", help="replace existing files")]
 Name = Annotated[str, typer.Argument(help="name of the files")]
-
-
-def refuse(reason: str) -> typer.Exit:
-    """Print why nothing was created, and return the exception to raise."""
-    typer.secho(f"keygen: {reason}", fg=typer.colors.RED, err=True)
-    return typer.Exit(2)
 
 
 def print_written(path: Path, what: str) -> None:
@@ -52,14 +48,14 @@ def check_writable(paths: list[Path], *, force: bool) -> None:
     """Create the directories of `paths`. Refuse to replace existing files without `force`."""
     for path in paths:
         if path.exists() and not force:
-            raise refuse(f"{path} exists; use --force to replace it")
+            raise ConfigError(f"{path} exists; use --force to replace it")
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
 
 
 def valid_name(name: str) -> str:
     """Return `name` if it is valid as a file name."""
     if not name or name.startswith(".") or not all(character.isalnum() or character in "._-@" for character in name):
-        raise refuse(f"{name!r} is not a valid name: use letters, digits, '.', '_', '-' and '@'")
+        raise ConfigError(f"{name!r} is not a valid name: use letters, digits, '.', '_', '-' and '@'")
     return name
 
 
@@ -68,9 +64,9 @@ def ca_of(directory: Path, name: str = "ca") -> CertificateAndKey:
     try:
         return load_pair(directory / f"{name}.pem", directory / f"{name}-key.pem")
     except OSError as error:
-        raise refuse(f"{error.filename}: {error.strerror}; create a CA with actd keygen ca") from error
+        raise ConfigError(f"{error.filename}: {error.strerror}; create a CA with actd keygen ca") from error
     except ValueError as error:
-        raise refuse(str(error)) from error
+        raise ConfigError(str(error)) from error
 
 
 def write_certificate(pair: CertificateAndKey, directory: Path, name: str, what: str, *, force: bool) -> None:
@@ -147,7 +143,7 @@ def revoke_clients(
 ) -> None:
     """Revoke client certificates: add them to revoked.pem, the file for crl_file.
 
-    Without names, only renew the list. Renew it before it expires: nodes refuse all clients if the list has expired.
+    Without names, only renew the list. Nodes go on using a list that is past its date, but warn about it.
     """
     path = directory / "revoked.pem"
     issuer = ca_of(directory)
@@ -156,7 +152,7 @@ def revoke_clients(
         try:
             pair = load_pair(directory / f"{valid_name(name)}.pem", directory / f"{name}-key.pem")
         except (OSError, ValueError) as error:
-            raise refuse(str(error)) from error
+            raise ConfigError(str(error)) from error
         serials.add(pair.certificate.serial_number)
     write_file(path, revoke(issuer, sorted(serials), days), 0o644)
     print_written(path, f"{len(serials)} revoked; renew this list within {days:g} days")

@@ -42,8 +42,8 @@ from config.read_cluster_file import load_config
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError
 from protocol.messages import actor_lifecycle, gateway_raft
+from tools.command import Command
 
-EXIT_REFUSED = 2
 PRODUCTION_ROLES: Final[Mapping[str, Role]] = MappingProxyType({**ROLES, "gateway": run_gateway})
 
 ACTOR_MODULES: Final = (
@@ -65,13 +65,7 @@ HTTP_MODULES: Final = (
 )
 """The modules for the first plain HTTP request. Importing them at that time takes a second on a busy machine."""
 
-app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
-
-
-def refuse(reason: str) -> typer.Exit:
-    """Print why no node was started, and return the exception to raise."""
-    typer.secho(f"actd: {reason}", fg=typer.colors.RED, err=True)
-    return typer.Exit(EXIT_REFUSED)
+app = Command("actd", __doc__)
 
 
 def preload() -> None:
@@ -309,26 +303,18 @@ def launch(
     was started.
     """
     if not __debug__:
-        raise refuse("cannot run with python -O: it removes assertions that protect your data")
+        raise ConfigError("cannot run with python -O: it removes assertions that protect your data")
     if log_format not in ("console", "json"):
-        raise refuse(f"--log-format must be console or json, not {log_format!r}")
+        raise ConfigError(f"--log-format must be console or json, not {log_format!r}")
     if log_level not in LEVELS:
-        raise refuse(f"--log-level must be one of {', '.join(LEVELS)}, not {log_level!r}")
-    try:
-        config = load_config(cluster)
-        wanted = node or [entry.name for entry in config.nodes]
-        unknown = sorted(set(wanted) - {entry.name for entry in config.nodes})
-        if unknown:
-            names = ", ".join(entry.name for entry in config.nodes)
-            raise ConfigError(f"{cluster}: there is no node {unknown[0]!r}; the nodes are {names}")
-        nodes = [entry for entry in config.nodes if entry.name in wanted]
-        check_ports(nodes)
-        problems = []
-        for entry in nodes:
-            problems += check_tls(entry, is_alone=len(config.nodes) == 1)
-            check_keys(entry)
-    except ConfigError as error:
-        raise refuse(str(error)) from error
+        raise ConfigError(f"--log-level must be one of {', '.join(LEVELS)}, not {log_level!r}")
+    config = load_config(cluster)
+    nodes = [config.node(name) for name in dict.fromkeys(node)] if node else list(config.nodes)
+    check_ports(nodes)
+    problems = []
+    for entry in nodes:
+        problems += check_tls(entry, is_alone=len(config.nodes) == 1)
+        check_keys(entry)
     ignore_failed_output()
     configure_logs(log_format, log_level)
     for problem in problems:

@@ -15,11 +15,12 @@ from testing.checker.history_file import InvalidHistory, read_history_file
 from testing.checker.html_diagram import render_page
 from testing.checker.linearization_search import SearchOutcome
 from testing.checker.revision_feed import InvalidFeed, read_feed
+from tools.command import Command
 
 INVALID_STATUS: Final = 2
 GAVE_UP_STATUS: Final = 3
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("linearize", __doc__)
 
 
 @app.command()

@@ -13,12 +13,14 @@ from typing import Annotated, Final
 
 import typer
 
+from tools.command import Command
+
 ROOT: Final = Path(__file__).parent.parent
 MINOR_MIN: Final = 14
 """The newest Python 3 on which the tests are known to pass."""
 NOT_COPIED: Final = (".venv", "build", "dist", "data", "__pycache__", "*.egg-info", ".*_cache")
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("newest_python", __doc__)
 
 
 def find_or_install(prefix: Path) -> Path:

@@ -34,6 +34,7 @@ from testing.chaos.random_requests import burst_load, survival_under_kills
 from testing.chaos.random_requests.comparison_with_etcd import compare, replay, shorten, start_node_pair
 from testing.chaos.random_requests.requests_to_all_rpcs import Step
 from testing.chaos.random_requests.survival_under_kills import command
+from tools.command import Command
 
 PARTS: Final = ("comparison", "survival", "bursts")
 SURVIVAL_S: Final = 60.0
@@ -42,7 +43,7 @@ SHORTEN_S: Final = 180.0
 SHOWN_MAX: Final = 30
 """Maximum number of printed requests of a failure."""
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("random_requests", __doc__)
 
 
 @app.command()

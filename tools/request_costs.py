@@ -27,6 +27,7 @@ from actors.gateway.http2 import frames as wire
 from actors.supervisor.child_process import die_with_parent
 from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 from testing.fuzz.expensive_requests import EXPENSIVE_REQUESTS, REQUEST_BYTES, ExpensiveRequest
+from tools.command import Command
 
 START_S: Final = 60.0
 IDLE_CHECK_S: Final = 0.25
@@ -189,6 +190,10 @@ def cost_of(node: Node, kind: ExpensiveRequest, size: int) -> Cost:
     return Cost(sum(map(len, pieces)), spent, applier_spent, other.close(), outcome)
 
 
+app = Command("request_costs", __doc__)
+
+
+@app.command()
 def main(
     only: Annotated[str, typer.Option(help="measure only requests whose names contain this")] = "",
     skip: Annotated[str, typer.Option(help="omit requests whose names contain this")] = "nothing",
@@ -215,4 +220,4 @@ def main(
 
 
 if __name__ == "__main__":
-    typer.run(main)
+    app()

@@ -19,7 +19,7 @@ from actors.supervisor.data_directory import DataDirectory
 from config.cluster_settings import ClusterConfig, StorageConfig
 from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
-from protocol.errors import ConfigError, Corruption, DiskFailed, StartRefused
+from protocol.errors import Corruption, StartRefused
 from protocol.log_entries.entry_and_hard_state import HardState, LogMark
 from protocol.types import NO_MEMBER, Index, Term
 from raft.membership.configuration import founding_configuration
@@ -30,6 +30,7 @@ from storage.snapshots.bbolt_file import BoltFile
 from storage.snapshots.snapshot_directories import STORE_DIR
 from storage.snapshots.snapshot_file_contents import RestoredStore, StoreBuilder
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from tools.command import Command
 
 FIRST_POSITION: Final = (Term(1), Index(1))
 """The position of the only entry in the log of a restored cluster: the snapshot."""
@@ -39,7 +40,7 @@ SUFFIX: Final = ".restoring"
 
 Result = TypeVar("Result")
 
-app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+app = Command("restore", __doc__)
 
 
 class Restored(NamedTuple):
@@ -167,28 +168,23 @@ def main(
     skip_hash_check: Annotated[bool, typer.Option(help="accept a file without a SHA-256 digest")] = False,
 ) -> None:
     """Restore the nodes of a cluster file from a snapshot."""
-    try:
-        config = load_config(cluster_file)
-        unknown = sorted({*(node or ())} - {each.name for each in config.nodes})
-        if unknown:
-            raise ConfigError(f"{cluster_file}: there is no node {', '.join(unknown)}")
-        with snapshot.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            file = BoltFile(check_digest(data, skip=skip_hash_check))
-            for each in config.nodes:
-                if node and each.name not in node:
-                    continue
-                target = data_dir / each.name if data_dir else Path(config.data_dir_of(each))
-                restored = restore_node(file, config, each, target, bump=bump_revision, mark_compacted=mark_compacted)
-                built = restored.built
-                typer.echo(
-                    f"{target}: {each.name} of cluster {config.cluster_id:x}, revision {built.revision}, compacted "
-                    f"{max(built.compacted, 0)}, keys {built.keys}, leases {built.leases}, users {built.users}, "
-                    f"hash {restored.hash_kv:x}"
-                )
-            del file
-    except (ConfigError, Corruption, StartRefused, DiskFailed, OSError, ValueError) as error:
-        typer.secho(f"restore: {error}", fg=typer.colors.RED, err=True)
-        raise typer.Exit(2) from error
+    config = load_config(cluster_file)
+    nodes = [config.node(name) for name in dict.fromkeys(node)] if node else config.nodes
+    with snapshot.open("rb") as opened:
+        if not snapshot.stat().st_size:
+            raise Corruption(f"{snapshot}: is empty, or a pipe; give a file that `etcdctl snapshot save` has written")
+        # The map is not closed: that fails as long as an exception refers to a view of it.
+        data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
+    file = BoltFile(check_digest(data, skip=skip_hash_check))
+    for each in nodes:
+        target = data_dir / each.name if data_dir else Path(config.data_dir_of(each))
+        restored = restore_node(file, config, each, target, bump=bump_revision, mark_compacted=mark_compacted)
+        built = restored.built
+        typer.echo(
+            f"{target}: {each.name} of cluster {config.cluster_id:x}, revision {built.revision}, compacted "
+            f"{max(built.compacted, 0)}, keys {built.keys}, leases {built.leases}, users {built.users}, "
+            f"hash {restored.hash_kv:x}"
+        )
 
 
 if __name__ == "__main__":

@@ -45,6 +45,7 @@ from testing.simulator.runs.run_report import Report
 from testing.simulator.runs.status_lines import Show
 from testing.simulator.runs.v2_run import run_v2_seed
 from testing.simulator.runs.watch_run import run_watch_seed
+from tools.command import Command
 
 FAILURES_SHOWN_MAX: Final = 5
 TICKS: Final = Options().ticks
@@ -59,7 +60,7 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
 """Workloads for whole nodes other than keys, by option name."""
 _FAULTS_HELP: Final = f"Kinds: {', '.join(FAULT_KINDS)}."
 
-app = typer.Typer(add_completion=False)
+app = Command("simulate")
 
 
 @app.command()

@@ -14,7 +14,7 @@ import typer
 
 from actors.supervisor.data_directory import stopped_member
 from config.cluster_settings import StorageConfig
-from protocol.errors import ActdError, Corruption, StartRefused
+from protocol.errors import Corruption, StartRefused
 from protocol.log_entries.command_batch import CommandKind, decode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, entry_kind_name
 from storage.cluster_state.skipped_entries import skip_row
@@ -22,11 +22,12 @@ from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.record_format import STATE_KEY, unpack_state
 from storage.snapshots.snapshot_directories import STORE_DIR, finish_staged_install
+from tools.command import Command
 from tools.inspect.show_wal import read_log
 
 KNOWN_COMMANDS: Final = {kind.value: kind.name.lower() for kind in CommandKind}
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("skip-entry", __doc__)
 
 
 def skip_entry(directory: Path, index: int) -> str:
@@ -81,11 +82,7 @@ def main(
     index: Annotated[int, typer.Argument(min=1, help="index of the entry in the member's error message")],
 ) -> None:
     """Skip one entry."""
-    try:
-        passed = skip_entry(data_dir, index)
-    except ActdError as error:
-        typer.secho(f"skip-entry: {error}", fg=typer.colors.RED, err=True)
-        raise typer.Exit(1) from error
+    passed = skip_entry(data_dir, index)
     typer.echo(
         f"{data_dir}: skips {passed}. Run the same command on every other member; otherwise their stores differ."
     )

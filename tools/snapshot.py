@@ -17,7 +17,7 @@ import typer
 
 from actors.supervisor.data_directory import stopped_member
 from config.cluster_settings import StorageConfig
-from protocol.errors import ActdError, Corruption, StartRefused
+from protocol.errors import Corruption, StartRefused
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
@@ -25,10 +25,11 @@ from storage.mvcc.mvcc_store import MvccStore
 from storage.snapshots.bbolt_file import BoltWriter
 from storage.snapshots.snapshot_directories import STORE_DIR, stage_path
 from storage.snapshots.snapshot_file_contents import etcd_buckets
+from tools.command import Command
 from tools.inspect.show_wal import read_log
 from tools.takeover.new_directory import node_directory
 
-app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+app = Command("snapshot", __doc__)
 
 
 def save_snapshot(directory: Path, file: Path) -> int:
@@ -106,11 +107,7 @@ def main(
     file: Annotated[Path, typer.Argument(help="new file for the snapshot")],
 ) -> None:
     """Save a stopped member."""
-    try:
-        revision = save_snapshot(node_directory(data_dir), file)
-    except (ActdError, OSError) as error:
-        typer.secho(f"snapshot: {error}", fg=typer.colors.RED, err=True)
-        raise typer.Exit(1) from error
+    revision = save_snapshot(node_directory(data_dir), file)
     typer.echo(f"{file}: revision {revision}, {file.stat().st_size} bytes")
 
 

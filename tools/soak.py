@@ -18,8 +18,9 @@ from rich.table import Table
 
 from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
 from testing.chaos.soak.load_and_measurements import Measurements, run
+from tools.command import Command
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("soak", __doc__)
 
 
 @app.command()

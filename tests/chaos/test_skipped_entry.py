@@ -51,7 +51,7 @@ def test_skipped_entry_lets_members_continue_with_equal_stores(
     with cluster.client(timeout_s=5) as client:
         client.put("before", "1")
         used = skip(cluster.data / "n1", "1")
-        assert (used.returncode, "in use by a running node" in used.stderr) == (1, True), used
+        assert (used.returncode, "in use by a running node" in used.stderr) == (2, True), used
         with contextlib.suppress(ActdError):
             client.txn().then(Put("key", "poison")).commit()
     wait_until(lambda: launcher.poll() is not None, 60, "all nodes stop")

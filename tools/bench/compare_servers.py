@@ -25,8 +25,9 @@ from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import default_etcd, has_go
 from tools.bench.load_table import BUSY_PROCESSES, CASES, Case
 from tools.bench.report import Report, million_table, table_of, write
+from tools.command import Command
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("bench", __doc__)
 console = Console(width=max(Console().width, 150))
 QUICK_SHARE = 10
 """`--quick` divides the number of requests and keys by this."""

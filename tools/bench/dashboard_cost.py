@@ -29,6 +29,7 @@ from tools.bench.actd_and_etcd_clusters import Actd, cpu_seconds
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.load_runners import PUT_PATH, body_of
 from tools.bench.load_table import Case
+from tools.command import Command
 
 CONNECTIONS: Final = 64
 WARM_UP_S: Final = 2.0
@@ -57,7 +58,7 @@ VIEWS: Final = {
 }
 OpenView = Callable[[], contextlib.AbstractAsyncContextManager[None]]
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("bench.dashboard_cost", __doc__)
 
 
 async def request(port: int, path: str) -> None:

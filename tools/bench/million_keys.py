@@ -24,6 +24,7 @@ from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, pss_bytes
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.load_runners import PUT_PATH, RANGE_PATH
+from tools.command import Command
 
 KEYS: Final = 1_000_000
 VALUE_BYTES: Final = 256
@@ -203,5 +204,14 @@ def compare(directory: Path, etcd: str, keys: int, console: Console) -> dict[str
     return results
 
 
+app = Command("million_keys", __doc__)
+
+
+@app.command()
+def main(address: str) -> None:
+    """Read all keys in pages until the input ends, and print their number; a process of the benchmark."""
+    print(json.dumps({"pages": page_through(address)}))
+
+
 if __name__ == "__main__":
-    print(json.dumps({"pages": page_through(sys.argv[1])}))
+    app()

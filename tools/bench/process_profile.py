@@ -19,11 +19,12 @@ from tools.bench.compare_servers import measure_case, possible_cases, wanted_cas
 from tools.bench.go_programs import default_etcd
 from tools.bench.load_table import Case
 from tools.bench.report import Report
+from tools.command import Command
 
 LEADER_ACTORS: Final = ("gateway", "raft", "wal", "applier")
 OTHERS: Final = "others"
 
-app = typer.Typer(add_completion=False)
+app = Command("bench.process_profile")
 
 
 def scheduler_counts(target: Target) -> tuple[Counter[str], Counter[str]]:

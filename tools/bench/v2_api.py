@@ -21,6 +21,7 @@ from rich.table import Table
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, cpu_seconds
 from tools.bench.clients.grpc_load import BenchFailed
+from tools.command import Command
 
 PATH: Final = "/v2/keys/bench/fixed-key"
 EXPIRING_PATH: Final = "/v2/keys/bench/key-with-ttl"
@@ -63,7 +64,7 @@ class EtcdWithV2(Etcd):
         return [*super()._command(number), "--enable-v2"]
 
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("bench.v2_api", __doc__)
 
 
 def put_key(target: Target, path: str = PATH) -> int:

@@ -27,8 +27,9 @@ from tools.bench.clients.watch_connection import WatchConnection
 from tools.bench.go_programs import default_etcd
 from tools.bench.lease_loads import expiry, lease
 from tools.bench.txn_loads import kubernetes, txn
+from tools.command import Command
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("bench.watches", __doc__)
 console = Console(width=max(Console().width, 120))
 VALUE: Final = b"v" * 256
 PUT_PATH: Final = "/etcdserverpb.KV/Put"

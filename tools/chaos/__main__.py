@@ -21,8 +21,9 @@ from testing.chaos.run_phases import run
 from testing.chaos.scenarios import SCENARIOS, Settings
 from testing.chaos.verdict.report_and_plot import HISTORY, PLOT, summary, write
 from testing.chaos.verdict.run_verdict import RunVerdict
+from tools.command import Command
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("chaos", __doc__)
 TARGETS = ("actd", "etcd")
 
 

@@ -20,9 +20,10 @@ from actors.runtime.log_format_and_output import configure_logs
 from actors.supervisor.ports_in_use import check_ports
 from config.read_cluster_file import load_config
 from testing.chaos.cluster.actors_with_faults import faulty_roles
+from tools.command import Command
 from tools.launch import Launcher, preload
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("chaos.node", __doc__)
 
 
 @app.command()

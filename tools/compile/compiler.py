@@ -25,6 +25,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from tools.command import Command
 from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKAGES, ROOT, hold, place, unused
 
 COMPILED_MODULES: Final = {
@@ -103,7 +104,7 @@ _EAGER: Final = re.compile(r"^(\S+:\d+): .*generator comprehension as list", re.
 LINES_BACK_MAX: Final = 40
 """Maximum number of lines between the read of a value and its failed check."""
 
-app = typer.Typer(add_completion=False)
+app = Command("compile")
 
 
 def missing_requirement() -> str | None:
@@ -212,6 +213,7 @@ def compile_into(target: Path) -> str | None:
     began = time.monotonic()
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="making-", dir=DIRECTORY))
+    directory.chmod(0o755)  # `mkdtemp` makes it private, but a service may run this checkout as another user
     hold(directory)
     try:
         for package in PACKAGES:

@@ -10,17 +10,23 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from actd import ActdError, Client
 from config.cluster_settings import ClusterConfig
 from config.read_cluster_file import load_config
+from tools.command import Command
 
 TIMEOUT_S = 30.0
 
+app = Command("demo")
 
-def main() -> int:
-    """Run the demo. Return the exit status."""
-    file = Path(sys.argv[1]) if len(sys.argv) > 1 else Path("cluster.toml")
+
+@app.command()
+def main(file: Annotated[Path, typer.Argument(help="cluster file")] = Path("cluster.toml")) -> None:
+    """Start a cluster with a dashboard, put and get a key, and keep it running until Ctrl-C."""
     config = load_config(file)
     print(f"Starting {', '.join(node.name for node in config.nodes)} ...", flush=True)
     leader_found, launchers_end = os.pipe()
@@ -35,10 +41,10 @@ def main() -> int:
         if dashboard_line := os.read(leader_found, select.PIPE_BUF).decode():
             put_and_get(config)
             print(f"\nThe cluster keeps running; Ctrl-C stops it.\n{dashboard_line}".rstrip(), flush=True)
-        return launcher.wait()
+        launcher.wait()
     except KeyboardInterrupt:
         launcher.send_signal(signal.SIGINT)
-        return launcher.wait()
+    raise typer.Exit(launcher.wait())
 
 
 def put_and_get(config: ClusterConfig) -> None:
@@ -60,4 +66,4 @@ def put_and_get(config: ClusterConfig) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    app()

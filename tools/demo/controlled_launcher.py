@@ -19,7 +19,9 @@ import socket
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
+
+import typer
 
 from actors.runtime.log_format_and_output import configure_logs
 from actors.supervisor.ports_in_use import check_ports
@@ -28,8 +30,9 @@ from config.dashboard_settings import DashboardConfig
 from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
 from protocol.errors import ConfigError
+from tools.command import Command
 from tools.demo.breakable_links import LinkSwitches, with_breakable_links
-from tools.launch import EXIT_REFUSED, PRODUCTION_ROLES, Launcher, preload
+from tools.launch import PRODUCTION_ROLES, Launcher, preload
 
 SIGNALS: Final = {
     "kill": signal.SIGKILL,
@@ -162,18 +165,20 @@ class ControlledLauncher(Launcher):
             sys.exit(0)  # nothing else would wake the launcher
 
 
-def main(cluster: Path, leader_found: int | None = None) -> int:
-    """Run the nodes of `cluster`; return the exit status."""
-    try:
-        config = load_config(cluster)
-        check_ports(list(config.nodes))
-    except ConfigError as error:
-        print(f"actd: {error}", file=sys.stderr)
-        return EXIT_REFUSED
+app = Command("actd", __doc__)
+
+
+@app.command()
+def main(
+    cluster: Path, leader_found: Annotated[int | None, typer.Argument(help="descriptor of a pipe")] = None
+) -> None:
+    """Run the nodes of CLUSTER under the control of the dashboard."""
+    config = load_config(cluster)
+    check_ports(list(config.nodes))
     configure_logs("console", "warning")
     preload()
-    return ControlledLauncher(config, list(config.nodes), leader_found).run()
+    raise typer.Exit(ControlledLauncher(config, list(config.nodes), leader_found).run())
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]), *map(int, sys.argv[2:])))
+    app()

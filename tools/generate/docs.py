@@ -24,6 +24,7 @@ from actors.gateway.http.metrics_table import DESCRIPTIONS
 from config.cluster_settings import ClusterConfig
 from config.flags.flag_table import GROUPS
 from protocol.message import REGISTRY, Message
+from tools.command import Command
 
 ROOT: Final = Path(__file__).parents[2]
 REFERENCE: Final = ROOT / "docs" / "reference"
@@ -51,7 +52,7 @@ METRICS_INTRODUCTION: Final = (
     "`actd_*` exist only in actd. Counters never decrease while a node runs, even if one of its processes restarts."
 )
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("generate.docs", __doc__)
 
 
 def prose(thing: object) -> str:

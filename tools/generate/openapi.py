@@ -13,6 +13,7 @@ from google.protobuf.descriptor_pool import Default
 
 from actors.gateway.http.json_paths import API_PREFIX, PATHS
 from protocol.etcd_version import ETCD_VERSION
+from tools.command import Command
 
 TARGET: Final = Path(__file__).parents[2] / "actors" / "gateway" / "http" / "openapi.json"
 _SCALARS: Final[dict[int, dict[str, Any]]] = {
@@ -25,7 +26,7 @@ _SCALARS: Final[dict[int, dict[str, Any]]] = {
     FieldDescriptor.TYPE_BYTES: {"type": "string", "contentEncoding": "base64"},
 }
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("generate.openapi", __doc__)
 
 
 def _reference(message: Descriptor) -> dict[str, str]:

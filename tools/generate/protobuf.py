@@ -17,10 +17,12 @@ from typing import Annotated
 import typer
 from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
+from tools.command import Command
+
 ROOT = Path(__file__).parents[2]
 PROTO_DIRECTORY = Path("protocol/protobuf")
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("generate.protobuf", __doc__)
 
 
 def proto_files() -> list[str]:

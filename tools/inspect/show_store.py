@@ -40,8 +40,6 @@ from storage.mvcc.record_format import (
     unpack_state,
 )
 
-app = typer.Typer(add_completion=False)
-
 _TABLES = {
     KV: "live keys",
     LOG: "revisions",
@@ -56,13 +54,12 @@ _SHOWN_BYTES_MAX = 40
 Rows = Annotated[int, typer.Option(min=0, help="Number of keys or revisions to list.")]
 
 
-@app.command()
 def db(
     directory: Annotated[Path, typer.Argument(help="A node's data directory, or its store directory.")],
     keys: Rows = 20,
     revisions: Rows = 20,
     start_key: Annotated[str, typer.Option(help="First key to list.")] = "",
-    start_revision: Annotated[int, typer.Option(min=0, help="First revision to list.")] = 0,
+    start_revision: Annotated[int, typer.Option(min=0, max=(1 << 63) - 1, help="First revision to list.")] = 0,
 ) -> None:
     """Print the content of the store in DIRECTORY. The store is opened read-only."""
     console = Console(highlight=False)

@@ -9,20 +9,19 @@ command: start actd with etcd's data directory.
 import os
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
 from config.flags.node_from_flags import plan
 from config.flags.precedence import read_settings
-from protocol.errors import Corruption, DiskFailed, StartRefused
+from protocol.errors import StartRefused
 from protocol.types import MemberId
+from tools.command import Command
 from tools.takeover.etcd_directory import EtcdDirectory, EtcdMember, find_etcd_data, locked, read_member
 from tools.takeover.new_directory import write_log_end, write_node, write_other_node
 
-EXIT_REFUSED: Final = 2
-
-app = typer.Typer(add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+app = Command("takeover", __doc__)
 
 
 def newest(given: list[EtcdMember]) -> EtcdMember:
@@ -83,35 +82,31 @@ def main(
     enable_v2: Annotated[bool, typer.Option(help="take over the keys of API v2 too")] = False,
 ) -> None:
     """Make data directories of actd for a stopped etcd cluster."""
-    try:
-        if target.exists():
-            raise StartRefused(f"{target}: exists; give a new directory")
-        config = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
-        with ExitStack() as locks:
-            for directory in directories:
-                locks.enter_context(locked(directory))
-            members = [read_member(each) for each in sources_of(directories, wal_dir or [])]
-            source = newest(members)
-            given = {each.log.member: each for each in members}
-            partial = target.with_name(f"{target.name}.partial")
-            partial.mkdir(mode=0o700, parents=True, exist_ok=True)
-            first = partial / name_of(source, source.log.member)
-            last = write_node(first, config, source, with_v2=enable_v2)
-            for member in source.members.members:
-                own = partial / name_of(source, member)
-                if own != first:
-                    write_other_node(own, config, source, member, first, last)
-                if member in given:
-                    write_log_end(own, given[member])
-            os.sync()  # copied files are not synced
-            partial.rename(target)
-        end = source.log.last
-        typer.echo(f"cluster {source.log.cluster:x}, up to entry {end.index} of term {end.term} from {source.path}")
+    if target.exists():
+        raise StartRefused(f"{target}: exists; give a new directory")
+    config = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
+    with ExitStack() as locks:
+        for directory in directories:
+            locks.enter_context(locked(directory))
+        members = [read_member(each) for each in sources_of(directories, wal_dir or [])]
+        source = newest(members)
+        given = {each.log.member: each for each in members}
+        partial = target.with_name(f"{target.name}.partial")
+        partial.mkdir(mode=0o700, parents=True, exist_ok=True)
+        first = partial / name_of(source, source.log.member)
+        last = write_node(first, config, source, with_v2=enable_v2)
         for member in source.members.members:
-            typer.echo(f"{target / name_of(source, member)}: member {member:x}")
-    except (StartRefused, Corruption, DiskFailed, OSError) as error:
-        typer.secho(f"takeover: {error}", fg=typer.colors.RED, err=True)
-        raise typer.Exit(EXIT_REFUSED) from error
+            own = partial / name_of(source, member)
+            if own != first:
+                write_other_node(own, config, source, member, first, last)
+            if member in given:
+                write_log_end(own, given[member])
+        os.sync()  # copied files are not synced
+        partial.rename(target)
+    end = source.log.last
+    typer.echo(f"cluster {source.log.cluster:x}, up to entry {end.index} of term {end.term} from {source.path}")
+    for member in source.members.members:
+        typer.echo(f"{target / name_of(source, member)}: member {member:x}")
 
 
 if __name__ == "__main__":

@@ -8,7 +8,8 @@ from typer.testing import CliRunner
 from config.cluster_settings import StorageConfig
 from storage.engine.rocksdb_engine import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
-from tools.inspect.show_store import app, shown
+from tools.inspect.__main__ import app
+from tools.inspect.show_store import shown
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 def test_prints_state_keys_and_history_without_writing(data_dir: Path, below: str) -> None:
     """It accepts the data directory and the store directory, and changes no file."""
     before = contents(data_dir)
-    result = CliRunner().invoke(app, [str(data_dir / below)], env={"COLUMNS": "160"})
+    result = CliRunner().invoke(app, ["db", str(data_dir / below)], env={"COLUMNS": "160"})
     assert result.exit_code == 0, result.output
     for text in ("applied", "alpha", "two", "4/0", "delete", "2/0", "incarnation 1, up to 4"):
         assert text in result.output
@@ -46,7 +47,7 @@ def test_prints_state_keys_and_history_without_writing(data_dir: Path, below: st
 def test_options_limit_keys_and_revisions(data_dir: Path) -> None:
     """With `--keys 0 --start-revision 5` it prints only revisions from 5 on."""
     arguments = [str(data_dir), "--keys", "0", "--start-revision", "5"]
-    output = CliRunner().invoke(app, arguments, env={"COLUMNS": "160"}).output
+    output = CliRunner().invoke(app, ["db", *arguments], env={"COLUMNS": "160"}).output
     assert "5/0" in output
     assert "3/0" not in output.split("revisions")[-1].replace("replaces", "")
     assert "alpha" not in output
@@ -54,7 +55,7 @@ def test_options_limit_keys_and_revisions(data_dir: Path) -> None:
 
 def test_directory_without_store_is_refused(tmp_path: Path) -> None:
     """The command prints an error and creates no file."""
-    result = CliRunner().invoke(app, [str(tmp_path)], env={"COLUMNS": "160"})
+    result = CliRunner().invoke(app, ["db", str(tmp_path)], env={"COLUMNS": "160"})
     assert result.exit_code == 1
     assert "no store here" in result.output
     assert list(tmp_path.iterdir()) == []

@@ -154,3 +154,12 @@ sys.stdin.read()
         holder.stdin.close()
         assert holder.stdout.read() == b"", "the child has ended"
     assert import_compiled.unused(renamed)
+
+
+def test_other_users_can_read_the_compiled_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A service runs a checkout that its administrator has set up. The compiler itself is left out here."""
+    monkeypatch.setattr(compiling, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(compiling, "PACKAGES", ("raft",))
+    monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 0, "", ""))
+    assert compiling.compile_into(tmp_path / "made") is None
+    assert (tmp_path / "made").stat().st_mode & 0o055 == 0o055

@@ -13,9 +13,9 @@ from clusters import free_ports
 from actors.supervisor.supervisor_link import SupervisorLink
 from config.cluster_settings import ClusterConfig
 from config.node_addresses_and_directories import NodeConfig
+from tools.command import EXIT_FAILED
 from tools.demo.breakable_links import BreakableConnection, LinkSwitches
 from tools.demo.controlled_launcher import ControlledLauncher
-from tools.launch import EXIT_REFUSED
 
 RUNNING = {"n1": "running", "n2": "running", "n3": "running"}
 
@@ -71,7 +71,7 @@ def test_demo_writes_nothing_if_another_cluster_uses_its_addresses(tmp_path: Pat
         address = f"127.0.0.1:{other.getsockname()[1]}"
         file.write_text(f'[[nodes]]\nname = "n1"\nclient = "{address}"\npeer = "127.0.0.1:2"\nzmq = "127.0.0.1:3"\n')
         done = subprocess.run([sys.executable, "-m", "tools.demo", str(file)], capture_output=True, text=True)
-    assert done.returncode == EXIT_REFUSED
+    assert done.returncode == EXIT_FAILED
     assert f"{address}: Address already in use" in done.stderr
     assert done.stdout == "Starting n1 ...\n"
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from tools.launch import EXIT_REFUSED, app
+from tools.command import EXIT_FAILED
+from tools.launch import app
 
 GOOD = '[[nodes]]\nname = "n1"\nclient = "127.0.0.1:1"\npeer = "127.0.0.1:2"\nzmq = "127.0.0.1:3"\n'
 
@@ -55,7 +56,7 @@ def test_invalid_settings_are_refused_before_start(
     if text is not None:
         file.write_text(text)
     status, output = launch(str(file), "--data-dir", str(tmp_path / "data"), *options)
-    assert status == EXIT_REFUSED
+    assert status == EXIT_FAILED
     assert expected in output
     assert output.startswith("actd: ")
     assert not (tmp_path / "data").exists()
@@ -66,5 +67,5 @@ def test_optimized_python_is_refused(tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").write_text(GOOD)
     command = [sys.executable, "-O", "-m", "tools.launch", str(tmp_path / "cluster.toml")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == EXIT_REFUSED
+    assert done.returncode == EXIT_FAILED
     assert "cannot run with python -O" in done.stderr

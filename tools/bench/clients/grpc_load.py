@@ -9,13 +9,13 @@ import json
 import random
 import socket
 import struct
-import sys
 import time
 from typing import cast
 
 from hpack import Decoder, Encoder, HPACKError
 
 from protocol.protobuf import rpc_pb2 as rpc
+from tools.command import Command
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -287,17 +287,18 @@ def request_bodies(method: str, keys: list[bytes], value_bytes: int) -> list[byt
     return [rpc.RangeRequest(key=key, serializable=serializable).SerializeToString() for key in keys]
 
 
-def main() -> int:
-    """Run a load with varied keys. Arguments: ADDRESS METHOD CONNECTIONS INFLIGHT TOTAL KEYS VALUE_BYTES."""
+app = Command("grpc_load", __doc__)
+
+
+@app.command()
+def main(address: str, method: str, connections: int, inflight: int, total: int, keys: int, value_bytes: int) -> None:
+    """Run a load with varied keys, and print the result as JSON."""
     import uvloop
 
-    address, method = sys.argv[1:3]
-    connections, inflight, total, keys, value_bytes = (int(word) for word in sys.argv[3:8])
     bodies = request_bodies(method, sequence_of_keys(total, keys), value_bytes)
     path = "/etcdserverpb.KV/Put" if method == "Put" else "/etcdserverpb.KV/Range"
     print(json.dumps(uvloop.run(load(address, path, bodies, connections, inflight, total))))
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    app()

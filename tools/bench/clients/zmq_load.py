@@ -7,7 +7,6 @@ It prints the result as JSON.
 import asyncio
 import itertools
 import json
-import sys
 import time
 from collections.abc import Iterator
 
@@ -16,6 +15,7 @@ import uvloop
 from actd import AsyncClient
 from tools.bench.clients.grpc_load import sequence_of_keys
 from tools.bench.load_table import KEY, KEYS_VARIED, VALUE_BYTES, Case
+from tools.command import Command
 
 
 async def worker(client: AsyncClient, case: Case, count: int, keys: Iterator[bytes], latencies: list[float]) -> None:
@@ -51,13 +51,14 @@ async def run(endpoint: str, case: Case) -> dict[str, float]:
     }
 
 
-def main() -> int:
+app = Command("zmq_load", __doc__)
+
+
+@app.command()
+def main(endpoint: str, load: str, inflight: int, requests: int) -> None:
     """Print the result as JSON."""
-    endpoint, load = sys.argv[1:3]
-    inflight, requests = (int(word) for word in sys.argv[3:5])
     print(json.dumps(uvloop.run(run(endpoint, Case(load, inflight, requests)))))
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    app()

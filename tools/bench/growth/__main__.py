@@ -21,6 +21,7 @@ from tools.bench.growth.lone_member import LoneMember, memory_mib
 from tools.bench.growth.plots import plot_all
 from tools.bench.growth.prefill import prefill
 from tools.bench.growth.store_steps import Results, Shape
+from tools.command import Command
 
 SHAPES: Final = {"keys": Shape(16, 1), "bytes": Shape(10_000, 10)}
 WATCH_SERIES: Final = ("watches", "prefix-watches")
@@ -31,7 +32,7 @@ ACTD: Final = [sys.executable, "-m", "tools.actd"]
 ACTD_QUOTA_BYTES: Final = 1 << 40
 DIRECTORY: Final = Path("build/growth")
 
-app = typer.Typer(add_completion=False, help=__doc__)
+app = Command("bench.growth", __doc__)
 EtcdProgram = Annotated[str, typer.Option(help="measure this program of etcd instead of actd")]
 Directory = Annotated[Path, typer.Option(help="directory of the stores and of the results")]
 

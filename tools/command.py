@@ -1,0 +1,64 @@
+"""What all commands share: they end with one line and `EXIT_FAILED`, never with a traceback."""
+
+import subprocess
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import typer
+
+from protocol.errors import ActdError, InvariantViolation
+
+EXIT_FAILED: Final = 2
+UNEXPECTED: Final = "unexpected"
+"""The first word for an error that nobody has foreseen: a bug, or a mistake of the user that needs a check."""
+
+
+def describe(error: Exception) -> str:
+    """Return an error as a line for the user. The traceback of an unexpected one goes to a file that the line names."""
+    if isinstance(error, OSError) and error.filename:
+        return f"{error.filename}: {error.strerror}"
+    if isinstance(error, OSError | ActdError | subprocess.SubprocessError) and not isinstance(
+        error, InvariantViolation
+    ):
+        return str(error)
+    if isinstance(error, UnicodeDecodeError):
+        return f"a file that must be text is not: {error}"
+    line = f"{UNEXPECTED} {type(error).__name__}: {error}"
+    try:
+        with tempfile.NamedTemporaryFile("w", prefix="actd-traceback-", suffix=".txt", delete=False) as file:
+            traceback.print_exception(error, file=file)
+    except OSError:
+        return line
+    return f"{line}; if the arguments are right, report it with {file.name}"
+
+
+class Command(typer.Typer):
+    """A command line whose functions can just raise: the user gets `name: reason`."""
+
+    def __init__(self, name: str, description: str | None = None) -> None:
+        super().__init__(add_completion=False, help=description)
+        self._name = name
+
+    def command(self, *arguments: Any, **options: Any) -> Callable[[Any], Any]:
+        """Return a decorator that registers a function, as `typer.Typer.command` does."""
+        register = super().command(*arguments, **options)
+
+        def decorate(function: Any) -> Any:
+            register(self._reporting()(function))
+            return function
+
+        return decorate
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        try:
+            yield
+        except (typer.Exit, typer.Abort, typer.BadParameter, BrokenPipeError):
+            raise  # typer handles them
+        except Exception as error:
+            print(f"{self._name}: {describe(error)}", file=sys.stderr)
+            raise typer.Exit(EXIT_FAILED) from error
