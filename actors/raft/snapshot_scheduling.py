@@ -84,8 +84,8 @@ class SnapshotScheduler:
         if self._delivered:
             self._forget_installed(core)
         if self._outgoing is not None and self._outgoing.spawned and _is_in_the_way(core, self._outgoing.to):
+            # Its files are dropped when it has ended, so that it never lists a part of them.
             self._actor.emit(Send("snapshot_sender", actor_lifecycle.StopActor()))
-            self._end_sending(core, now, delivered=False)
         if self._outgoing is None and not self._sender_runs and core.leading is not None:
             for member in _followers_needing_snapshot(core):
                 if member not in self._retry_at:

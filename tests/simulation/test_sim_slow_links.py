@@ -2,7 +2,7 @@
 
 import random
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -130,6 +130,21 @@ def test_catching_up_continues_after_an_outage(raft: RaftConfig) -> None:
     cluster.cut_off_follower(cut=False)
     assert cluster.catch_up(60)
     assert cluster.bytes_to_follower <= 1.2 * (cluster.snapshot_bytes or 40 * 100_000)
+
+
+def test_former_leader_leaves_the_link_to_the_new_one() -> None:
+    """The follower accepts only its leader's snapshot, so the old transfer ends long before its timeout."""
+    cluster = Cluster(SHORT_LOG)
+    cluster.leave_follower_behind(10, 100_000)
+    cluster.slow_down(1, 50)
+    assert not cluster.catch_up(3)
+    assert "snapshot_sender" in cluster.leader.processes
+    (other,) = set(cluster.world.nodes) - {cluster.leader, cluster.follower}
+    raft: Any = cluster.leader.processes["raft"].actor
+    assert raft.core.transfer.start(other.member)
+    assert not cluster.catch_up(3)
+    assert "snapshot_sender" not in cluster.leader.processes
+    assert cluster.catch_up(30)
 
 
 @pytest.mark.parametrize("lost", [False, True])
