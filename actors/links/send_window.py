@@ -29,6 +29,7 @@ class SendWindow:
         self._written = 0
         self._acknowledged: deque[tuple[float, int]] = deque()
         """Recent times, each with the bytes that were acknowledged until then."""
+        self._is_waiting = False
         self._round_trip_s: float | None = None
         self._timed_byte: int | None = None
         """The position whose acknowledgement measures the round trip."""
@@ -51,8 +52,11 @@ class SendWindow:
         recent = self._acknowledged
         recent.append((now, acknowledged))
         since = now - QUEUE_S - ROUND_TRIPS * (self._round_trip_s or 0.0)
-        while recent[0][0] < since:
+        # One older time stays while bytes wait: a process that had no CPU time must not take that for a slow link.
+        oldest = 1 if self._is_waiting else 0
+        while recent[oldest][0] < since:
             recent.popleft()
+        self._is_waiting = True
         self.room = WINDOW_BYTES_MIN + acknowledged - recent[0][1] - unacknowledged_bytes
         if self._timed_byte is None and self.room > 0:
             self._timed_byte, self._timed_at = self._written, now
@@ -61,6 +65,7 @@ class SendWindow:
     def pause(self) -> None:
         """Note that no bytes wait: without calls of `update`, the time of an acknowledgement is not known."""
         self._timed_byte = None
+        self._is_waiting = False
 
 
 def unacknowledged_bytes(descriptor: int) -> int:

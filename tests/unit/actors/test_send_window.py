@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from actors.links.send_window import SendWindow
+from actors.links.send_window import WINDOW_BYTES_MIN, SendWindow
 
 STEP_S = 0.002
 
@@ -45,3 +45,19 @@ def test_next_transfer_adapts_to_a_longer_route() -> None:
     window = SendWindow()
     transfer(window, 0, 4_000_000, 0.001)
     assert transfer(window, 40, 4_000_000, 0.3)[0] >= 0.8
+
+
+def test_window_does_not_shrink_while_its_process_has_no_cpu_time() -> None:
+    """After a time without anything to send, it starts small again."""
+    window = SendWindow()
+    for now in (0, 0.001, 0.002, 0.003):
+        window.update(now, 0)
+        before = window.room
+        window.wrote(before)
+    window.pause()
+    window.update(0.004, before)
+    window.update(1, 0)
+    assert window.room >= before > WINDOW_BYTES_MIN
+    window.pause()
+    window.update(10, 0)
+    assert window.room == WINDOW_BYTES_MIN
