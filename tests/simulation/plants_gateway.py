@@ -26,7 +26,7 @@ from testing.simulator.cluster.node_and_supervisor import SimNode
 def _factory_with_gateway(gateway: type[GatewayCore]) -> type[ProductionActorFactory]:
     class GatewayFactory(ProductionActorFactory):
         def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
-            return gateway(identity, self._config)
+            return gateway(identity, self._config, node.faulty_disk.disk)
 
     return GatewayFactory
 

@@ -155,7 +155,7 @@ class ProposesTwice(ProductionActorFactory):
 
     def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
         """Return a gateway that proposes every batch twice."""
-        return _RepeatingGateway(identity, self._config)
+        return _RepeatingGateway(identity, self._config, node.faulty_disk.disk)
 
 
 @planted("repeated batches that are applied", PARTITIONS, DIFFERS, 4)

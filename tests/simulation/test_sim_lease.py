@@ -27,7 +27,8 @@ from testing.simulator.runs.run_options import Options
 from testing.simulator.storage.store_driver import attached_keys
 
 SHORT = Options(nodes=3)
-SEEDS = range(1, 9)
+SEEDS = range(23, 31)
+"""Few runs have a fenced write; several of these do."""
 
 
 def test_lease_seeds_break_no_rule() -> None:
