@@ -348,7 +348,7 @@ class ApplierActor:
             effects.append(Send(sender_of(message.batch_number), unconfirmed))
         store = self.store
         if store is None:
-            results = tuple((position, int(ErrorCode.UNHEALTHY), b"") for position in range(len(commands)))
+            results = ((int(ErrorCode.UNHEALTHY), b""),) * len(commands)
             nothing = ReadsServed(
                 incarnation=origin.incarnation,
                 batch_number=message.batch_number,

@@ -87,7 +87,7 @@ class ReadQueue:
         status: StatusFields,
     ) -> Effect:
         """Return the results of a batch of reads."""
-        results: list[tuple[int, int, bytes]] = []
+        results: list[Result] = []
         header = store.header(store.revision)
         size = discarded = refused = later = 0
         timings = store.engine.timings
@@ -100,7 +100,7 @@ class ReadQueue:
                 result = self._first_slice(begin, store, kind, body, header, status)
                 if not isinstance(result, ReadJob) and len(result[1]) <= IN_MEMORY_BYTES_MAX:
                     size += len(result[1])
-                    results.append((position, result[0], result[1]))
+                    results.append(result)
                     refused += result[0] != 0
                     continue
                 if len(self._jobs) < EAGER_JOBS_MAX or (isinstance(result, ReadJob) and result.deferred):
@@ -109,7 +109,7 @@ class ReadQueue:
                 else:
                     discarded += 1
             later += 1
-            results.append((position, code, b""))
+            results.append((code, b""))
         if len(results) > later:
             each = (timings.clock() - began) / (len(results) - later)
             if refused:

@@ -189,7 +189,7 @@ class GatewayCore:
             "ReadsRefused": partial(self._on_refused, self._reads),
             "LeaseRequestsRefused": partial(self._on_refused, self._lease_requests),
             "LeaseRequestsAnswered": partial(
-                answer_lease_requests, self._lease_requests, self.answer, self._read_lease_keys, self._calls.is_open
+                answer_lease_requests, self._lease_requests, self.answer, self._read_lease_keys
             ),
             "MembersAnswered": self.members.on_answered,
             "LeadershipTransferEnded": self.members.on_answered,
@@ -549,12 +549,10 @@ class GatewayCore:
         results = message.results
         # A restarted applier replays batches of an earlier gateway, with the same numbers.
         is_ours = message.incarnation == self.identity.incarnation
-        batch = self._commands.inflight.get(message.batch_number) if is_ours else None
+        batch = self._commands.answered(message.batch_number, now) if is_ours else None
         if batch is None:
             self._answer_one_by_one(None, message, now)
             return
-        self._commands.progressed(batch, now)
-        self._commands.done(message.batch_number)
         self._proposed.refused.pop(message.batch_number, None)
         self._proposed.unapplied.difference_update(batch.ids)
         if self._internal_requests.commands or self._authentication.steps or _PENDING in results or _QUEUED in results:
@@ -629,7 +627,7 @@ class GatewayCore:
             for call_id in batch.ids if batch is not None else ():
                 self.answer(call_id, message.code, b"")
         elif message.batch_number in batcher.inflight:
-            batcher.requeue(message.batch_number, None, self._calls.is_open)
+            batcher.requeue(message.batch_number, self._calls.is_open)
             batcher.pause(now)
 
     def _on_store_progressed(self, message: applier_gateway.StoreProgressed, _now: Millis) -> None:

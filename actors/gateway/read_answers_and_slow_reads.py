@@ -85,14 +85,11 @@ class ReadBatches:
 
     def _deliver(self, batcher: RequestBatcher, batch: Batch, message: ReadsServed, now: Millis) -> None:
         self._publish(message.applied, message.revision)
-        for position, code, body in message.results:
+        batcher.answered(message.batch_number, now)
+        for position, (code, body) in enumerate(message.results):
             if code in (PENDING, QUEUED):
                 self._late.add((self._incarnation, message.batch_number, position), batch, code, now, is_read=True)
             else:
                 self._answer(batch.ids[position], code, body)
-        batch.left -= len(message.results)
-        if not batch.has_answers and batcher is self._linearizable and now - batch.sent_at > SLOW_READ_MS:
+        if batcher is self._linearizable and now - batch.sent_at > SLOW_READ_MS:
             self._metrics.count("etcd_server_slow_read_indexes_total", len(batch.ids))
-        batcher.progressed(batch, now)
-        if batch.left <= 0:
-            batcher.done(message.batch_number)

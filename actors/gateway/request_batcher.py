@@ -24,15 +24,13 @@ Request = tuple[int, int, bytes]
 
 
 class Batch:
-    """Calls that are sent in one message. `left` counts those without an answer."""
+    """Calls that are sent in one message. One message answers them all, or says which are answered later."""
 
     __slots__ = (
         "applied",
-        "has_answers",
         "ids",
         "is_confirmed",
         "kinds_and_bodies",
-        "left",
         "revision",
         "sent_at",
         "unconfirmed_answers",
@@ -45,8 +43,6 @@ class Batch:
         """The newest entry whose effects clients had seen when the batch was sent."""
         self.revision = Revision(0)
         """The store's revision at `applied` if the batch can be answered at commit, else 0 (`early_replies`)."""
-        self.left = len(ids)
-        self.has_answers = False
         self.sent_at = now
         self.unconfirmed_answers: list[Callable[[], None]] | None = None
         """A list while the deliveries of answers to reads must wait for `ReadsConfirmed` (`ReadBatches`)."""
@@ -63,15 +59,12 @@ class Batch:
 class RequestBatcher:
     """A queue of calls of one kind, and the batches of it that are in flight.
 
-    The number of batches in flight is limited: meanwhile calls queue up, and the next batch is larger. There are two
-    limits, so that a few slow answers of a batch do not delay the next one: `unanswered_max` for batches without any
-    answer, and `inflight_max` for all.
+    The number of batches in flight is limited: meanwhile calls queue up, and the next batch is larger.
     """
 
     def __init__(
         self,
         name: str,
-        unanswered_max: int,
         inflight_max: int,
         *,
         delays_small_batches: bool = False,
@@ -81,7 +74,6 @@ class RequestBatcher:
 
         Args:
             name: for messages of failed checks.
-            unanswered_max: batches in flight of which no call is answered.
             inflight_max: batches in flight.
             delays_small_batches: send nothing while fewer calls wait than are in flight. Each batch costs every process
                 of every node a turn, so fewer and larger ones give more throughput. A single client never waits.
@@ -101,10 +93,8 @@ class RequestBatcher:
         """Send nothing before this time, because a batch was refused."""
         self.due: Millis | None = None
         """When to try again to send what waits."""
-        self._unanswered_max = unanswered_max
         self._inflight_max = inflight_max
         self._delays_small_batches = delays_small_batches
-        self._unanswered = 0
         self._unanswered_calls = 0
         self._progress_at = Millis(0)
 
@@ -115,8 +105,8 @@ class RequestBatcher:
 
     @property
     def full(self) -> bool:
-        """Whether one of the limits of batches in flight is reached."""
-        return self._unanswered >= self._unanswered_max or len(self.inflight) >= self._inflight_max
+        """Whether the limit of batches in flight is reached."""
+        return len(self.inflight) >= self._inflight_max
 
     @property
     def is_delaying(self) -> bool:
@@ -125,7 +115,7 @@ class RequestBatcher:
 
     def can_send(self, now: Millis) -> bool:
         """Return whether another batch can be sent now."""
-        return not self.full or (self._unanswered < UNANSWERED_BATCHES_MAX and self.is_stalled(now))
+        return not self.full or (len(self.inflight) < UNANSWERED_BATCHES_MAX and self.is_stalled(now))
 
     def is_stalled(self, now: Millis) -> bool:
         """Return whether no answer has come for `BATCH_STALL_MS`, so that the batches in flight may be lost."""
@@ -133,7 +123,7 @@ class RequestBatcher:
 
     def stalls_at(self, now: Millis) -> Millis | None:
         """Return when a full batcher sends again without an answer, or None if it needs an answer first."""
-        if self._unanswered >= UNANSWERED_BATCHES_MAX:
+        if len(self.inflight) >= UNANSWERED_BATCHES_MAX:
             return None
         return Millis(max(self._progress_at + BATCH_STALL_MS, now + 1))
 
@@ -222,43 +212,34 @@ class RequestBatcher:
     def sent(self, batch_number: int, batch: Batch) -> None:
         """Add a batch that is being sent."""
         self.inflight[batch_number] = batch
-        self._unanswered += 1
         self._unanswered_calls += len(batch.ids)
         self._progress_at = batch.sent_at
 
-    def progressed(self, batch: Batch, now: Millis) -> None:
-        """Note that answers of a batch have arrived."""
-        self._progress_at = now
-        if not batch.has_answers:
-            batch.has_answers = True
-            self._unanswered -= 1
-            self._unanswered_calls -= len(batch.ids)
+    def answered(self, batch_number: int, now: Millis) -> Batch | None:
+        """As `done`, for a batch whose answer has arrived."""
+        batch = self.done(batch_number)
+        if batch is not None:
+            self._progress_at = now
+        return batch
 
     def done(self, batch_number: int) -> Batch | None:
         """Remove and return a batch, or return None if it is not in flight."""
         batch = self.inflight.pop(batch_number, None)
-        if batch is not None and not batch.has_answers:
-            self._unanswered -= 1
+        if batch is not None:
             self._unanswered_calls -= len(batch.ids)
         return batch
 
     def requeue_all(self, is_open: Callable[[int], bool]) -> None:
         """Put all open calls of all batches back at the head of the queue."""
         for batch_number in list(self.inflight):
-            self.requeue(batch_number, None, is_open)
+            self.requeue(batch_number, is_open)
 
-    def requeue(self, batch_number: int, positions: list[int] | None, is_open: Callable[[int], bool]) -> None:
-        """Put the open calls of a batch back at the head of the queue; `positions` None means all of them."""
-        batch = self.inflight.get(batch_number)
-        if batch is None:
-            return
-        wanted = range(len(batch.ids)) if positions is None else positions
-        for position in reversed(wanted):
-            if is_open(batch.ids[position]):
-                self.queue.appendleft(batch.request(position))
-        batch.left -= len(wanted)
-        if batch.left <= 0:
-            self.done(batch_number)
+    def requeue(self, batch_number: int, is_open: Callable[[int], bool]) -> None:
+        """Put the open calls of a batch back at the head of the queue."""
+        batch = self.done(batch_number)
+        if batch is not None:
+            requests = [batch.request(position) for position in range(len(batch.ids))]
+            self.queue.extendleft([request for request in reversed(requests) if is_open(request[0])])
 
     def forget_abandoned(self, is_open: Callable[[int], bool]) -> None:
         """Remove batches without an open call: they may be lost, and would count against the limits until a restart."""
@@ -268,11 +249,7 @@ class RequestBatcher:
 
     def check(self) -> None:
         """Assert that the counters are right."""
-        unanswered = sum(not batch.has_answers for batch in self.inflight.values())
-        assert unanswered == self._unanswered, (
-            f"{self.name}: {self._unanswered} batches without answers counted, {unanswered} are"
-        )
-        calls = sum(len(batch.ids) for batch in self.inflight.values() if not batch.has_answers)
+        calls = sum(len(batch.ids) for batch in self.inflight.values())
         assert calls == self._unanswered_calls, (
             f"{self.name}: {self._unanswered_calls} calls counted, {calls} in flight"
         )
@@ -280,24 +257,22 @@ class RequestBatcher:
 
 def command_batcher() -> RequestBatcher:
     """Return the batcher of writes and other commands, which go to raft."""
-    return RequestBatcher(
-        "commands", unanswered_max=8, inflight_max=8, delays_small_batches=True, as_user=CommandKind.AS_USER
-    )
+    return RequestBatcher("commands", inflight_max=8, delays_small_batches=True, as_user=CommandKind.AS_USER)
 
 
 def linearizable_read_batcher() -> RequestBatcher:
     """Return the batcher of reads that go to raft for a read index."""
-    return RequestBatcher("reads", unanswered_max=2, inflight_max=64)
+    return RequestBatcher("reads", inflight_max=2)
 
 
 def serializable_read_batcher() -> RequestBatcher:
     """Return the batcher of reads that go directly to the applier."""
-    return RequestBatcher("local_reads", unanswered_max=64, inflight_max=64)
+    return RequestBatcher("local_reads", inflight_max=64)
 
 
 def lease_request_batcher() -> RequestBatcher:
     """Return the batcher of keep-alives and requests for a lease's time to live, which go to the leader."""
-    return RequestBatcher("lease_requests", unanswered_max=4, inflight_max=64)
+    return RequestBatcher("lease_requests", inflight_max=4)
 
 
 def check_no_call_is_lost(open_calls: list[int], batchers: Iterable[RequestBatcher], held: Iterable[int]) -> None:

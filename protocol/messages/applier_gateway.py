@@ -61,14 +61,11 @@ class ReadsUnconfirmed(LocalMessage):
 
 
 class ReadsServed(LocalMessage):
-    """Responses to reads of the batch `batch_number`: `(position in the batch, code, body)` each.
-
-    The codes are as in `CommandsApplied`.
-    """
+    """Responses to the reads of the batch `batch_number`; the fields are those of `CommandsApplied`."""
 
     incarnation: Incarnation
     batch_number: int
-    results: tuple[tuple[int, int, bytes], ...]
+    results: tuple[tuple[int, bytes], ...]
     applied: Index
     revision: Revision
 

@@ -118,7 +118,7 @@ def proposes_again_with_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def requeue_all(self: ProposedBatches, _code: ErrorCode) -> None:
         for batch_number in [number for number in self._commands.inflight if number not in self.refused]:
-            self._commands.requeue(batch_number, None, self._is_open)
+            self._commands.requeue(batch_number, self._is_open)
 
     monkeypatch.setattr(ProposedBatches, "fail_all", requeue_all)
 

@@ -163,7 +163,7 @@ class Machine:
         body = rpc.RangeRequest(key=key, serializable=True).SerializeToString()
         data = encode_batch(Origin(MemberId(2), Incarnation(1), 1), [101, body])
         self.deliver(self.applier, raft_applier.ServeReads(batch_number=1, data=data))
-        _, code, answer = self.last(applier_gateway.ReadsServed).results[0]
+        code, answer = self.last(applier_gateway.ReadsServed).results[0]
         assert code == 0, f"the read failed with {code}"
         return answer
 

@@ -59,7 +59,7 @@ def read_code(world: World, number: int) -> int:
     now = world.nodes[number].clock.now_ms()
     effects = actor.handle(ServeReads(batch_number=1, data=data), Source("gateway"), now)
     (served,) = [each.message for each in effects if isinstance(each, Send) and isinstance(each.message, ReadsServed)]
-    ((_, code, _),) = served.results
+    ((code, _),) = served.results
     return code
 
 

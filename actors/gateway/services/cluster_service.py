@@ -52,9 +52,7 @@ class MembershipCalls:
         self._core = core
         self._is_open = is_open
         self.calls = MembershipMessages(core.identity)
-        self.batcher = RequestBatcher(
-            "members", unanswered_max=CALLS_IN_FLIGHT_MAX, inflight_max=CALLS_IN_FLIGHT_MAX, as_user=0
-        )
+        self.batcher = RequestBatcher("members", inflight_max=CALLS_IN_FLIGHT_MAX, as_user=0)
         self.views: tuple[MemberView, ...] = ()
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
         self.is_learner = False
@@ -111,7 +109,7 @@ class MembershipCalls:
             return
         if code == ErrorCode.NO_LEADER:
             self.calls.forget(batch_number)
-            self.batcher.requeue(batch_number, None, self._is_open)
+            self.batcher.requeue(batch_number, self._is_open)
             self.batcher.pause(now)
             return
         self.batcher.done(batch_number)

@@ -88,7 +88,6 @@ def answer_lease_requests(
     batcher: RequestBatcher,
     answer: Callable[[int, int, bytes], None],
     read_keys: Callable[[Request], None],
-    is_open: Callable[[int], bool],
     message: LeaseRequestsAnswered,
     now: Millis,
 ) -> None:
@@ -96,24 +95,20 @@ def answer_lease_requests(
 
     A request for the keys of a lease continues with `read_keys`, as a linearizable read of this member.
     """
-    batch = batcher.inflight.get(message.batch_number)
+    batch = batcher.answered(message.batch_number, now)
     if batch is None:
         return
-    again: list[int] = []
+    again: list[Request] = []
     for position, (call_id, (code, body)) in enumerate(zip(batch.ids, message.results, strict=True)):
         if code == ErrorCode.NOT_LEADER:
-            again.append(position)
+            again.append(batch.request(position))
         elif not code and (read := _read_of_keys(batch.request(position), body)) is not None:
             read_keys(read)
         else:
             answer(call_id, code, body)
-    batch.left = len(again)
-    batcher.progressed(batch, now)
     if again:
-        batcher.requeue(message.batch_number, again, is_open)
+        batcher.queue.extendleft(reversed(again))
         batcher.pause(now)
-    else:
-        batcher.done(message.batch_number)
 
 
 def _read_of_keys(request: Request, answer: bytes) -> Request | None:

@@ -53,9 +53,9 @@ def serve_reads(
     """Return the applier's response to a batch of reads."""
     origin, commands = decode_batch(message.data)
     results = []
-    for position, (kind, body) in enumerate(commands):
+    for kind, body in commands:
         result = begin_read(store, kind, body, store.header(store.revision), StatusFields(store.applied, 0))
-        results.append((position, *(finish_read(result) if isinstance(result, ReadJob) else result)))
+        results.append(finish_read(result) if isinstance(result, ReadJob) else result)
     return applier_gateway.ReadsServed(
         incarnation=origin.incarnation,
         batch_number=message.batch_number,

@@ -295,12 +295,12 @@ def test_short_reads_are_answered_in_one_message_by_position(node: Node) -> None
     )  # fmt: skip
     (served,) = sent(effects, ReadsServed)
     assert (served.incarnation, served.batch_number, served.revision) == (GATEWAY, 9, 3)
-    codes = [(position, code) for position, code, _ in served.results]
+    codes = [(position, code) for position, (code, _) in enumerate(served.results)]
     assert codes == [
         (0, ErrorCode.OK), (1, ErrorCode.FUTURE_REVISION), (2, ErrorCode.OK), (3, ErrorCode.MALFORMED), (4, 0)
     ]  # fmt: skip
-    assert RangeResponse.FromString(served.results[0][2]).kvs[0].value == b"v"
-    status = StatusResponse.FromString(served.results[4][2])
+    assert RangeResponse.FromString(served.results[0][1]).kvs[0].value == b"v"
+    status = StatusResponse.FromString(served.results[4][1])
     assert (status.raftIndex, status.raftAppliedIndex, status.raftTerm, status.version) == (1, 1, 2, "3.7.1")
 
 
@@ -308,7 +308,7 @@ def test_read_before_the_store_is_open_returns_unhealthy(tmp_path: Path) -> None
     """Clients retry after this error."""
     node = Node(tmp_path)
     (served,) = sent(node.read(ReadKind.RANGE, range_of(b"a")), ReadsServed)
-    assert served.results == ((0, ErrorCode.UNHEALTHY, b""),)
+    assert served.results == ((ErrorCode.UNHEALTHY, b""),)
 
 
 def test_long_read_returns_a_consistent_snapshot_while_writes_go_on(node: Node) -> None:
@@ -316,7 +316,7 @@ def test_long_read_returns_a_consistent_snapshot_while_writes_go_on(node: Node) 
     keys = [b"%06d" % number for number in range(3 * SLICE_ROWS)]
     node.apply(node.puts(*keys[:1000]), node.puts(*keys[1000:]))
     (served,) = sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed)
-    assert served.results == ((0, ErrorCode.PENDING, b""),)
+    assert served.results == ((ErrorCode.PENDING, b""),)
     assert node.actor.deadline == node.now
     node.apply(node.puts(b"000000a", b"zzz"))
     assert sent(node.read(ReadKind.RANGE, range_of(b"zzz")), ReadsServed)
@@ -436,7 +436,7 @@ def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path
     assert sent(effects, StoreProgressed)[0].applied == index
     assert not (node.root / "stage" / "t9").exists()
     (served,) = sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed)
-    assert RangeResponse.FromString(served.results[0][2]).count == 5
+    assert RangeResponse.FromString(served.results[0][1]).count == 5
 
 
 def test_first_change_after_a_v2_read_is_reported_first(node: Node, tmp_path: Path) -> None:
@@ -625,7 +625,7 @@ def test_defragmentation_runs_in_background_and_frees_space(node: Node) -> None:
     origin = Origin(MEMBER, GATEWAY, 1)
     body = DefragmentRequest().SerializeToString()
     ask = ServeReads(batch_number=7, data=encode_batch(origin, [ReadKind.DEFRAGMENT, body, ReadKind.DEFRAGMENT, body]))
-    assert [code for _, code, _ in sent(node.turn(ask), ReadsServed)[0].results] == [ErrorCode.PENDING] * 2
+    assert [code for code, _ in sent(node.turn(ask), ReadsServed)[0].results] == [ErrorCode.PENDING] * 2
     assert len(node.background) == 1
     effects: list[Effect] = []
     while node.background:

@@ -52,7 +52,10 @@ class Reader:
         reads = [(int(KINDS[type(request)]), request.SerializeToString()) for request in requests]
         served = self._received(self.queue.serve(self.store, Incarnation(1), self._batch_number, reads, STATUS))
         assert isinstance(served, ReadsServed)
-        return [self._note((Incarnation(1), self._batch_number, at), *rest, reads[at]) for at, *rest in served.results]
+        return [
+            self._note((Incarnation(1), self._batch_number, at), *result, reads[at])
+            for at, result in enumerate(served.results)
+        ]
 
     def write(self, *requests: Any) -> list[Ticket]:
         """Apply commands in one entry."""

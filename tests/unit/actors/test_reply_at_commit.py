@@ -207,7 +207,7 @@ def test_read_after_an_early_reply_waits_for_its_entry(node: Node) -> None:
     served = [each for each in apply_answered(node, entry) if isinstance(each, applier_gateway.ReadsServed)]
     assert [each.batch_number for each in served] == [7, 8]
     for each in served:
-        assert RangeResponse.FromString(each.results[0][2]).count == 1
+        assert RangeResponse.FromString(each.results[0][1]).count == 1
     assert len(sent(node.turn(read(b"new", 9), source=GATEWAY_SOURCE), applier_gateway.ReadsServed)) == 1
 
 

@@ -148,7 +148,7 @@ def applied(batch_number: int, *codes: int, index: int = 9) -> applier_gateway.C
     )
 
 
-def served(batch_number: int, *results: tuple[int, int, bytes], index: int = 9) -> applier_gateway.ReadsServed:
+def served(batch_number: int, *results: tuple[int, bytes], index: int = 9) -> applier_gateway.ReadsServed:
     """Return the applier's answers to reads."""
     return applier_gateway.ReadsServed(
         incarnation=INCARNATION,

@@ -104,7 +104,7 @@ class RefusingCore(GatewayCore):
                 gateway_raft.LeaseRequestsAnswered(batch_number=batch_number, results=refused), Source("raft"), now
             )
         else:
-            results = tuple((position, code, b"") for position, code in enumerate(codes))
+            results = tuple((code, b"") for code in codes)
             served = applier_gateway.ReadsServed(
                 incarnation=incarnation, batch_number=batch_number, results=results, **at
             )

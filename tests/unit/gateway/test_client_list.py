@@ -79,5 +79,5 @@ def test_only_root_lists_clients_with_authentication() -> None:
     gateway.streams.open(LIST, LIST_CLIENTS, StreamHead(), NOW)
     (question,) = turn(gateway)
     assert [kind for kind, _ in decode_batch(question.data)[1]] == [ReadKind.PERMIT_ROOT]
-    tell(gateway, "applier", served(question.batch_number, (0, ErrorCode.PERMISSION_DENIED, b"")))
+    tell(gateway, "applier", served(question.batch_number, (ErrorCode.PERMISSION_DENIED, b"")))
     assert listed(gateway) == ({"connections": [], "watchers": []}, ErrorCode.PERMISSION_DENIED)

@@ -168,7 +168,7 @@ def test_write_without_user_is_refused_without_a_log_entry(core: GatewayCore, na
     batch_number, command = bare_command(core)
     assert command == (ReadKind.BARRIER, b"")
 
-    tell(core, "applier", served(batch_number, (0, 0, b""), index=9))
+    tell(core, "applier", served(batch_number, (0, b""), index=9))
 
     assert turn(core) == []
     assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]
@@ -180,7 +180,7 @@ def test_write_without_user_succeeds_if_authentication_was_disabled_meanwhile(co
     batch_number, _ = bare_command(core)
     changed(core, enabled=False, at=9)
 
-    tell(core, "applier", served(batch_number, (0, 0, b""), index=9))
+    tell(core, "applier", served(batch_number, (0, b""), index=9))
 
     assert bare_command(core)[1] == (CommandKind.PUT, put())
 
@@ -223,7 +223,7 @@ def test_token_of_a_later_entry_waits_until_the_node_has_caught_up(core: Gateway
     message = only_turn(core)
     assert decode_batch(message.data).commands == [(ReadKind.BARRIER, b"")] * 2
     changed(core, ("late", "late.9"), at=9)
-    tell(core, "applier", served(message.batch_number, (0, 0, b""), (1, 0, b""), index=9))
+    tell(core, "applier", served(message.batch_number, (0, b""), (0, b""), index=9))
     assert only_command(core)[1][0] == Identity("late", 7)
     assert core.answers == [(2, ErrorCode.INVALID_AUTH_TOKEN, b"")]
 
@@ -235,7 +235,7 @@ def test_token_is_checked_before_this_member_learns_that_authentication_is_enabl
     batch_number, command = bare_command(core)
     assert command == (ReadKind.BARRIER, b"")
     changed(core, ("late", "late.9"), at=9)
-    tell(core, "applier", served(batch_number, (0, 0, b""), index=9))
+    tell(core, "applier", served(batch_number, (0, b""), index=9))
     assert only_command(core)[1] == (Identity("late", 7), ReadKind.RANGE, get())
 
 
@@ -271,7 +271,7 @@ def authenticate(core: GatewayCore, call_id: int = 1, password: str = "pw") -> N
 def tell_credentials(core: GatewayCore, batch_number: int, revision: int = 7, password: str = "pw") -> None:
     """Answer the read of the stored hash."""
     answer = msgpack.packb((revision, f"hash of {password}".encode()))
-    tell(core, "applier", served(batch_number, (0, 0, answer)))
+    tell(core, "applier", served(batch_number, (0, answer)))
 
 
 def test_authenticate_checks_password_and_proposes_token(core: GatewayCore) -> None:
@@ -339,9 +339,7 @@ def test_signed_token_is_made_without_a_log_entry() -> None:
             batch_number, command = bare_command(core)
             assert command == (ReadKind.AUTH_STATUS, b"")
             header = rpc.ResponseHeader(revision=5)
-            tell(
-                core, "applier", served(batch_number, (0, 0, rpc.AuthStatusResponse(header=header).SerializeToString()))
-            )
+            tell(core, "applier", served(batch_number, (0, rpc.AuthStatusResponse(header=header).SerializeToString())))
         (answer,) = core.answers
         assert answer[1] == code
         if not code:
@@ -363,7 +361,7 @@ def test_password_is_hashed_after_the_permission_check(core: GatewayCore) -> Non
     call(core, 2, "UserAdd", body, ALICE, "Auth")
     batch_number, (identity, kind, _) = only_command(core)
     assert (identity.user, kind) == ("alice", ReadKind.PERMIT_ROOT)
-    tell(core, "applier", served(batch_number, (0, ErrorCode.PERMISSION_DENIED, b"")))
+    tell(core, "applier", served(batch_number, (ErrorCode.PERMISSION_DENIED, b"")))
     assert core.answers == [(2, ErrorCode.PERMISSION_DENIED, b"")]
     assert work(core) == []
 
@@ -412,7 +410,7 @@ def test_many_attempts_for_one_user_do_not_delay_others(core: GatewayCore) -> No
         body = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
         call(core, call_id, "Authenticate", body, NO_CREDENTIALS, "Auth")
     message = only_turn(core)
-    answers = [(at, 0, msgpack.packb((7, b"hash"))) for at in range(len(logins))]
+    answers = [(0, msgpack.packb((7, b"hash"))) for _ in range(len(logins))]
     tell(core, "applier", served(message.batch_number, *answers))
 
     done: list[int] = []

@@ -74,27 +74,9 @@ def batch(*ids: int, now: int = 0) -> Batch:
     return Batch(list(ids), [], Index(0), Millis(now))
 
 
-def test_batch_with_answers_counts_only_against_inflight_max() -> None:
-    """A batch without any answer also counts against `unanswered_max`."""
-    batcher = RequestBatcher("reads", unanswered_max=1, inflight_max=2)
-    first = batch(1, 2)
-    batcher.sent(1, first)
-    assert batcher.full
-    batcher.progressed(first, Millis(1))
-    assert not batcher.full
-    batcher.sent(2, batch(3))
-    assert batcher.full
-    assert batcher.done(1) is first
-    assert batcher.full
-    assert batcher.done(2) is not None
-    assert not batcher.full
-    assert batcher.done(2) is None
-    batcher.check()
-
-
 def test_full_batcher_can_send_after_stall_time() -> None:
     """The time starts with the last batch sent or answer received."""
-    batcher = RequestBatcher("commands", unanswered_max=1, inflight_max=1)
+    batcher = RequestBatcher("commands", inflight_max=1)
     out = batch(1, now=10)
     batcher.sent(1, out)
     assert not batcher.can_send(Millis(10 + BATCH_STALL_MS - 1))
@@ -104,7 +86,7 @@ def test_full_batcher_can_send_after_stall_time() -> None:
 
 def test_batch_with_an_open_call_is_kept() -> None:
     """`forget_abandoned` removes the others."""
-    batcher = RequestBatcher("commands", unanswered_max=8, inflight_max=8)
+    batcher = RequestBatcher("commands", inflight_max=8)
     batcher.sent(1, batch(1, 2))
     batcher.sent(2, batch(3, 4))
     batcher.forget_abandoned({4}.__contains__)
@@ -114,7 +96,7 @@ def test_batch_with_an_open_call_is_kept() -> None:
 
 def test_pause_ends_at_its_time() -> None:
     """`resume` clears it."""
-    batcher = RequestBatcher("reads", unanswered_max=1, inflight_max=1)
+    batcher = RequestBatcher("reads", inflight_max=1)
     assert batcher.resume(Millis(5))
     batcher.pause(Millis(5))
     assert not batcher.resume(Millis(4 + RETRY_MS))

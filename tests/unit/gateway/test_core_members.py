@@ -158,7 +158,7 @@ def test_learner_serves_serializable_ranges_and_status_only(gateway: GatewayCore
     assert notice == Send("raft", gateway_raft.ServingClientsChanged())
     assert isinstance(effect, Send)
     assert isinstance(effect.message, raft_applier.ServeReads)
-    results = tuple((position, 0, b"") for position in range(2))
+    results = tuple((0, b"") for _ in range(2))
     reads = applier_gateway.ReadsServed.make(
         incarnation=INCARNATION, batch_number=effect.message.batch_number, results=results, applied=9, revision=9
     )

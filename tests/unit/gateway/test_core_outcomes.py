@@ -88,7 +88,7 @@ def test_raft_restart_fails_proposals_and_repeats_reads(gateway: GatewayCore) ->
     lead(gateway, 2)
     again = only_turn(gateway)
     assert isinstance(again, gateway_raft.RequestReads)
-    tell(gateway, "applier", served(again.batch_number, (0, 0, b"answer")))
+    tell(gateway, "applier", served(again.batch_number, (0, b"answer"), (0, b"")))  # with the read after a restart
     assert gateway.answers[1:] == [(2, 0, b"answer")]
 
 
@@ -99,7 +99,7 @@ def test_unconfirmed_read_is_answered_after_answer_and_confirmation(gateway: Gat
     number = only_turn(gateway).batch_number
     messages = {
         "U": ("applier", applier_gateway.ReadsUnconfirmed(incarnation=INCARNATION, batch_number=number)),
-        "S": ("applier", served(number, (0, 0, b"answer"), index=77)),
+        "S": ("applier", served(number, (0, b"answer"), index=77)),
         "C": ("raft", gateway_raft.ReadsConfirmed(batch_number=number)),
     }
     for letter in order:
@@ -113,10 +113,10 @@ def test_unconfirmed_answer_is_dropped_if_raft_refuses_the_read(gateway: Gateway
     ask(gateway, 1, "Range", get())
     number = only_turn(gateway).batch_number
     tell(gateway, "applier", applier_gateway.ReadsUnconfirmed(incarnation=INCARNATION, batch_number=number))
-    tell(gateway, "applier", served(number, (0, 0, b"stale")))
+    tell(gateway, "applier", served(number, (0, b"stale")))
     tell(gateway, "raft", gateway_raft.ReadsRefused(batch_number=number, code=ErrorCode.LEADER_CHANGED))
     lead(gateway, 2, OTHER)
-    tell(gateway, "applier", served(only_turn(gateway).batch_number, (0, 0, b"fresh")))
+    tell(gateway, "applier", served(only_turn(gateway).batch_number, (0, b"fresh")))
     assert gateway.answers == [(1, 0, b"fresh")]
 
 
@@ -248,7 +248,7 @@ def test_unsent_requests_wait_for_the_next_leader(gateway: GatewayCore) -> None:
     lead(gateway, 3, OTHER, 901)
     proposal, read = turn(gateway, 901)
     tell(gateway, "applier", applied(proposal.batch_number, 0), 902)
-    tell(gateway, "applier", served(read.batch_number, (0, 0, b"answer")), 902)
+    tell(gateway, "applier", served(read.batch_number, (0, b"answer")), 902)
     assert gateway.answers == [(1, 0, b"response"), (2, 0, b"answer")]
 
 

@@ -80,7 +80,7 @@ def test_early_reply_follows_a_read_of_the_same_entry(gateway: GatewayCore) -> N
     """The applier's message can overtake raft's."""
     batch_number = propose(gateway)
     ask(gateway, 2, "Range", get())
-    tell(gateway, "applier", served(only_turn(gateway).batch_number, (0, 0, b"read"), index=9))
+    tell(gateway, "applier", served(only_turn(gateway).batch_number, (0, b"read"), index=9))
     tell(gateway, "raft", committed(batch_number))
     assert gateway.answers == [(2, 0, b"read"), (1, 0, answer(9))]
 
@@ -192,7 +192,7 @@ def test_read_in_flight_can_return_the_state_before_an_early_reply(gateway: Gate
     ask(gateway, 2, "Range", get())
     read = only_turn(gateway).batch_number
     tell(gateway, "raft", committed(batch_number))
-    tell(gateway, "applier", served(read, (0, 0, b"before"), index=8))
+    tell(gateway, "applier", served(read, (0, b"before"), index=8))
     assert gateway.answers == [(1, 0, answer(9)), (2, 0, b"before")]
 
 

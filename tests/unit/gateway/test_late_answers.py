@@ -36,7 +36,7 @@ def late(gateway: GatewayCore, holders: list[Holder], code: ErrorCode, name: str
         body = get() if name == "Range" else put()
         gateway.submit(call_id, method(name), body, Millis(0), None, Credentials(holder=holder))
     number = only_turn(gateway).batch_number
-    results = [(position, int(code), b"") for position in range(len(holders))]
+    results = [(int(code), b"") for _ in range(len(holders))]
     tell(gateway, "applier", served(number, *results) if name == "Range" else applied(number, *[code] * len(holders)))
     return [(INCARNATION, number, position) for position in range(len(holders))]
 
@@ -104,7 +104,7 @@ def test_late_answer_waits_for_the_confirmation_of_its_read(gateway: GatewayCore
     gateway.submit(1, method("Range"), get(), Millis(0), None)
     number = only_turn(gateway).batch_number
     tell(gateway, "applier", ReadsUnconfirmed(incarnation=INCARNATION, batch_number=number))
-    tell(gateway, "applier", served(number, (0, ErrorCode.PENDING, b"")))
+    tell(gateway, "applier", served(number, (ErrorCode.PENDING, b"")))
     answer(gateway, (INCARNATION, number, 0), in_spool=True)
     assert (gateway.answers, gateway.revision) == ([], 0)
     tell(gateway, "raft", gateway_raft.ReadsConfirmed(batch_number=number))
@@ -118,7 +118,7 @@ def test_long_read_is_sent_again_after_one_restart_and_answered_after_two(gatewa
     (again,) = sent(gateway, gateway_raft.RequestReads)
     reads = decode_batch(again.data).commands
     assert (ReadKind.RANGE, get()) in reads
-    tell(gateway, "applier", served(again.batch_number, *[(at, ErrorCode.PENDING, b"") for at in range(len(reads))]))
+    tell(gateway, "applier", served(again.batch_number, *[(ErrorCode.PENDING, b"") for _ in range(len(reads))]))
     tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
     assert gateway.answers == [(1, ErrorCode.LOST_TWICE, b"")]
 
@@ -147,5 +147,5 @@ def test_keys_of_a_lease_are_read_at_this_member_after_the_leaders_answer(gatewa
     tell(gateway, "raft", gateway_raft.LeaseRequestsAnswered(batch_number=asked.batch_number, results=((0, times),)))
     (read,) = sent(gateway, gateway_raft.RequestReads)
     assert list(decode_batch(read.data).commands) == [(ReadKind.LEASE_KEYS, times)]
-    tell(gateway, "applier", served(read.batch_number, (0, 0, b"complete")))
+    tell(gateway, "applier", served(read.batch_number, (0, b"complete")))
     assert gateway.answers == [(1, 0, b"complete")]

@@ -80,7 +80,7 @@ def asked_reads(core: GatewayCore, now: int = 0) -> tuple[int, list[int]]:
 def answer_reads(core: GatewayCore, now: int = 0) -> None:
     """End a turn and answer its linearizable reads."""
     batch_number, kinds = asked_reads(core, now)
-    tell(core, "applier", served(batch_number, *((position, 0, b"") for position in range(len(kinds)))), now)
+    tell(core, "applier", served(batch_number, *((0, b"") for _ in range(len(kinds)))), now)
 
 
 def answer_members(core: GatewayCore, now: int = 0) -> None:
@@ -151,7 +151,7 @@ def test_catch_up_starts_again_after_a_restart_of_actors(core: GatewayCore, step
     assert kinds.count(ReadKind.RANGE) == 1 + (steps == 2)
     assert ReadKind.BARRIER in kinds
     assert not core.catch_up.done
-    tell(core, "applier", served(batch_number, *((position, 0, b"") for position in range(len(kinds)))))
+    tell(core, "applier", served(batch_number, *((0, b"") for _ in range(len(kinds)))))
     answer_members(core)
     assert core.catch_up.done
 
@@ -163,7 +163,7 @@ def test_member_change_waits_for_the_current_auth_state(core: GatewayCore) -> No
     assert kinds == [ReadKind.BARRIER] * 2
     enabled = auth_disabled().model_copy(update={"applied": 9, "enabled": True, "revision": 7})
     tell(core, "applier", enabled)
-    tell(core, "applier", served(batch_number, (0, 0, b""), (1, 0, b"")))
+    tell(core, "applier", served(batch_number, (0, b""), (0, b"")))
     assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]
 
 

@@ -73,22 +73,8 @@ def test_reads_queue_up_while_two_batches_are_unanswered(gateway: GatewayCore) -
     for call_id in range(3, 50):
         ask(gateway, call_id, "Range", get())
         assert turn(gateway) == []
-    tell(gateway, "applier", served(1, (0, 0, b"answer")))
+    tell(gateway, "applier", served(1, (0, b"answer")))
     assert len(decode_batch(only_turn(gateway).data).commands) == 47
-
-
-def test_batch_with_a_first_answer_does_not_block_the_next_one(gateway: GatewayCore) -> None:
-    """One slow read in a batch does not delay other reads."""
-    for call_id in (1, 2, 3, 4):
-        ask(gateway, call_id, "Range", get())
-        if call_id % 2 == 0:
-            only_turn(gateway)
-    for batch_number in (1, 2):
-        tell(gateway, "applier", served(batch_number, (0, 0, b"short")))
-    ask(gateway, 5, "Range", get())
-    assert isinstance(only_turn(gateway), gateway_raft.RequestReads)
-    tell(gateway, "applier", served(1, (1, 0, b"long")))
-    assert gateway.answers == [(1, 0, b"short"), (3, 0, b"short"), (2, 0, b"long")]
 
 
 def fill_batcher(gateway: GatewayCore, until: int | None = None) -> int:
@@ -146,7 +132,7 @@ def test_reads_to_a_stalled_applier_are_limited(gateway: GatewayCore, *, seriali
     assert len(sent) == UNANSWERED_BATCHES_MAX
     gateway.answers.clear()
     for message in sent:
-        answers = [(position, 0, b"late") for position in range(len(decode_batch(message.data).commands))]
+        answers = [(0, b"late") for _ in range(len(decode_batch(message.data).commands))]
         gateway.handle(served(message.batch_number, *answers), Source("applier"), Millis(end))
     assert gateway.answers == []
     (waiting,) = turn(gateway, end)
@@ -205,7 +191,7 @@ def test_refused_reads_are_sent_again_before_later_ones(gateway: GatewayCore) ->
     again = only_turn(gateway, 1)
     assert [command.body for command in decode_batch(again.data).commands] == [get(b"1"), get(b"2"), get(b"3")]
     assert again.batch_number != first.batch_number
-    tell(gateway, "applier", served(first.batch_number, (0, 0, b"late")))
+    tell(gateway, "applier", served(first.batch_number, (0, b"late")))
     assert gateway.answers == []
 
 
@@ -289,7 +275,7 @@ def test_read_over_half_a_second_counts_as_slow(gateway: GatewayCore) -> None:
     """In `etcd_server_slow_read_indexes_total`."""
     ask(gateway, 1, "Range", get())
     batch_number = only_turn(gateway).batch_number
-    tell(gateway, "applier", served(batch_number, (0, 0, b"late")), 700)
+    tell(gateway, "applier", served(batch_number, (0, b"late")), 700)
     assert gateway.metrics.counters["etcd_server_slow_read_indexes_total"] == 1
 
 
@@ -307,7 +293,7 @@ def test_only_linearizable_member_list_needs_a_read_index(gateway: GatewayCore) 
     barrier = only_turn(gateway)
     assert isinstance(barrier, gateway_raft.RequestReads)
     assert [command.kind for command in decode_batch(barrier.data).commands] == [ReadKind.BARRIER]
-    tell(gateway, "applier", served(barrier.batch_number, (0, 0, b"")))
+    tell(gateway, "applier", served(barrier.batch_number, (0, b"")))
     assert gateway.answers == []
     (asked,) = gateway.end_turn(Millis(0))
     gateway.check_invariants()
@@ -327,7 +313,7 @@ def test_status_has_current_leader_and_term(gateway: GatewayCore) -> None:
         assert isinstance(read, raft_applier.ServeReads)
         lead(gateway, 5, leader)
         body = rpc.StatusResponse(version="3", raftTerm=1).SerializeToString()
-        tell(gateway, "applier", served(read.batch_number, (0, 0, body)))
+        tell(gateway, "applier", served(read.batch_number, (0, body)))
     with_leader, without = (rpc.StatusResponse.FromString(body) for _, _, body in gateway.answers)
     assert (with_leader.version, with_leader.leader, with_leader.raftTerm) == ("3", OTHER, 5)
     assert list(with_leader.errors) == []
@@ -337,7 +323,7 @@ def test_status_has_current_leader_and_term(gateway: GatewayCore) -> None:
 def test_failed_status_is_returned_unchanged(gateway: GatewayCore) -> None:
     """Leader and term are added to successful ones only."""
     gateway.submit(1, method("Status", "Maintenance"), b"", Millis(0), None)
-    tell(gateway, "applier", served(only_turn(gateway).batch_number, (0, ErrorCode.UNHEALTHY, b"")))
+    tell(gateway, "applier", served(only_turn(gateway).batch_number, (ErrorCode.UNHEALTHY, b"")))
     assert gateway.answers == [(1, ErrorCode.UNHEALTHY, b"")]
 
 

@@ -92,6 +92,6 @@ def test_store_decides_who_can_trace_raft_with_authentication() -> None:
     gateway.streams.open(1, RAFT_TRACE, StreamHead(), NOW)
     (question,) = turn(gateway)
     assert [kind for kind, _ in decode_batch(question.data)[1]] == [ReadKind.PERMIT_ROOT]
-    tell(gateway, "applier", served(question.batch_number, (0, ErrorCode.PERMISSION_DENIED, b"")))
+    tell(gateway, "applier", served(question.batch_number, (ErrorCode.PERMISSION_DENIED, b"")))
     assert requests(gateway) == []
     assert received(gateway) == {1: ([], ErrorCode.PERMISSION_DENIED)}
