@@ -65,7 +65,7 @@ class _SocketlessEndpoint(ZmqEndpoint):
 
     def forget_all(self) -> None:
         """Disconnect all clients."""
-        holders = list(self._clients.buffering())
+        holders = [client.holder for client in self._clients]
         for route in self._clients.routing_ids():
             self._clients.forget(route)
         buffered_bytes = sum(holder.kept_bytes for holder in holders)

@@ -18,7 +18,10 @@ from clusters import Cluster, running, wait_until
 from actors.gateway.grpc.grpc_headers_and_framing import frame_message
 from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.hpack import encode_fields
+from protocol import codec
+from protocol.messages.zmq_client import CLIENT_PROTOCOL_VERSION, CallBatch, ClientHello, UseToken
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import ClusterId
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 TIMEOUT_S = 60
@@ -121,6 +124,25 @@ def http1(target: bytes, authorization: bytes, body: bytes = b"") -> bytes:
     return b"%b %b HTTP/1.1\r\n%b\r\n%b" % (b"POST" if body else b"GET", target, fields, body)
 
 
+def zmtp_handshake(connection: socket.socket) -> None:
+    """Begin a connection as a DEALER."""
+    ready = b"\5READY\x0bSocket-Type\0\0\0\6DEALER"
+    connection.sendall(b"\xff" + bytes(8) + b"\x7f\3\0" + b"NULL".ljust(52, b"\0") + bytes((4, len(ready))) + ready)
+    assert b"READY" in b"".join(connection.recv(1) for _ in range(64 + 8))
+
+
+def zmtp(*frames: bytes) -> bytes:
+    """Return the bytes of ZeroMQ messages."""
+    return b"".join(b"\2" + len(frame).to_bytes(8) + frame for frame in frames)
+
+
+def zmq_gets(token: bytes) -> bytes:
+    """Return the bytes of a ZeroMQ client that gets `/big` several times."""
+    hello = ClientHello(protocol_version=CLIENT_PROTOCOL_VERSION, client="flood", cluster=ClusterId(0))
+    gets = CallBatch(calls=tuple((n, 2, 0, rpc.RangeRequest(key=b"/big").SerializeToString()) for n in range(1, 9)))
+    return zmtp(*map(codec.encode, (hello, UseToken(token=token.decode()), gets)))
+
+
 APP = b"Basic " + b64encode(b"app:app")
 BIG = b'{"key":"%b"}' % b64encode(b"/big")
 BIG_EVENTS = b'{"create_request":{"key":"%b","start_revision":1}}' % b64encode(b"/big")
@@ -148,6 +170,8 @@ FLOODS: dict[str, tuple[int, Callable[[bytes], bytes]]] = {
         lambda token: http1(b"/v3/kv/txn", token, b'{"success":[%b]}' % b",".join([b'{"request_range":%b}' % BIG] * 6)),
     ),
     "memory: JSON events": (10, lambda token: http1(b"/v3/watch", token, BIG_EVENTS * 20)),
+    "memory: ZeroMQ replies": (5, zmq_gets),
+    "memory: ZeroMQ incomplete messages": (10, lambda _token: zmtp(bytes(4_000_000))[:-1]),
 }
 """The number of connections, and what each one sends, given a token of the user app. None of them reads."""
 
@@ -177,7 +201,9 @@ def test_ordinary_clients_work_beside_a_flood(cluster: Cluster, flood: str) -> N
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             connection.settimeout(TIMEOUT_S)
             with contextlib.suppress(ConnectionError):
-                connection.connect(("127.0.0.1", cluster.ports["n1"][0]))
+                connection.connect(("127.0.0.1", cluster.ports["n1"][2 if "ZeroMQ" in flood else 0]))
+                if "ZeroMQ" in flood:
+                    zmtp_handshake(connection)
                 connection.sendall(data)
         work()
         if flood.startswith("memory"):

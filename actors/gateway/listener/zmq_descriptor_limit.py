@@ -14,7 +14,7 @@ import resource
 import socket
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -28,8 +28,8 @@ ZMQ_FRACTION_MAX: Final = 0.25
 HELLO_BYTES_MAX: Final = 1000
 """A client that has sent less has made no calls: it has sent its greeting at most."""
 _DESCRIPTORS: Final = Path("/proc/self/fd")
-_RECEIVED: Final = struct.Struct("128xQ")
-"""The offset of the number of received bytes in `struct tcp_info`."""
+_BYTES: Final = struct.Struct("120xQQ")
+"""The numbers of acknowledged and received bytes in `struct tcp_info`."""
 
 
 def descriptors_max() -> int:
@@ -37,11 +37,20 @@ def descriptors_max() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
-class _Connection(NamedTuple):
-    has_sent_request: bool
+class PortSocket(NamedTuple):
+    """A connection that libzmq owns."""
+
     inode: int
     """Larger for newer sockets."""
     descriptor: int
+    acknowledged_bytes: int
+    received_bytes: int
+
+    def shut_down(self) -> None:
+        """End the connection, unless it is closed; libzmq then frees its descriptor and its queues."""
+        with suppress(OSError), _borrow_socket(self.descriptor) as borrowed:
+            if os.fstat(self.descriptor).st_ino == self.inode:
+                borrowed.shutdown(socket.SHUT_RDWR)
 
 
 @contextmanager
@@ -54,12 +63,43 @@ def _borrow_socket(descriptor: int) -> Iterator[socket.socket]:
         borrowed.detach()
 
 
+class PortSockets:
+    """Finds the connections to one port among the descriptors of this process."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self._others: set[int] = set()
+        """The inodes of sockets of other ports, which can be ten thousand."""
+
+    def all(self) -> list[PortSocket]:
+        """Return the connections. libzmq's threads may close a descriptor at any time, and its number may be reused."""
+        found: list[PortSocket] = []
+        known, self._others = self._others, set()
+        for descriptor in [int(entry.name) for entry in os.scandir(_DESCRIPTORS)]:
+            with suppress(OSError):  # no socket, not connected, or closed in the meantime
+                inode = os.fstat(descriptor).st_ino
+                if inode in known:
+                    self._others.add(inode)
+                    continue
+                with _borrow_socket(descriptor) as borrowed:
+                    own = borrowed.getsockname()
+                    if os.fstat(descriptor).st_ino != inode:
+                        continue
+                    if not isinstance(own, tuple) or own[1] != self._port:
+                        self._others.add(inode)
+                        continue
+                    borrowed.getpeername()
+                    tcp_info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256).ljust(_BYTES.size, b"\0")
+                found.append(PortSocket(inode, descriptor, *_BYTES.unpack_from(tcp_info)))
+        return found
+
+
 class ZmqConnectionLimiter:
     """Closes ZeroMQ connections when file descriptors run out."""
 
     def __init__(self, port: int, limit: int) -> None:
         """`port` is the port of the ZeroMQ endpoint, `limit` the number of descriptors."""
-        self._port = port
+        self._sockets = PortSockets(port)
         self._limit = limit
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -71,41 +111,15 @@ class ZmqConnectionLimiter:
         """Close connections if few descriptors are left; return how many were closed."""
         if _lowest_free() < USED_FRACTION_MAX * self._limit:
             return 0
-        found = sorted(self._connections())
+        found = sorted(self._sockets.all(), key=lambda each: (each.received_bytes >= HELLO_BYTES_MAX, each.inode))
         closed = found[: max(0, len(found) - int(ZMQ_FRACTION_MAX * self._limit))]
         for connection in closed:
-            try:
-                with _borrow_socket(connection.descriptor) as borrowed:
-                    borrowed.shutdown(socket.SHUT_RDWR)
-            except OSError:
-                continue  # it has been closed in the meantime
+            connection.shut_down()
         if closed:
             structlog.get_logger().warning(
                 "zmq_connections_evicted", actor="gateway", closed=len(closed), kept=len(found)
             )
         return len(closed)
-
-    def _connections(self) -> Iterator[_Connection]:
-        """Yield the connections to the port.
-
-        libzmq's threads may close a descriptor at any time, and its number may be reused for another socket.
-        """
-        for name in [entry.name for entry in _DESCRIPTORS.iterdir()]:
-            descriptor = int(name)
-            try:
-                with _borrow_socket(descriptor) as borrowed:
-                    own = borrowed.getsockname()
-                    if not isinstance(own, tuple) or own[1] != self._port:
-                        continue
-                    borrowed.getpeername()
-                    tcp_info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256).ljust(
-                        _RECEIVED.size, b"\0"
-                    )
-                yield _Connection(
-                    _RECEIVED.unpack_from(tcp_info)[0] >= HELLO_BYTES_MAX, os.fstat(descriptor).st_ino, descriptor
-                )
-            except OSError:
-                continue  # no socket, not connected, or closed in the meantime
 
 
 def _lowest_free() -> int:

@@ -14,8 +14,10 @@ import zmq
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import Flushable, GatewayLoop
+from actors.gateway.listener.zmq_descriptor_limit import PortSocket
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.limit import SharedLimit
+from actors.gateway.zmq.traffic import TrafficTable
 from actors.gateway.zmq.zmq_limits_and_timeouts import (
     CLIENTS_MAX,
     IDLE_CLIENT_S,
@@ -70,14 +72,14 @@ class ZmqClient:
     def __init__(
         self,
         routing_id: bytes,
+        address: str,
         session: int,
         last_received_at: float,
         streams: Callable[["ZmqClient"], ClientStreams],
     ) -> None:
         self.routing_id = routing_id
         self.session = session
-        self.holder = Holder("ZeroMQ", int(1000 * last_received_at))
-        """ZeroMQ does not tell the addresses of clients, so they all have the same."""
+        self.holder = Holder(address, int(1000 * last_received_at))
         self.credentials = Credentials(holder=self.holder)
         self.calls: dict[int, int] = {}
         """By the client's call id: the loop's call id and the request size, packed into one integer."""
@@ -108,25 +110,30 @@ class ZmqClient:
 
 
 class BufferingClient:
-    """A client with unread replies, for `ClientMemory`."""
+    """A registered client, a connection, or both, for `ClientMemory`."""
 
-    def __init__(self, clients: "ZmqClients", client: ZmqClient) -> None:
+    def __init__(self, clients: "ZmqClients", client: ZmqClient | None) -> None:
+        self.socket: PortSocket | None = None
+        self.buffered_bytes = 0 if client is None else client.buffered_bytes
         self._clients = clients
-        self._routing_id = client.routing_id
-        self.buffered_bytes = client.buffered_bytes
+        self._client = client
 
     def abort(self) -> None:
-        """Remove the client."""
-        self._clients.drop_slow_client(self._routing_id)
+        """Remove the client, and close its connection."""
+        if self._client is not None:
+            self._clients.forget(self._client.routing_id)
+        if self.socket is not None:
+            self.socket.shut_down()
 
 
 class ZmqClients:
     """The registered clients. Sends through `socket`."""
 
-    def __init__(self, loop: GatewayLoop, endpoint: Flushable, metrics: ActorMetrics) -> None:
+    def __init__(self, loop: GatewayLoop, endpoint: Flushable, metrics: ActorMetrics, port: int) -> None:
         """The loop flushes `endpoint` at the end of a turn in which something was queued."""
         self.socket: zmq.Socket[bytes] | None = None
         """The ROUTER socket while the endpoint listens."""
+        self.traffic = TrafficTable(port)
         self._loop = loop
         self._endpoint = endpoint
         self._metrics = metrics
@@ -156,23 +163,35 @@ class ZmqClients:
             client.calls or client.replies or client.frames or client.outbox for client in self._by_id.values()
         )
 
-    def buffering(self) -> dict[Holder, BufferingClient]:
-        """Return all clients, for `ClientMemory`."""
-        return {client.holder: BufferingClient(self, client) for client in self._by_id.values()}
+    def buffering(self, now: float) -> dict[Holder, BufferingClient]:
+        """Return all clients and connections, for `ClientMemory`."""
+        found = {client.holder: BufferingClient(self, client) for client in self._by_id.values()}
+        for traffic, socket in self.traffic.measure(now):
+            client = None if traffic.routing_id is None else self._by_id.get(traffic.routing_id)
+            buffering = found.setdefault(
+                traffic.holder if client is None else client.holder, BufferingClient(self, None)
+            )
+            buffering.socket = socket
+            in_outbox = 0 if client is None else client.outbox_bytes
+            buffering.buffered_bytes = max(buffering.buffered_bytes, in_outbox + traffic.queued_bytes(socket, now))
+        return found
 
     # --- registration ------------------------------------------------------------------------------
 
     def register(self, routing_id: bytes, incarnation: int, now: float) -> ZmqClient | None:
         """Return a new client with its own session number; None if there are too many, and no other one loses."""
         self._sessions += 1
-        client = ZmqClient(routing_id, incarnation << 32 | self._sessions, now, self._streams_of)
+        traffic = self.traffic.by_routing_id.get(routing_id)
+        address = "" if traffic is None else traffic.address
+        client = ZmqClient(routing_id, address, incarnation << 32 | self._sessions, now, self._streams_of)
         if not self._limit.take(client.holder, routing_id):
             return None
         self._by_id[routing_id] = client
         return client
 
     def forget_idle(self, now: float) -> None:
-        """Remove clients that have been silent for too long."""
+        """Remove clients that have been silent for too long, and the counters of closed connections."""
+        self.traffic.measure(now)
         idle = [
             routing_id
             for routing_id, client in self._by_id.items()
@@ -277,6 +296,9 @@ class ZmqClients:
                 raise
             self.forget(routing_id)
             return False
+        traffic = self.traffic.by_routing_id.get(routing_id)
+        if traffic is not None:
+            traffic.sent_bytes += len(frame)
         return True
 
     def drop_slow_client(self, routing_id: bytes) -> None:

@@ -84,7 +84,7 @@ class ZmqEndpoint:
         self._metrics = metrics
         self._context = context
         self._socket: zmq.Socket[bytes] | None = None
-        self._clients = ZmqClients(loop, self, metrics)
+        self._clients = ZmqClients(loop, self, metrics, int(address.rpartition(":")[2]))
         self._draining = False
         self._last_received_at = 0.0
         """When the last message came; used while draining."""
@@ -119,8 +119,8 @@ class ZmqEndpoint:
             yield ClientConnection("ZeroMQ", "", client.name, *times, streams, client.buffered_bytes)
 
     def buffering_connections(self) -> dict[Holder, BufferingClient]:
-        """Return all clients, for `ClientMemory`."""
-        return self._clients.buffering()
+        """Return all clients and connections, for `ClientMemory`."""
+        return self._clients.buffering(time.monotonic())
 
     def start(self) -> None:
         """Start to listen.
@@ -208,9 +208,12 @@ class ZmqEndpoint:
             steps = self._steps
             if steps is None:
                 try:
-                    frames = socket.recv_multipart(zmq.NOBLOCK)
+                    received = socket.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
                     return
+                frames = [frame.bytes for frame in received]
+                last = received[-1]
+                self._clients.traffic.received(frames, int(last.get(zmq.SRCFD)), str(last.get("Peer-Address")), now)
                 self._last_received_at, self._sender = now, frames[0]
                 steps = self._handle_message(frames, now)
             if steps is not None:
