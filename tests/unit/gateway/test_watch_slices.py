@@ -12,6 +12,7 @@ from actors.gateway.watch import delivery, delivery_and_catch_up
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 
+pytestmark = pytest.mark.sources
 WATCHERS = 900
 KEYS = 300
 CALLS_PER_TURN_MAX = 12_000
@@ -55,7 +56,6 @@ def calls_of(step: Callable[[], object]) -> int:
     return calls
 
 
-@pytest.mark.sources
 @pytest.mark.parametrize("cause", ["events", "restart", "notifications", "cancellation", "progress requests"])
 def test_no_turn_is_long_with_many_overlapping_watchers(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch, cause: str
