@@ -81,7 +81,7 @@ def ordinary_client(address: str) -> Iterator[Callable[[], None]]:
 
 @pytest.fixture(name="cluster", scope="module")
 def node_with_low_limits(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One node with the users root and app; `/big` has 1 MB, which are 6 MB in the JSON of the v2 API."""
+    """One node with the users root and app; `/big` has 2 MB in the JSON of the v2 API, too little for a spool."""
     limits = dict.fromkeys(("max_connections", "max_open_streams", "max_pending_requests"), PLACES)
     sections: dict[str, Any] = {
         "limits": limits | {"max_pending_bytes": MEMORY_BYTES},
@@ -92,7 +92,7 @@ def node_with_low_limits(tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         cluster.start()
         setup = GrpcClient(cluster.client_address("n1"), "")
         with setup.channel:
-            setup.call("KV/Put", rpc.PutRequest(key=b"/big", value=b"\1" * 1_000_000))
+            setup.call("KV/Put", rpc.PutRequest(key=b"/big", value=b"\1" * 330_000))
             setup.call("Auth/RoleAdd", rpc.AuthRoleAddRequest(name="root"))
             for user in ("root", "app"):
                 setup.call("Auth/UserAdd", rpc.AuthUserAddRequest(name=user, password=user))
@@ -102,7 +102,9 @@ def node_with_low_limits(tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         assert "actor_died" not in cluster.log
 
 
-def http2(path: bytes, streams: int, message: Any = None, token: bytes = b"", *, repeated: int = 1) -> bytes:
+def http2(
+    path: bytes, streams: int, message: Any = None, token: bytes = b"", *, repeated: int = 1, ends: bool = False
+) -> bytes:
     """Return the bytes of a connection with `streams` requests; a `message` of bytes is sent without framing."""
     fields = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", path), (b":authority", b"a")]
     if path.startswith(b"/etcdserverpb"):
@@ -115,6 +117,7 @@ def http2(path: bytes, streams: int, message: Any = None, token: bytes = b"", *,
         frames += [wire.frame_header(len(head), wire.HEADERS, wire.END_HEADERS, stream_id), head]
         for part in (body[at : at + 16_000] for at in range(0, len(body), 16_000)):
             frames += [wire.frame_header(len(part), wire.DATA, 0, stream_id), part]
+        frames += [wire.frame_header(0, wire.DATA, wire.END_STREAM, stream_id)] * ends
     return b"".join(frames)
 
 
@@ -139,12 +142,13 @@ def zmtp(*frames: bytes) -> bytes:
 def zmq_gets(token: bytes) -> bytes:
     """Return the bytes of a ZeroMQ client that gets `/big` several times."""
     hello = ClientHello(protocol_version=CLIENT_PROTOCOL_VERSION, client="flood", cluster=ClusterId(0))
-    gets = CallBatch(calls=tuple((n, 2, 0, rpc.RangeRequest(key=b"/big").SerializeToString()) for n in range(1, 9)))
+    gets = CallBatch(calls=tuple((n, 2, 0, rpc.RangeRequest(key=b"/big").SerializeToString()) for n in range(1, 25)))
     return zmtp(*map(codec.encode, (hello, UseToken(token=token.decode()), gets)))
 
 
 APP = b"Basic " + b64encode(b"app:app")
 BIG = b'{"key":"%b"}' % b64encode(b"/big")
+SIX_GETS = b'{"success":[%b]}' % b",".join([b'{"request_range":%b}' % BIG] * 6)
 BIG_EVENTS = b'{"create_request":{"key":"%b","start_revision":1}}' % b64encode(b"/big")
 KEEP_ALIVE, WATCH = b"/etcdserverpb.Lease/LeaseKeepAlive", b"/etcdserverpb.Watch/Watch"
 WATCHER = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"/", range_end=b"0"))
@@ -163,13 +167,10 @@ FLOODS: dict[str, tuple[int, Callable[[bytes], bytes]]] = {
         lambda _token: http2(b"/etcdserverpb.KV/Put", 1, b"\0\0\x10\0\0" + bytes(10**6)),
     ),
     "memory: incomplete bodies": (30, lambda _token: http2(b"/v3/kv/put", 1, bytes(10**6))),
-    "memory: v2 responses": (10, lambda _token: http1(b"/v2/keys/big", APP)),
-    "memory: v2 events": (10, lambda _token: http1(b"/v2/keys/big?wait=true&waitIndex=2000", APP)),
-    "memory: JSON responses": (
-        10,
-        lambda token: http1(b"/v3/kv/txn", token, b'{"success":[%b]}' % b",".join([b'{"request_range":%b}' % BIG] * 6)),
-    ),
-    "memory: JSON events": (10, lambda token: http1(b"/v3/watch", token, BIG_EVENTS * 20)),
+    "memory: v2 responses": (15, lambda _token: http1(b"/v2/keys/big", APP) * 4),
+    "memory: v2 events": (15, lambda _token: http1(b"/v2/keys/big?wait=true&waitIndex=2000", APP) * 4),
+    "memory: JSON responses": (15, lambda token: http1(b"/v3/kv/txn", token, SIX_GETS) * 4),
+    "memory: JSON events": (25, lambda token: http2(b"/v3/watch", 1, BIG_EVENTS * 7, token, ends=True)),
     "memory: ZeroMQ replies": (5, zmq_gets),
     "memory: ZeroMQ incomplete messages": (10, lambda _token: zmtp(bytes(4_000_000))[:-1]),
 }
@@ -206,6 +207,8 @@ def test_ordinary_clients_work_beside_a_flood(cluster: Cluster, flood: str) -> N
                     zmtp_handshake(connection)
                 connection.sendall(data)
         work()
+        if flood == "watchers":
+            wait_until(lambda: f"mvcc_watcher_total {PLACES}" in page(address, "/metrics"), TIMEOUT_S, "all are taken")
         if flood.startswith("memory"):
             wait_until(lambda: closed_for_memory(cluster) > closed_before, TIMEOUT_S, "connections are closed")
         with ordinary_client(address):

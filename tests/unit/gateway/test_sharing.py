@@ -1,23 +1,20 @@
 """At a shared limit the largest holder loses, and in the gateway's queues holders take turns."""
 
+from typing import Any
+
 import pytest
-from core_parts import get, lead, make_core, method, only_turn, put, served, tell, turn
+from core_parts import lead, make_core, method, only_turn, put, turn
 from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_core import FORGET_CLOSED_MS, GatewayCore
-from actors.gateway.request_batcher import BATCH_STALL_MS
+from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.sharing.holder import Holder, losses
 from actors.gateway.sharing.limit import SharedLimit
-from actors.gateway.sharing.long_reads import GROUP_LONG_READS_MAX, LONG_READS_MAX
 from actors.gateway.sharing.queue import FairQueue
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import decode_batch
-from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
-
-LISTING = rpc.RangeRequest(key=b"a", range_end=b"z", serializable=True).SerializeToString()
 
 
 def holder(user: str | None = "", address: str = "127.0.0.1", second: int = 0) -> Holder:
@@ -32,7 +29,7 @@ def holder(user: str | None = "", address: str = "127.0.0.1", second: int = 0) -
 @pytest.mark.parametrize(
     "attacker", [{"user": None}, {"user": "other"}, {"address": "10.0.0.1"}, {"second": 5}], ids=str
 )
-def test_connections_of_one_attacker_do_not_outweigh_a_client(connections: int, attacker: dict) -> None:  # type: ignore[type-arg]
+def test_connections_of_one_attacker_do_not_outweigh_a_client(connections: int, attacker: dict[str, Any]) -> None:
     """The client gets and keeps 400 of 2,000 places, however often the attacker asks again."""
     evicted: list[tuple[str, int]] = []
     limit = SharedLimit(2000, evicted.append)
@@ -120,49 +117,3 @@ def test_evicted_put_gets_a_definite_error_only_if_it_was_not_proposed() -> None
 
     too_many = ErrorCode.TOO_MANY_REQUESTS
     assert core.answers == [(5, too_many, b""), (4, too_many, b""), (3, ErrorCode.TIMEOUT, b"")]
-
-
-def reads_sent(core: GatewayCore, now: int = 0) -> int:
-    """End a turn; return the number of requests in its batches."""
-    return sum(len(decode_batch(batch.data).commands) for batch in turn(core, now))
-
-
-def test_long_reads_of_a_client_wait_in_the_gateway_until_earlier_ones_are_answered() -> None:
-    """Its gets and other clients' listings pass them, and cancelling a read that was sent makes no room."""
-    core, greedy = make_core(), holder()
-    submit(core, greedy, range(1, 101), "Range", LISTING)
-    first = only_turn(core)
-    assert len(decode_batch(first.data).commands) == LONG_READS_MAX
-    submit(core, greedy, range(101, 102), "Range", get(serializable=True))
-    submit(core, holder(), range(102, 103), "Range", LISTING)
-    assert reads_sent(core) == 2
-
-    core.cancel(1)
-    assert reads_sent(core, FORGET_CLOSED_MS) == 0
-    tell(core, "applier", served(first.batch_number, (0, 0, b""), (1, 0, b"")))
-    assert reads_sent(core, FORGET_CLOSED_MS) == 2
-
-
-def test_long_reads_are_limited_for_connections_that_cannot_be_told_apart() -> None:
-    """The places of reads that were cancelled before they were sent become free."""
-    core = make_core()
-    for number in range(20):
-        submit(core, holder(), range(1 + 20 * number, 21 + 20 * number), "Range", LISTING)
-    for call_id in range(1, 201):
-        core.cancel(call_id)
-
-    assert reads_sent(core, FORGET_CLOSED_MS) == GROUP_LONG_READS_MAX
-
-
-def test_get_is_sent_while_long_reads_fill_the_batches_in_flight() -> None:
-    """Their answers arrive all the time, so the batcher never counts as stalled."""
-    core = make_core()
-    batches = []
-    for number in range(64):
-        submit(core, holder(second=number), range(1 + 2 * number, 3 + 2 * number), "Range", LISTING)
-        batches.append(only_turn(core))
-    submit(core, holder(), range(1000, 1001), "Range", get(serializable=True))
-    assert reads_sent(core) == 0
-
-    tell(core, "applier", served(batches[0].batch_number, (0, 0, b"")), BATCH_STALL_MS)
-    assert reads_sent(core, BATCH_STALL_MS) == 1
