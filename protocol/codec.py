@@ -14,9 +14,10 @@ from protocol.errors import PeerFault
 from protocol.message import REGISTRY, Message
 from protocol.msgpack_packer import pack
 
-MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
+MESSAGE_BYTES_MAX: Final = 68 * 1024 * 1024
 """Limit for one message. That of another node or a client is checked before it is unpacked; that of another process of
-the node is checked by its sender, because the receiver could only end."""
+the node is checked by its sender, because the receiver could only end. The largest is an event whose value and
+previous value both have the highest `max_request_bytes`, behind other events."""
 ITEMS_PER_ARRAY_MAX: Final = 8
 """Limit for all items of a message from outside, as a multiple of the limit for its longest array."""
 _VALIDATORS: Final[dict[str, Callable[..., Any]]] = {}
