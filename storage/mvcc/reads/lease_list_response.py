@@ -3,12 +3,12 @@
 from protocol.log_entries.caller_identity import Identity
 from protocol.protobuf.rpc_pb2 import LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveResponse
 from protocol.types import LeaseId
-from storage.cluster_state.lease_store import lease_record, leases_from
+from storage.cluster_state.lease_store import lease_record
 from storage.engine.engine_interface import Engine
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.postponed import Slices
-from storage.mvcc.record_format import attached_key, attachment_bounds
+from storage.mvcc.record_format import LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
 from storage.mvcc.response_encoding import varint
 
 
@@ -18,16 +18,13 @@ def lease_list_slices(store: MvccStore, header: bytes, identity: Identity) -> Sl
     With authentication, the user must be able to read all keys attached to them.
     """
     found: list[LeaseId] = []
-    after = b""
-    while True:
-        slice_, after = leases_from(store.engine, after, SLICE_ROWS)
-        found += [lease for lease, _ in slice_]
+    # One scan, so that the list is of one moment although entries are applied between the slices.
+    for row_key in store.engine.scan_keys(LEASE, LEASE_END):
+        found.append(parse_lease_key(row_key))
         if store.auth.enabled:
-            for lease, _ in slice_:
-                store.permissions.require_read_attached(identity, store.engine, lease)
-        if not after:
-            break
-        yield None
+            store.permissions.require_read_attached(identity, store.engine, found[-1])
+        if len(found) % SLICE_ROWS == 0:
+            yield None
     found.sort(key=store.leases.order)
     piece = header
     for at in range(0, len(found), SLICE_ROWS):

@@ -25,7 +25,8 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import Index, LeaseId, Term
 from storage.cluster_state.lease_store import LEASE_TTL_S_MAX, attached_count, lease_record, leases_from
-from testing.simulator.storage.store_driver import StoreDriver, attached_keys
+from storage.engine.slice_budget import SLICE_ROWS
+from testing.simulator.storage.store_driver import StoreDriver, attached_keys, finish_read
 
 WHOLE = (b"\x00", b"\x00")
 int64 = st.integers(-(1 << 63), (1 << 63) - 1)
@@ -222,6 +223,17 @@ def test_rule_47_leases_are_listed_by_id(store: StoreDriver, serial: int) -> Non
     answer = store.read(ReadKind.LEASES, LeaseLeasesRequest(), LeaseLeasesResponse)
     assert [status.ID for status in answer.response.leases] == wanted
     assert answer.response.header.revision == 1
+
+
+def test_list_of_leases_in_several_slices_is_of_one_moment(store: StoreDriver) -> None:
+    """Otherwise it shows a lease together with one that was granted after its end."""
+    leases = list(range(1, SLICE_ROWS + 2))
+    for lease in leases:
+        store.grant(lease)
+    job = store.begin(ReadKind.LEASES, LeaseLeasesRequest())
+    store.revoke(1)
+    store.grant(1 << 40)
+    assert [status.ID for status in LeaseLeasesResponse.FromString(finish_read(job)[1]).leases] == leases
 
 
 @given(
