@@ -48,6 +48,8 @@ EXEMPT: Final = {
     "actors.gateway.http2.*.control_burst_frames": "an ordinary client sends more pings than that",
     "actors.gateway.http1.*.HEAD_BYTES_MAX": "the headers of an ordinary request must fit",
     "actors.links.pull_socket.CONNECTIONS_MAX": "the links of three members must fit",
+    "actors.links.peer_links.*_QUEUE_MESSAGES_MAX": "the window of a snapshot must fit, which is below `COUNT_MIN`",
+    "actors.links.peer_listener.UNKNOWN_SENDER_BYTES_MAX": "the question of a node without data must fit",
     "actors.supervisor.supervisor_link.PACKET_BYTES_MAX": "the metrics of an idle actor must fit",
     "actors.tls.peer_tls_socket.RECORD_BYTES_MAX": "TLS fixes it",
     "config.discovery.*": "DNS fixes them",

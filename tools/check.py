@@ -51,6 +51,13 @@ FULL: Final[tuple[Part, ...]] = (
     ("memberships, 2,000 seeds", ["tools.simulate", "--core", "--seeds", "0..2000", "--jobs", "2"]),
     ("members by the API, 300 seeds", ["tools.simulate", "--members", "--seeds", "0..300", "--jobs", "2"]),
     ("v2 clients, 300 seeds", ["tools.simulate", "--v2", "--seeds", "0..300", "--jobs", "2"]),
+    ("small limits, bytes", ["tools.simulate", "--small-limits=bytes", "--bursts", "--seeds", "0..600", "--jobs", "2"]),
+    *(
+        (f"small limits, all, {mode}", ["tools.simulate", "--small-limits=all", f"--{mode}", "--seeds", "0..200"])
+        for mode in ("bursts", "watches", "leases", "v2", "members")
+    ),
+    ("small limits, processes, bytes", ["tools.random_requests", "--small-limits=bytes", "--minutes", "5"]),
+    ("small limits, processes, all", ["tools.random_requests", "--small-limits=all", "--minutes", "3"]),
     ("fuzzing, a minute for each target", ["tools.fuzz", "--seconds", "60"]),
     ("300 rounds against etcd", ["pytest", "-q", "tests/interop/test_kv_against_etcd.py", "--etcd-rounds=300"]),
     ("random requests, half an hour", ["tools.random_requests", "--minutes", "30"]),

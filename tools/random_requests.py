@@ -123,6 +123,8 @@ def _survive(
     totals[f"requests of {part}"] += sum(verdict.answers.values())
     totals["members killed"] += verdict.kills
     console.print(f"{part} {seed}: {sum(verdict.answers.values())} requests, {answered} successful")
+    for text, amount in verdict.texts.most_common(5 if part == "bursts" else 0):
+        console.print(f"{amount:>8} {text}")
     return [*verdict.failures, *verdict.latest_requests]
 
 

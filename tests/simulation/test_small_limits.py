@@ -60,3 +60,19 @@ def test_only_a_process_with_the_flag_imports_small_limits() -> None:
     program += "import protocol.codec as c; print(c.MESSAGE_BYTES_MAX)"
     small, real = int(python("-c", program, "--small-limits=bytes")), int(python("-c", program))
     assert small == real // 1000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("scale", "seeds"), [(Scale.BYTES, "0..12"), (Scale.ALL, "3..6")])
+def test_simulated_bursts_keep_all_rules(scale: Scale, seeds: str) -> None:
+    """These seeds have found oversized events and keys of leases, and puts that were refused but applied."""
+    output = python("-m", "tools.simulate", "--bursts", "--small-limits", scale, "--seeds", seeds, "--jobs", "1")
+    assert "watch_events_checked" in output
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_bursts_end_no_real_process() -> None:
+    """This seed deletes large values under a watch with `prev_kv`, which has ended the gateways."""
+    arguments = ("--small-limits", "bytes", "--part", "bursts", "--seed", "2", "--minutes", "0")
+    assert "passed" in python("-m", "tools.random_requests", *arguments)

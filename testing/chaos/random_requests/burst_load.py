@@ -43,7 +43,6 @@ SETTINGS: Final[dict[str, dict[str, object]]] = {
 END: Final = PREFIX + b"end"
 _RPC_OF: Final = {method.request: method for method in reversed(RPCS.values()) if not method.is_stream}
 _TOO_LARGE: Final = WIRE_ERRORS[ErrorCode.RESPONSE_TOO_LARGE].text
-"""Only a txn with many ranges has a response that is too large by itself."""
 _DEFINITE: Final = {error.text for error in WIRE_ERRORS.values() if not error.outcome_unknown}
 
 
@@ -60,6 +59,13 @@ def run(seed: int, seconds: float, directory: Path) -> SurvivalVerdict:
             load.run(monotonic() + seconds)
             load.verdict.failures[:0] = ended_processes(target)
             return load.verdict
+
+
+def _can_be_too_large(request: Message | V2Read) -> bool:
+    """Return whether a request is a read that can exceed a limit by itself: a txn of ranges, or a sort by value."""
+    if isinstance(request, rpc.TxnRequest):
+        return all(each.HasField("request_range") for each in request.success)
+    return isinstance(request, rpc.RangeRequest) and request.sort_target == rpc.RangeRequest.VALUE
 
 
 class _Watcher(threading.Thread):
@@ -119,7 +125,9 @@ class _Run:
                 self._send([rpc.DeleteRangeRequest(key=PREFIX, range_end=PREFIX_END)], "n1")
                 bursts.draw_kinds()
         self._watch()  # These catch up.
-        self._send([rpc.PutRequest(key=END)], "n1")
+        until = monotonic() + CALL_S
+        while self._call("n1", "grpc", rpc.PutRequest(key=END)).status != "OK" and monotonic() < until:
+            await_leader(self._target, CALL_S)
         self._check_watchers()
         snapshot = Step(RPCS["etcdserverpb.Maintenance/Snapshot"], (rpc.SnapshotRequest(),), NO_MEMBER)
         if (answer := self._endpoints["n1"].send(snapshot, CALL_S)).status != "OK":
@@ -149,7 +157,7 @@ class _Run:
             self.verdict.texts[f"{answer.status}: {answer.text[:100]}"] += 1
             if isinstance(request, rpc.PutRequest) and answer.text in _DEFINITE:
                 self._refused_values[request.value] = answer.text
-            if answer.status == "INTERNAL" or (_TOO_LARGE in answer.text and kind != "TxnRequest"):
+            if answer.status == "INTERNAL" or (_TOO_LARGE in answer.text and not _can_be_too_large(request)):
                 self.verdict.failures.append(f"{kind} at {name} over {transport} got {answer.status}: {answer.text}")
                 return
 

@@ -6,6 +6,6 @@ from storage.mvcc.record_format import COUNTS_KEY, STATE_KEY, pack_state, unpack
 
 def compared_rows(engine: Engine) -> list[tuple[bytes, bytes]]:
     """Return all rows but the saved key counts and the size, which depend on when a member flushes and compacts."""
-    rows = [row for row in engine.scan(b"", b"\xff" * 8) if row[0] not in (COUNTS_KEY, STATE_KEY)]
+    rows = [row for row in engine.scan(b"", b"\xff" * 8) if not row[0].startswith((COUNTS_KEY, STATE_KEY))]
     state = unpack_state(engine.get(STATE_KEY))
     return [*rows, (STATE_KEY, pack_state(state._replace(size=0)))]

@@ -2,10 +2,11 @@
 
 import json
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
+from storage.mvcc.reads.range_read import SORTED_BYTES_MAX
 from storage.spool import whole
 from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_index import INDEXES_PER_REVISION
@@ -68,7 +69,7 @@ def check_large_answers(history: History, replay: Replay, response_bytes_max: in
             _require(call, keys in attached[request.ID], f"{len(keys)} keys, which the lease never had together")
         elif call.code and "RESPONSE" in ErrorCode(call.code).name:
             size = _largest_response_bytes(call, replay)
-            if size * ESTIMATE_FACTOR < response_bytes_max:
+            if size * ESTIMATE_FACTOR < response_bytes_max and not _sorts_too_much(call, replay):
                 text = f"{describe_call(call)} {ErrorCode(call.code).name}, but its response has at most {size} bytes"
                 raise SimulationFailed("an answer does not depend on its neighbours", text)
 
@@ -78,10 +79,21 @@ def _largest_response_bytes(call: Call, replay: Replay) -> int:
     if call.request.writes:
         outcomes = replay.outcomes.get(call.request.body, [])
         return max((each.response.ByteSize() for each in outcomes if each.response is not None), default=0)
-    request: Any = call.request.message
+    return _largest_store_bytes(replay) * len(getattr(call.request.message, "success", "1"))
+
+
+def _sorts_too_much(call: Call, replay: Replay) -> bool:
+    """Return whether a call sorts by value while the values can exceed the memory for that."""
+    request = call.request.message
+    ranges = [each.request_range for each in request.success] if call.request.method == "txn" else [request]
+    by_value = any(getattr(each, "sort_target", None) == rpc.RangeRequest.VALUE for each in ranges)
+    return by_value and _largest_store_bytes(replay) > SORTED_BYTES_MAX
+
+
+def _largest_store_bytes(replay: Replay) -> int:
     everything = rpc.RangeRequest(key=b"\0", range_end=b"\0")
     largest = max(replay.model.past.values(), key=lambda live: sum(len(pair.value) for pair in live.values()))
-    return KvModel(live=largest).range(everything).ByteSize() * len(getattr(request, "success", "1"))
+    return KvModel(live=largest).range(everything).ByteSize()
 
 
 def _require(call: Call, holds: bool, text: str) -> None:

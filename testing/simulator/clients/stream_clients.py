@@ -13,9 +13,10 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.open_streams import StreamHead, StreamMethod
 from actors.runtime.actor_interface import Actor, Source
 from config.cluster_settings import ClusterConfig
+from protocol.errors import ErrorCode
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
-from storage.spool import part_of
+from storage.spool import SpoolUnreadable, part_of
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
 
@@ -277,7 +278,11 @@ class StreamClients(Generic[Client]):
                 client = self._open.get(stream.call_id)
                 if client is None:
                     continue
-                bodies = [b"".join(part_of(piece, 0, len(piece)) for piece in pieces) for pieces in messages]
+                try:
+                    bodies = [b"".join(part_of(piece, 0, len(piece)) for piece in pieces) for pieces in messages]
+                except SpoolUnreadable:  # a transport breaks off the stream
+                    table.cancel(stream.call_id)
+                    bodies, outcome = [], ErrorCode.SPOOL_FAILED
                 held = client.sent(stream.call_id, bodies, ended=outcome is not None)
                 if outcome is None:
                     table.held(stream.call_id, held, Millis(0))

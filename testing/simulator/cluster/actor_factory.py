@@ -15,11 +15,12 @@ from actors.snapshots.snapshot_receiver import SnapshotReceiver
 from actors.snapshots.snapshot_sender import SnapshotSender
 from actors.wal.wal_actor import WalActor
 from config.cluster_settings import ClusterConfig
+from protocol.errors import ErrorCode
 from protocol.messages.actor_lifecycle import SpawnRequested
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 from storage.cluster_state.hash_kv import hash_slices
-from storage.spool import part_of
+from storage.spool import SpoolUnreadable, part_of
 from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.clients.method_table import GATEWAY_METHODS
 from testing.simulator.storage.memory_engine import SimEngine
@@ -71,6 +72,10 @@ class ActorFactory(Protocol):
 
     def is_idle(self, applier: Any) -> bool:
         """Return whether the store has no background work left, such as a compaction."""
+        ...
+
+    def is_reading(self, applier: Any) -> bool:
+        """Return whether a long read runs. Its slices have no effects."""
         ...
 
     def dump(self, applier: Any) -> list[tuple[bytes, bytes]]:
@@ -126,7 +131,12 @@ class ProductionActorFactory:
 
     def drain_answers(self, gateway: GatewayCore) -> list[tuple[int, int, bytes]]:
         """Take the gateway's responses: call id, code, body."""
-        answers = [(call_id, code, part_of(body, 0, len(body))) for call_id, code, body in gateway.answers]
+        answers: list[tuple[int, int, bytes]] = []
+        for call_id, code, body in gateway.answers:
+            try:
+                answers.append((call_id, code, part_of(body, 0, len(body))))
+            except SpoolUnreadable:  # a transport breaks off the response
+                answers.append((call_id, int(ErrorCode.TIMEOUT_CONNECTION_LOST), b""))
         gateway.answers.clear()
         return answers
 
@@ -138,6 +148,10 @@ class ProductionActorFactory:
     def is_idle(self, applier: ApplierActor) -> bool:
         """Return whether the store is open and no compaction runs."""
         return applier.store is not None and not applier.store.compacting
+
+    def is_reading(self, applier: ApplierActor) -> bool:
+        """Return whether a long read runs. Its slices have no effects."""
+        return applier._reads.in_progress > 0
 
     def dump(self, applier: ApplierActor) -> list[tuple[bytes, bytes]]:
         """Return all rows that must be equal on all members."""

@@ -179,7 +179,7 @@ class Process:
     def _turn(self) -> None:
         self.turns += 1
         effects = self._run_actor(self._handle_all)
-        if effects:
+        if effects or (self.name == "applier" and self.world.actor_factory.is_reading(self.actor)):
             self._idle_wakes = 0
         if self.alive:
             self._release_effects(effects)
