@@ -15,6 +15,8 @@ from protocol.msgpack_packer import pack
 from protocol.v2.v2_path_rules import is_v2_path
 
 V2_FORMAT_VERSION: Final = 1
+DIRECTORY_FORMAT_VERSION: Final = 2
+"""Has the same fields, for the commands that `V2Command.has_strict_tree`. All others stay readable for older builds."""
 TIME_NS_MAX: Final = (1 << 63) - 1
 """The year 2262."""
 RAISED_INDEX_MAX: Final = 1 << 50
@@ -63,6 +65,14 @@ class V2Command(NamedTuple):
     """Keep the value, and notify no watcher."""
     now_ns: int = 0
     """When the gateway accepted the request; responses have the remaining time to live."""
+    is_old: bool = False
+    """A command for a directory in format 1. It is applied as it was when it was logged, or members would differ."""
+
+    @property
+    def has_strict_tree(self) -> bool:
+        """Whether it makes no directory below a file, and finds the directories above one that format 1 has made."""
+        is_update = self.action == V2Action.UPDATE and not self.value
+        return (self.directory or self.recursive or is_update) and not self.is_old
 
 
 _FIELD_TYPES: Final = (int, bytes, bytes, bool, bool, bytes, int, int, bool, int)
@@ -79,7 +89,7 @@ class V2Read(NamedTuple):
 
 def encode_v2_command(command: V2Command) -> bytes:
     """Return the body of a V2 command."""
-    return pack((V2_FORMAT_VERSION, *command))
+    return pack((DIRECTORY_FORMAT_VERSION if command.has_strict_tree else V2_FORMAT_VERSION, *command[:-1]))
 
 
 def decode_v2_command(data: bytes) -> V2Command:
@@ -93,11 +103,13 @@ def decode_v2_command(data: bytes) -> V2Command:
         version, *fields = msgpack.unpackb(data)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ClientError(ErrorCode.MALFORMED) from error
-    if version != V2_FORMAT_VERSION:
-        raise Corruption(f"v2 command of format {version!r:.20}, this build knows {V2_FORMAT_VERSION}")
+    if version not in (V2_FORMAT_VERSION, DIRECTORY_FORMAT_VERSION):
+        raise Corruption(f"v2 command of format {version!r:.20}, this build knows up to {DIRECTORY_FORMAT_VERSION}")
     if tuple(map(type, fields)) != _FIELD_TYPES or fields[0] not in _ACTIONS:
         raise ClientError(ErrorCode.MALFORMED)
     command = V2Command(_ACTIONS[fields[0]], *fields[1:])
+    if version == V2_FORMAT_VERSION and command.has_strict_tree:
+        command = command._replace(is_old=True)
     in_order = command.action == V2Action.CREATE_IN_ORDER
     new_path = command.path.rstrip(b"/") + b"/0" if in_order else command.path
     if command.action == V2Action.RAISE_INDEX and not 0 <= command.previous_index <= RAISED_INDEX_MAX:

@@ -3,6 +3,9 @@
 A path is a directory if it has a row in the `d` table, otherwise a file if it is a key, otherwise a directory if keys
 begin with it and a slash. So neither a key nor a directory of a v2 client disappears because a v3 client writes a key
 with the same path, above or below it.
+
+Commands of format 1 could make a row below a file, and so without the rows above it. With `by_rows`, such a row implies
+the directories above it, as a key does.
 """
 
 from protocol.v2.v2_errors import V2Error, V2ErrorCode
@@ -11,7 +14,7 @@ from storage.mvcc.reads.range_read import record_at
 from storage.mvcc.record_format import KV, create_revision_and_version, main_and_sub, value_of
 from storage.mvcc.unwritten_changes import Reader
 from storage.v2.v2_index import index_of
-from storage.v2.v2_record_format import directory_key, event_key, range_below, unpack_directory, unpack_event
+from storage.v2.v2_record_format import DIRECTORY, directory_key, event_key, range_below, unpack_directory, unpack_event
 
 
 class Node:
@@ -47,7 +50,7 @@ def path_error(code: V2ErrorCode, path: bytes) -> V2Error:
     return V2Error(code, path_in_space(path))
 
 
-def find_node(reader: Reader, path: bytes) -> Node | None:
+def find_node(reader: Reader, path: bytes, by_rows: bool = False) -> Node | None:
     """Return the node at `path`, or None."""
     if is_root(path):
         return Node(path, None, True, 0, 0)
@@ -59,21 +62,24 @@ def find_node(reader: Reader, path: bytes) -> Node | None:
         return file_node(reader, path, record)
     for _, record in reader.scan(*range_below(KV, path)):
         return implied_directory(path, record)
+    if by_rows:
+        for _, data in reader.scan(*range_below(DIRECTORY, path)):
+            return directory_above(path, data)
     return None
 
 
-def need_node(reader: Reader, path: bytes) -> Node:
+def need_node(reader: Reader, path: bytes, by_rows: bool = False) -> Node:
     """Return the node at `path`.
 
     Raises:
         V2Error: there is none. It names the first part of the path that is missing, or is a file.
     """
-    node = find_node(reader, path)
+    node = find_node(reader, path, by_rows)
     if node is not None:
         return node
     end = path.index(b"/")
     while (end := path.find(b"/", end + 1)) > 0:
-        above = find_node(reader, path[:end])
+        above = find_node(reader, path[:end], by_rows)
         if above is None:
             raise path_error(V2ErrorCode.KEY_NOT_FOUND, path[:end])
         if not above.is_directory:
@@ -90,6 +96,12 @@ def directory_node(path: bytes, data: bytes) -> Node:
 def implied_directory(path: bytes, record: bytes) -> Node:
     """Return a directory that exists only because of the keys below it; `record` is the first one's."""
     created = index_of(create_revision_and_version(record)[0], 0)
+    return Node(path, None, True, created, created)
+
+
+def directory_above(path: bytes, data: bytes) -> Node:
+    """Return a directory that exists only because of the rows below it; `data` is the first one."""
+    created = unpack_directory(data).created
     return Node(path, None, True, created, created)
 
 

@@ -21,7 +21,7 @@ from storage.mvcc.reads.range_read import SORTED_BYTES_MAX
 from storage.mvcc.record_format import KV
 from storage.v2.v2_dispatch import V2Commands, pack_v2_response
 from storage.v2.v2_json import error_json, file_json, read_pieces
-from storage.v2.v2_node_lookup import Node, directory_node, file_node, implied_directory, need_node
+from storage.v2.v2_node_lookup import Node, directory_above, directory_node, file_node, implied_directory, need_node
 from storage.v2.v2_record_format import DIRECTORY, range_below
 
 NODE_JSON_BYTES_MIN: Final = 60
@@ -47,7 +47,7 @@ def v2_response_slices(store: StoreView, body: bytes) -> Slices:
     index = v2.newest_index(store.revision)
     read = decode_v2_read(body)
     try:
-        node = need_node(engine, read.path)
+        node = need_node(engine, read.path, by_rows=True)
     except V2Error as error:
         v2.count_read(recursive=read.recursive, failed=True)
         return pack_v2_response(error.http_status, index, entry, term, error_json(error, index))
@@ -106,13 +106,17 @@ def _first_level(engine: Engine, path: bytes) -> Iterator[Node | None]:
     # Both see the store as of now; other entries are applied between the slices of a read.
     directories, keys = _names(engine, DIRECTORY, path), _names(engine, KV, path)
     found: set[bytes] = set()
+    above_rows: dict[bytes, bytes] = {}
     for name, data, is_above in directories:
         # A directory's own row is before those below it.
-        if is_above or not _is_visible(name):
+        if name in found or not _is_visible(name):
             yield None
-            continue
-        found.add(name)
-        yield directory_node(begin + name, data)
+        elif is_above:
+            above_rows[name] = data
+            yield None
+        else:
+            found.add(name)
+            yield directory_node(begin + name, data)
     for name, record, is_above in keys:
         yield from further_steps(len(record))
         # A key sorts before all keys below it, so a file is found before a directory of the same name.
@@ -122,6 +126,8 @@ def _first_level(engine: Engine, path: bytes) -> Iterator[Node | None]:
         found.add(name)
         child = begin + name
         yield implied_directory(child, record) if is_above else file_node(engine, child, record)
+    for name, data in above_rows.items():
+        yield None if name in found else directory_above(begin + name, data)
 
 
 def _names(engine: Engine, table: bytes, path: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
@@ -150,36 +156,50 @@ def _all_below(engine: Engine, path: bytes) -> Iterator[Node | None]:
     directory_rows, pairs = engine.scan(*range_below(DIRECTORY, path)), engine.scan(*range_below(KV, path))
     directories = {path}
     files: set[bytes] = set()
+    # Rows without the row above them (`v2_node_lookup`). Only the keys tell whether a file hides them.
+    detached: dict[bytes, bytes] = {}
     for key, data in directory_rows:
         child = key[1:]
-        if _visible_part(child, size) == child:
+        visible = _visible_part(child, size)
+        if visible == child and parent_of(child) in directories:
             directories.add(child)
             yield directory_node(child, data)
-        else:
-            yield None
+            continue
+        if visible not in directories:
+            detached[child] = data
+        yield None
     for key, record in pairs:
         yield from further_steps(len(record))
         child = key[1:]
         visible = _visible_part(child, size)
-        if child in directories:
-            yield None
-            continue
-        implied = []
-        above = parent_of(child) if visible == child else visible
-        while above not in directories and above not in files:
-            implied.append(above)
-            above = parent_of(above)
-        if above in files:
-            yield None  # Only its own path shows a key below a file.
-            continue
-        directories.update(implied)
-        for directory in implied:
-            yield implied_directory(directory, record)
-        if visible == child:
+        is_file = visible == child and child not in directories and child not in detached
+        implied = _add_directories(parent_of(child) if is_file else visible, directories, files)
+        for each in implied or []:
+            yield directory_node(each, detached[each]) if each in detached else implied_directory(each, record)
+        if is_file and implied is not None:
             files.add(child)
             yield file_node(engine, child, record)
         else:
             yield None
+    for child, data in detached.items():
+        for each in _add_directories(_visible_part(child, size), directories, files) or []:
+            yield directory_node(each, data) if each == child else directory_above(each, data)
+        yield None
+
+
+def _add_directories(path: bytes, directories: set[bytes], files: set[bytes]) -> list[bytes] | None:
+    """Add `path` and all above it to `directories`; return the new ones, or None if one of them is a file.
+
+    Only its own path shows a node below a file.
+    """
+    missing: list[bytes] = []
+    while path not in directories:
+        if path in files:
+            return None
+        missing.append(path)
+        path = parent_of(path)
+    directories.update(missing)
+    return missing
 
 
 def _visible_part(path: bytes, size: int) -> bytes:

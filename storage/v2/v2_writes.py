@@ -106,7 +106,7 @@ class V2Writer:
 
     def _set(self, command: V2Command) -> Event:
         path = command.path
-        node = find_node(self._reader, path)
+        node = find_node(self._reader, path, command.has_strict_tree)
         if command.refresh and node is None:
             need_node(self._reader, path)
         if is_root(path):
@@ -121,13 +121,14 @@ class V2Writer:
             path = b"%b/%020d" % (path.rstrip(b"/"), index_of(self._writer.main, 0))
         if is_root(path):
             raise path_error(V2ErrorCode.ROOT_IS_READ_ONLY, path)
-        if find_node(self._reader, path) is not None:
+        if find_node(self._reader, path, command.has_strict_tree) is not None:
             raise path_error(V2ErrorCode.KEY_EXISTS, path)
         return self._create_node(command, path, None)
 
     def _create_node(self, command: V2Command, path: bytes, replaced: Node | None) -> Event:
         """Create a file or directory, in place of the file `replaced` if there is one."""
-        self._keep_directories_above(path, is_new=replaced is None)
+        is_new = replaced is None or (command.directory and command.has_strict_tree)
+        self._keep_directories_above(path, is_new=is_new)
         index = index_of(self._writer.main, 0)
         expires_ns = command.expires_ns if command.expires_ns >= EXPIRATION_NS_MIN else 0
         value = replaced.value if command.refresh and replaced is not None else command.value
@@ -142,7 +143,7 @@ class V2Writer:
         path = command.path
         if is_root(path):
             raise path_error(V2ErrorCode.ROOT_IS_READ_ONLY, path)
-        node = need_node(self._reader, path)
+        node = need_node(self._reader, path, command.has_strict_tree)
         if node.is_directory and command.value:
             raise path_error(V2ErrorCode.NOT_A_FILE, path)
         return self._change(command, node)
@@ -154,7 +155,7 @@ class V2Writer:
 
     def _change(self, command: V2Command, node: Node) -> Event:
         """Give a node another value or expiry; it keeps its `createdIndex`."""
-        self._keep_directories_above(node.path, is_new=False)
+        self._keep_directories_above(node.path, is_new=node.is_directory and command.has_strict_tree)
         value = node.value if command.refresh or node.is_directory else command.value
         index = index_of(self._writer.main, 0)
         changed = Node(node.path, value, node.is_directory, index, node.created, command.expires_ns)
@@ -222,7 +223,7 @@ class V2Writer:
         path = command.path
         if is_root(path):
             raise path_error(V2ErrorCode.ROOT_IS_READ_ONLY, path)
-        node = need_node(self._reader, path)
+        node = need_node(self._reader, path, command.has_strict_tree)
         if node.is_directory and not command.recursive:
             if not command.directory:
                 raise path_error(V2ErrorCode.NOT_A_FILE, path)
@@ -277,7 +278,7 @@ class V2Writer:
         """Give all directories above `path` a row in the `d` table.
 
         Raises:
-            V2Error: one of them is a file, and the node `is_new`. An existing key below a file can be changed.
+            V2Error: one of them is a file, and the node `is_new` or gets a row. A key below a file can be changed.
         """
         missing: list[Node] = []
         file: bytes | None = None

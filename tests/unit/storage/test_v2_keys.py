@@ -22,7 +22,7 @@ from protocol.protobuf.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from protocol.types import Incarnation, Index, LeaseId
+from protocol.types import Incarnation, Index, LeaseId, MemberId
 from protocol.v2.v2_command import V2_FORMAT_VERSION, V2Action, V2Command, V2Read, decode_v2_command, encode_v2_read
 from protocol.v2.v2_path_rules import PATH_PARTS_MAX, is_v2_path, parent_of
 from storage.engine.engine_interface import Engine
@@ -56,6 +56,7 @@ from testing.simulator.storage.store_driver import MEMBER, StoreDriver
 
 NOW_NS = 1_800_000_000_000_000_000
 SECOND_NS = 1_000_000_000
+RUNS_ON_FEW_KEYS = 150
 SET, CREATE, UPDATE, DELETE = V2Action.SET, V2Action.CREATE, V2Action.UPDATE, V2Action.DELETE
 
 
@@ -189,6 +190,74 @@ def test_key_above_other_keys_is_a_file(driver: V2Driver) -> None:
     assert driver.change(SET, "/a/c", "3")["errorCode"] == 104
     assert driver.change(SET, "/a/b", "3")["node"]["value"] == "3"
     assert driver.listed("/", recursive=True) == {"/a": "1"}
+
+
+def test_no_directory_is_made_below_a_file(driver: V2Driver) -> None:
+    """Neither in place of a key, nor by a time to live for a directory that only keys imply."""
+    for key in (b"/a", b"/a/b", b"/a/c/d"):
+        driver.put(key, b"1")
+    assert driver.change(SET, "/a/b", directory=True)["errorCode"] == 104
+    assert driver.change(UPDATE, "/a/c", expires_ns=NOW_NS + SECOND_NS)["errorCode"] == 104
+    assert driver.get("/a/b")["node"]["value"] == "1"
+    assert not [*driver.store.engine.scan(DIRECTORY, EVENT)]
+
+
+def test_directory_that_an_old_log_made_below_a_file_appears_with_the_end_of_the_file(driver: V2Driver) -> None:
+    """The entry is applied as it was acknowledged. The directory above can then be listed and deleted."""
+    for key in (b"/d/other", b"/d/a", b"/d/a/b"):
+        driver.put(key, b"1")
+    old = msgpack.packb((1, SET, b"/d/a/b", b"", True, False, b"", 0, 0, False, NOW_NS))
+    driver.apply(EntryKind.COMMANDS, encode_batch(Origin(MemberId(9), Incarnation(1), 1), [int(CommandKind.V2), old]))
+    assert driver.get("/d/a/b")["node"]["dir"]
+    assert driver.listed("/d", recursive=True) == {"/d/other": "1", "/d/a": "1"}
+    driver.one(DeleteRangeRequest(key=b"/d/a"))
+    assert driver.listed("/d", recursive=True) == {"/d/other": "1", "/d/a": None, "/d/a/b": None}
+    check_listings_agree(driver)
+    assert driver.change(DELETE, "/d/a", recursive=True)["action"] == "delete"
+    assert driver.listed("/d", recursive=True) == {"/d/other": "1"}
+    check_v2_tables(driver.store.engine)
+
+
+@pytest.mark.parametrize("has_old_commands", [False, True])
+def test_both_apis_on_few_nested_keys_keep_one_tree(has_old_commands: bool) -> None:
+    """Short random runs, because the first writes of v2 make the directories permanent."""
+    for seed in range(RUNS_ON_FEW_KEYS):
+        rng, driver = Random(seed), V2Driver()
+        for number in range(12):
+            path = rng.choice((b"/a", b"/a", b"/a/b", b"/a/b", b"/a/b/c", b"/a/_h", b"/a/_h/c", b"/a-"))
+            chance = rng.random()
+            if number < 4 or chance < 0.15:
+                driver.put(path + rng.choice((b"", b"", b"", b"", b"/")), b"3")
+            elif chance < 0.4:
+                driver.one(DeleteRangeRequest(key=path))
+            elif chance < 0.45:
+                driver.apply_v2(V2Command(V2Action.EXPIRE, now_ns=NOW_NS + SECOND_NS))
+            else:
+                action = rng.choice((SET, SET, SET, UPDATE, UPDATE, CREATE, DELETE, V2Action.CREATE_IN_ORDER))
+                directory, recursive, refresh = (rng.random() < share for share in (0.6, 0.3, 0.15))
+                expires_ns, is_old = rng.choice((0, NOW_NS + SECOND_NS)), has_old_commands and number < 9
+                fields = (directory, recursive, b"", 0, expires_ns, refresh, NOW_NS, is_old)
+                driver.apply_v2(V2Command(action, path, rng.choice((b"", b"1")), *fields))
+            if number >= 4:
+                check_listings_agree(driver)
+        driver.events()
+        assert driver.store.size_in_use == logical_bytes(driver.store.engine)
+        if not has_old_commands:
+            check_v2_tables(driver.store.engine)
+
+
+def check_listings_agree(driver: V2Driver) -> None:
+    """Assert that a recursive listing shows the same tree as reads of one node after the other."""
+
+    def tree(path: str) -> Any:
+        node = driver.get(path)["node"]
+        assert node.get("dir") or "nodes" not in node, f"the file {path} has nodes"
+        for position, child in enumerate(node.get("nodes", ())):
+            below = node["nodes"][position] = tree(child["key"])
+            assert child == {name: value for name, value in below.items() if name != "nodes"}
+        return node
+
+    assert driver.get("/", recursive=True)["node"] == tree("/")
 
 
 @pytest.mark.parametrize("pending_bytes_max", [0, 1 << 20])
@@ -370,7 +439,7 @@ def test_restored_snapshot_has_directories_and_times_to_live(driver: V2Driver) -
 )
 def test_invalid_command_is_refused_without_a_halt(driver: V2Driver, command: V2Command) -> None:
     """A faulty member can forward one."""
-    body = msgpack.packb((V2_FORMAT_VERSION, *command))  # the compiled encoder refuses wrong types
+    body = msgpack.packb((V2_FORMAT_VERSION, *command[:-1]))  # the compiled encoder refuses wrong types
     with pytest.raises(ClientError):
         decode_v2_command(body)
     batch = encode_batch(Origin(MEMBER, Incarnation(1), 1), [int(CommandKind.V2), body])
@@ -413,7 +482,7 @@ def test_any_mix_of_both_apis_keeps_the_tables_consistent(steps: list[Any]) -> N
                 each.one(step)
         check_v2_tables(driver.store.engine)
         assert driver.store.size_in_use == logical_bytes(driver.store.engine)
-        assert set(driver.listed("/")) <= set(driver.listed("/", recursive=True))
+        check_listings_agree(driver)
     assert [*early.store.engine.scan(b"", b"\xff")] == [*driver.store.engine.scan(b"", b"\xff")]
     before = driver.get("/", recursive=True)
     driver.restart()
