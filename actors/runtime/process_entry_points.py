@@ -31,6 +31,7 @@ from protocol.urls import connect_urls, parse_url
 
 if TYPE_CHECKING:
     from storage.engine.posix_disk import PosixDisk
+    from storage.engine.rocksdb_engine import RocksEngine
 
 
 @dataclass(frozen=True)
@@ -87,6 +88,12 @@ class ProcessContext:
         from storage.engine.posix_disk import PosixDisk
 
         return PosixDisk(self.data_dir, observe_sync, observe_write)
+
+    def open_store(self, path: str) -> "RocksEngine":
+        """Return the applier's engine in the directory `path` of the data directory."""
+        from storage.engine.rocksdb_engine import RocksEngine
+
+        return RocksEngine(self.data_dir, path, self.config.storage)
 
     def open_links(self, sockets: SocketPoller, context: "zmq.Context[zmq.Socket[bytes]]", actor: str) -> LocalLinks:
         """Return the links of this process's actor, connected to the node's other actors."""
@@ -186,14 +193,9 @@ WRITE_SECONDS = "etcd_disk_wal_write_duration_seconds"
 def run_applier(context: ProcessContext) -> int:
     """Run the applier."""
     from actors.applier.applier_actor import ApplierActor
-    from storage.engine.rocksdb_engine import RocksEngine
 
-    disk = context.disk()
-
-    def open_engine(path: str) -> RocksEngine:
-        return RocksEngine(context.data_dir, path, context.config.storage)
-
-    actor = ApplierActor(context.identity, disk, open_engine, context.config, context.supervisor_link.progress.step)
+    on_progress = context.supervisor_link.progress.step
+    actor = ApplierActor(context.identity, context.disk(), context.open_store, context.config, on_progress)
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 

@@ -365,7 +365,7 @@ class WatchHub:
         """Start a new session with a restarted applier, and try each watcher of the current job once more, alone."""
         job, self._job = self._job, None
         for watcher in job.watchers if job is not None else ():
-            self._suspect(watcher, is_cause=watcher.lost_at == watcher.next)
+            self._suspect(watcher, ErrorCode.LOST_TWICE, is_cause=watcher.lost_at == watcher.next)
             watcher.lost_at = watcher.next
         if self._requested_previous is not None:
             previous = self._requested_previous
@@ -465,13 +465,13 @@ class WatchHub:
             return
         self._job = None
         for watcher in job.watchers:
-            self._suspect(watcher, is_cause=len(job.watchers) == 1)
+            self._suspect(watcher, ErrorCode.INTERNAL, is_cause=len(job.watchers) == 1)
 
-    def _suspect(self, watcher: Watcher, *, is_cause: bool) -> None:
+    def _suspect(self, watcher: Watcher, code: ErrorCode, *, is_cause: bool) -> None:
         if watcher.state is not WatcherState.READING:
             return
         if is_cause:
-            watcher.owner.cancel(watcher, ErrorCode.INTERNAL)
+            watcher.owner.cancel(watcher, code)
         else:
             watcher.state = WatcherState.QUEUED
             self._suspects.append(watcher)

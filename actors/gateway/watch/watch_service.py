@@ -55,6 +55,7 @@ _REPORTED_UNCHANGED: Final = (
     ErrorCode.INTERNAL,
     ErrorCode.RESPONSE_TOO_LARGE,
     ErrorCode.SPOOL_FAILED,
+    ErrorCode.LOST_TWICE,
 )
 
 

@@ -1,7 +1,7 @@
 """The actors of a node with fault injection: the production actors with a faulty disk, clock and network.
 
-Replaced are the system calls of `storage.engine.posix_disk`, the actors' clock, and the addresses of peers. Production
-cannot enable any of this: only `tools.chaos.node` passes these roles to the launcher.
+Replaced are the system calls of `storage.engine.posix_disk`, the actors' clock, the addresses of peers, and the read of
+`FAILING_KEY`. Production cannot enable any of this: only `tools.chaos.node` passes these roles to the launcher.
 """
 
 import dataclasses
@@ -17,7 +17,13 @@ from actors.gateway.gateway_process import run_gateway
 from actors.runtime.process_entry_points import ROLES, ProcessContext, Role
 from protocol.types import Millis
 from storage.engine.posix_disk import PosixDisk
+from storage.engine.rocksdb_engine import RocksEngine
+from storage.mvcc.record_format import KV
 from testing.chaos.cluster.fault_switches import FaultSwitches
+from testing.injected_error import InjectedError
+
+FAILING_KEY: Final = b"/injected-bug"
+"""Reading this key raises `InjectedError` in the applier. No client writes it."""
 
 
 class FaultyOs:
@@ -95,6 +101,19 @@ class FaultInjectingContext(ProcessContext):
     ) -> PosixDisk:
         """Return the faulty disk."""
         return PosixDisk(self.data_dir, observe_sync, observe_write, FaultyOs(self.switches))
+
+    def open_store(self, path: str) -> RocksEngine:
+        """Return an engine that cannot read `FAILING_KEY`."""
+        engine = super().open_store(path)
+        get, failing = engine.get, KV + FAILING_KEY
+
+        def get_or_fail(key: bytes) -> bytes | None:
+            if key == failing:
+                raise InjectedError
+            return get(key)
+
+        engine.get = get_or_fail
+        return engine
 
     def dial(self, peer_url: str) -> str:
         """Return the address of the proxy for a peer URL, or the peer's own address if there is no proxy."""

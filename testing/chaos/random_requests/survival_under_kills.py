@@ -1,6 +1,7 @@
 """Send random requests to three members that are killed and restarted, and check that the cluster survives.
 
-Checks: only killed processes end, every member serves, also after a restart of all, and all stores are equal.
+Checks: only killed processes end, only reads that meet an injected bug fail with `Internal`, every member serves, also
+after a restart of all, and all stores are equal.
 The run kills whole nodes, so a supervisor logs the end of an actor only if the actor failed.
 """
 
@@ -31,6 +32,8 @@ from testing.chaos.random_requests.requests_to_all_rpcs import (
 )
 from testing.chaos.random_requests.rpc_list import RPCS
 from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint, json_of
+from testing.chaos.random_requests.shared_keys import INTERNAL_TEXT, must_fail, send_v2, shared_key_requests
+from testing.chaos.random_requests.v2_requests import V2HttpRequest
 from testing.chaos.run_phases import HEAL_S
 from testing.chaos.verdict.node_log_checks import ended_processes
 from testing.chaos.verdict.store_hashes import store_hashes
@@ -39,6 +42,7 @@ CALL_S: Final = 3.0
 STREAM_S: Final = 0.5
 """Time limit for reading a stream that does not end."""
 CLIENTS: Final = 6
+SHARED_KEYS_CLIENTS: Final = 2
 DOWN_S: Final = (0.5, 2.0)
 UP_S: Final = (6.0, 12.0)
 SHOWN_CHARS_MAX: Final = 400
@@ -107,22 +111,40 @@ class _Client(threading.Thread):
         endpoints = self._run.endpoints()
         try:
             while not self._run.stopping.is_set():
-                step = with_member_ids(self._generator.step(), self._run.initial_members, self._run.added)
-                self.latest.append(step)
-                answer = self._choose(endpoints).send(step, STREAM_S if step.rpc.is_stream else CALL_S)
-                self._run.count(step, answer)
-                for response in answer.responses[-1:]:
-                    self._generator.learn(step, response)
+                self._send(endpoints)
         except Exception as error:  # noqa: BLE001 - any exception makes the run invalid
             self._run.verdict.failures.append(f"{self.name}: {type(error).__name__}: {error}")
         finally:
             for endpoint in endpoints.values():
                 endpoint.close()
 
-    def _choose(self, endpoints: dict[str, Endpoint]) -> Endpoint:
+    def _send(self, endpoints: dict[str, Endpoint]) -> None:
+        step = with_member_ids(self._generator.step(), self._run.initial_members, self._run.added)
+        self.latest.append(step)
+        answer = endpoints[self._choose(endpoints)].send(step, STREAM_S if step.rpc.is_stream else CALL_S)
+        self._run.count(step, answer)
+        for response in answer.responses[-1:]:
+            self._generator.learn(step, response)
+
+    def _choose(self, endpoints: dict[str, Endpoint]) -> str:
         """Return a random member, preferably one that runs."""
         names = self._random.sample(list(endpoints), 2)
-        return endpoints[names[0] if self._run.target.running(names[0]) else names[1]]
+        return names[0] if self._run.target.running(names[0]) else names[1]
+
+
+class _SharedKeysClient(_Client):
+    """A thread that uses both APIs on the same keys."""
+
+    def _send(self, endpoints: dict[str, Endpoint]) -> None:
+        name = self._choose(endpoints)
+        for request in shared_key_requests(self._random, f"/shared/{self._random.getrandbits(40):x}"):
+            if isinstance(request, Step):
+                answer = endpoints[name].send(request, CALL_S)
+            else:
+                answer = send_v2(self._run.target.grpc(name), request, CALL_S)
+            self._run.count(request, answer)
+            if self._run.stopping.is_set() or not self._run.target.running(name):
+                return
 
 
 class _Run:
@@ -143,10 +165,13 @@ class _Run:
         """Return new connections to every member; the caller closes them."""
         return {name: Endpoint(self.target.grpc(name), self.target.zmq(name)) for name in self.target.names}
 
-    def count(self, step: Step, answer: CallResult) -> None:
-        """Count a response."""
+    def count(self, step: Step | V2HttpRequest, answer: CallResult) -> None:
+        """Count a response, and check that exactly the reads that meet the injected bug fail because of it."""
+        name = step.rpc.name if isinstance(step, Step) else f"v2 {step.method}"
         with self._lock:
-            self.verdict.answers[step.rpc.name, answer.status] += 1
+            self.verdict.answers[name, answer.status] += 1
+            if answer.status == "OK" if must_fail(step) else answer.text == INTERNAL_TEXT:
+                self.verdict.failures.append(f"{str(step)[:SHOWN_CHARS_MAX]} ended with {answer.status}")
             if answer.status != "OK":
                 self.verdict.texts[f"{answer.status}: {answer.text[:100]}"] += 1
             for response in answer.responses:
@@ -178,6 +203,7 @@ class _Run:
     def _load(self, seconds: float) -> None:
         """Let the clients send requests while members are killed."""
         clients = [_Client(number, self) for number in range(CLIENTS)]
+        clients += [_SharedKeysClient(number, self) for number in range(CLIENTS, CLIENTS + SHARED_KEYS_CLIENTS)]
         for client in clients:
             client.start()
         try:

@@ -4,11 +4,13 @@ import re
 from typing import Final
 
 from testing.chaos.cluster.actd_and_etcd_clusters import Target
+from testing.injected_error import InjectedError
 
-_BROKEN_INVARIANT: Final = re.compile(r"InvariantViolation|AssertionError|Corruption")
+_INTERNAL_ERROR: Final = rf"\binternal_error\b(?!.*{InjectedError.__name__})"
+_BROKEN_INVARIANT: Final = re.compile(rf"InvariantViolation|AssertionError|Corruption|{_INTERNAL_ERROR}")
 """Texts that no injected fault is allowed to cause: they report a bug of actd or changed bytes on the disk."""
-ENDED: Final = re.compile(r"actor_died|actor_silent|node_failed|supervisor_failed|unintelligible")
-"""Log events of a supervisor whose actor failed, and of a node that stops."""
+ENDED: Final = re.compile(rf"actor_died|actor_silent|node_failed|supervisor_failed|unintelligible|{_INTERNAL_ERROR}")
+"""Log events of a supervisor whose actor failed, of a node that stops, and of a request that met a bug."""
 
 
 def broken_invariants(logs: dict[str, str]) -> list[str]:
@@ -22,7 +24,7 @@ def broken_invariants(logs: dict[str, str]) -> list[str]:
 
 
 def ended_processes(target: Target) -> list[str]:
-    """Return the log lines about unexpected process ends, at most one for each log."""
+    """Return the log lines about unexpected process ends and internal errors, at most one for each log."""
     found = []
     for name, text in target.logs().items():
         lines = [line for line in text.splitlines() if ENDED.search(line)]

@@ -23,6 +23,7 @@ from testing.simulator.checks.v2_replay import V2WaitRecord
 from testing.simulator.clients.calls_and_history import Call, SimClient
 from testing.simulator.clients.kv_workload import ObservedState, Request, Workload
 from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClient, StreamClients
+from testing.simulator.faults.read_bugs import count_failed_request
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.node_and_supervisor import SimNode
@@ -33,8 +34,8 @@ BEGIN_NS: Final = 1_800_000_000_000_000_000
 TTL_MS_MAX: Final = 3000
 CLOCK_ERRORS_MS: Final = (0, 0, 20, -20, 1000, -1000)
 """How far a member's time of day can be wrong."""
-PATHS: Final = (b"/k/0", b"/k/1", b"/k/2", b"/k/0/0", b"/k/0/1", b"/k/d/0", b"/k/_h")
-DIRECTORIES: Final = (b"/k", b"/k/0", b"/k/d", b"/")
+PATHS: Final = (b"/k/0", b"/k/0/0", b"/k/1", b"/k/2", b"/k/0/1", b"/k/d/0", b"/k/_h")
+DIRECTORIES: Final = (b"/k", b"/k/0", b"/k/0/0", b"/k/d", b"/")
 METHODS: Final = {
     "v2_write": v2_method("write", Route.COMMAND, CommandKind.V2, quota=True),
     "v2_delete": v2_method("delete", Route.COMMAND, CommandKind.V2),
@@ -209,7 +210,10 @@ class V2WaitClient(StreamClient):
         record = self.records[-1]
         assert self._process is not None, "a stream is open"
         node = self._process.node
-        if response.http_status >= 300:
+        if response.http_status == 500:
+            count_failed_request(self._world.counts, record.name)
+            self.close_stream()
+        elif response.http_status >= 300:
             record.is_cleared = True
             self._world.counts["v2_waits_cleared"] += 1
             self._next_index = 0

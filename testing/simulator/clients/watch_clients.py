@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from actors.gateway.open_streams import StreamHead
 from actors.gateway.rpc_table import WATCH
+from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf.rpc_pb2 import (
     WatchCancelRequest,
     WatchCreateRequest,
@@ -18,6 +19,7 @@ from protocol.protobuf.rpc_pb2 import (
 from testing.simulator.checks.watch_guarantees import WatchRecord
 from testing.simulator.clients.kv_workload import PREFIX, PREFIX_END
 from testing.simulator.clients.stream_clients import StreamClient, StreamClients
+from testing.simulator.faults.read_bugs import count_failed_request
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.node_and_supervisor import SimNode
@@ -86,6 +88,8 @@ class WatchClient(StreamClient):
         if not response.events and not response.canceled and self._process is not None:
             revision, where = response.header.revision, f"on {record.name}"
             self._world.shown.on_shown(self._process.node.name, revision, self._revision_min, where)
+        if response.cancel_reason.endswith(WIRE_ERRORS[ErrorCode.INTERNAL].text):
+            count_failed_request(self._world.counts, record.name)
         if response.canceled:
             self._world.counts["watch_compacted" if response.compact_revision else "watch_canceled"] += 1
             self._next = max(self._next, response.compact_revision)

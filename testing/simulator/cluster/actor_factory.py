@@ -108,7 +108,7 @@ class ProductionActorFactory:
     def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor:
         """Return an applier with a simulated engine on the node's disk."""
         disk = node.faulty_disk
-        return ApplierActor(identity, disk, lambda path: SimEngine(disk, path), self._config)
+        return ApplierActor(identity, disk, lambda path: SimEngine(disk, path, node.read_bug.on_read), self._config)
 
     def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
         """Return a gateway core."""

@@ -188,6 +188,7 @@ class Process:
         world, node, actor, mailbox = self.world, self.node, self.actor, self._mailbox
         now = node.clock.now_ms()
         effects: list[Effect] = []
+        has_read_bug = node.read_bug.reads_left is not None and self.name == "applier"
         if len(world.gateways) > 1 and self.name in world.gateways and self._rng.random() < 0.5:
             # A loop can read its clients before its links, so a call overtakes what another gateway has already shown.
             mailbox = self._mailbox = deque(sorted(mailbox, key=lambda item: item.call is None))
@@ -206,9 +207,13 @@ class Process:
                 self._connect(message, effects)
             world.trace.note(world.now_us, node.name, actor.name, message.kind, item.body)
             world.observe_handled(self, source, message)
+            if has_read_bug:
+                node.read_bug.begin(message.kind)
             effects += actor.handle(message, source, now)
             if _halts(effects):
                 return effects
+        if has_read_bug:
+            node.read_bug.begin_slices(is_compacting=not world.actor_factory.is_idle(actor))
         deadline = actor.deadline
         if deadline is not None and deadline <= now:
             effects += actor.wake(now)
@@ -237,7 +242,10 @@ class Process:
     def _run_actor(self, run: Callable[[], list[Effect]]) -> list[Effect]:
         """Call a method of the actor. A power cut in it switches the node off; any other exception is a bug."""
         try:
-            effects = run()
+            try:
+                effects = run()
+            finally:
+                self.node.read_bug.end()
             if self._rng.random() < self.world.invariant_check_chance:
                 self.actor.check_invariants()
         except PowerCut:

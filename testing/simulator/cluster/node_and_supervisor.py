@@ -24,6 +24,7 @@ from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Proces
 from testing.simulator.cluster.joining_node import InquiringNode, JoiningNode
 from testing.simulator.cluster.node_clock import NodeClock
 from testing.simulator.cluster.watchdog import StallReason, Watchdog
+from testing.simulator.faults.read_bugs import ReadBug
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.storage.bit_rot import BitRot, flip_log_bit, flip_store_bit
 from testing.simulator.storage.faulty_disk import FaultyDisk, sync_duration_us
@@ -83,6 +84,7 @@ class SimNode:
         self.slowdown_factor: dict[str, int] = {}
         """By actor: the factor by which its turns are longer, because it gets little processor time."""
         self._stopping: list[tuple[str, ...]] = []
+        self.read_bug = ReadBug(world.counts)
         self._incarnation = 0
         self.clock = NodeClock(lambda: world.now_us, rng, world.clock_drift, self._schedule_wakes)
 
@@ -146,6 +148,7 @@ class SimNode:
             self.restore_own_disk()
         self.disk.capacity_bytes = None
         self.faulty_disk.repair()
+        self.read_bug.reads_left = None
         if not self.powered:
             self._repair_bit_rot()
         self.clock.set()

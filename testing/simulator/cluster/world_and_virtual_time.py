@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Log
 from config.cluster_settings import ClusterConfig
+from protocol.errors import ErrorCode
 from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.message import Message
@@ -33,6 +34,7 @@ from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.cluster.size_and_settings import draw_load
 from testing.simulator.faults.fault_injector import FaultInjector
 from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
+from testing.simulator.faults.read_bugs import check_log, count_failed_request
 from testing.simulator.runs.run_digest import Trace
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.status_lines import RunObserver, Show, StatusLine
@@ -196,6 +198,8 @@ class World:
         """Deliver a response of a gateway to its client."""
         if not process.alive:
             return
+        if code == ErrorCode.INTERNAL:
+            count_failed_request(self.counts, f"call {call_id}")
         client = self.calls_open.get(call_id)
         if client is None:
             self.counts["answers_late"] += 1
@@ -239,6 +243,7 @@ class World:
             raise SimulationFailed(
                 "no peer message is rejected", f"{process!r} rejects a member's message: {effect.fields}"
             )
+        check_log(process, effect)
         self.counts[f"log_{effect.event}"] += 1
         if effect.event == "stalled_leader_transfers":
             process.node.watchdog.check_stall_reason(str(effect.fields["stalled"]))

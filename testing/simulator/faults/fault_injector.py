@@ -68,6 +68,7 @@ class FaultInjector:
             "clock_skew": self._clock_skew,
             "clock_stall": self._clock_stall,
             "no_space": self._no_space,
+            "read_bug": self._read_bug,
         }
         self._alarm_client: AlarmClient | None = None
 
@@ -182,6 +183,9 @@ class FaultInjector:
     def _slow_entry(self) -> None:
         """The entry that is committed next takes long to apply, on every member and again after each restart."""
         self.world.slow_entries[self.world.logs.committed.last + 1] = self._duration(12.0)
+
+    def _read_bug(self) -> None:
+        self._random_node().read_bug.reads_left = self._rng.randrange(10)
 
     # --- disks and clocks ------------------------------------------------------------------------
 

@@ -49,6 +49,7 @@ FAULT_RATES: Final[dict[str, float]] = {
     "clock_skew": 0.15,
     "clock_stall": 0.15,
     "no_space": 0.3,
+    "read_bug": 2.0,
 }
 """Faults that are injected at random times: the mean number per election timeout while the kind is active."""
 PER_OPERATION_FAULTS: Final = (

@@ -99,7 +99,7 @@ def _check_answers(world: World, actor_factory: AuthActorFactory) -> dict[str, i
         code = call.code
         if code is None or call.name == "Auth/Authenticate":
             continue
-        if code and WIRE_ERRORS[ErrorCode(code)].retryable:
+        if code and (WIRE_ERRORS[ErrorCode(code)].retryable or code in (ErrorCode.INTERNAL, ErrorCode.LOST_TWICE)):
             continue
         expected = model.answers.get(call.unique_suffix)
         counts["denied"] += code == ErrorCode.PERMISSION_DENIED

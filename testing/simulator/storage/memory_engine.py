@@ -24,7 +24,9 @@ _PARTIAL = "image.partial"
 class SimEngine:
     """A sorted dict with a durable image in the directory `path`."""
 
-    def __init__(self, disk: Disk, path: str) -> None:
+    def __init__(self, disk: Disk, path: str, on_read: Callable[[bytes], None] = lambda _key: None) -> None:
+        """`on_read` gets the key of each row that `get` or `scan` reads; it can raise an exception."""
+        self._on_read = on_read
         self.timings = Timings(lambda: 0.0)
         self.on_progress: ProgressCallback = no_report
         self._disk = disk
@@ -42,6 +44,7 @@ class SimEngine:
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
         assert not self._closed, "the engine is closed"
+        self._on_read(key)
         return self._values.get(key)
 
     def classify_error(self, error: Exception) -> Exception:
@@ -54,7 +57,7 @@ class SimEngine:
         keys = self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)]
         if reverse:
             keys.reverse()
-        scan = _Scan(keys, self._values, self.on_progress)
+        scan = _Scan(keys, self._values, self.on_progress, self._on_read)
         self._scans.add(scan)
         return scan
 
@@ -148,10 +151,17 @@ class SimEngine:
 class _Scan:
     """An iterator over a range. It reads the current values until the store changes, and then its own copy."""
 
-    __slots__ = ("__weakref__", "_keys", "_on_progress", "_position", "_values")
+    __slots__ = ("__weakref__", "_keys", "_on_progress", "_on_read", "_position", "_values")
 
-    def __init__(self, keys: list[bytes], values: dict[bytes, bytes], on_progress: ProgressCallback) -> None:
+    def __init__(
+        self,
+        keys: list[bytes],
+        values: dict[bytes, bytes],
+        on_progress: ProgressCallback,
+        on_read: Callable[[bytes], None],
+    ) -> None:
         self._on_progress = on_progress
+        self._on_read = on_read
         self._keys = keys
         self._values = values
         self._position = 0
@@ -165,6 +175,7 @@ class _Scan:
         if self._position % PROGRESS_ROWS == 0:
             self._on_progress()
         key = self._keys[self._position]
+        self._on_read(key)
         self._position += 1
         return key, self._values[key]
 

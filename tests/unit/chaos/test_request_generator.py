@@ -127,7 +127,7 @@ def test_sequence_is_shortened_to_what_fails() -> None:
     assert shorten(steps, fails, lambda: False) == steps
 
 
-@pytest.mark.parametrize("event", ["actor_died", "actor_silent", "node_failed"])
+@pytest.mark.parametrize("event", ["actor_died", "actor_silent", "node_failed", "internal_error"])
 def test_log_line_of_unexpected_actor_exit_is_recognized(event: str) -> None:
     """These are the log events of supervisors."""
     assert ENDED.search(f"2026-01-01T00:00:00Z [error    ] {event}  actor=supervisor node=n1 role=applier")
