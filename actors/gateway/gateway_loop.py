@@ -247,12 +247,12 @@ class GatewayLoop(BaseActorLoop):
         loop = self.loop
         loop.set_exception_handler(self._on_loop_exception)
         if self._supervisor_link is not None:
-            loop.add_signal_handler(signal.SIGTERM, self._run_core, self.stop)
+            loop.add_signal_handler(signal.SIGTERM, self.run_core, self.stop)
             # A terminal sends SIGINT to the whole process group; the supervisor alone reacts to it.
             loop.add_signal_handler(signal.SIGINT, lambda: None)
-            loop.add_reader(self._supervisor_link.fileno(), self._run_core, self._on_supervisor_link)
+            loop.add_reader(self._supervisor_link.fileno(), self.run_core, self._on_supervisor_link)
         if self._links is not None:
-            loop.add_reader(self._links.sockets.fileno(), self._run_core, self._on_links)
+            loop.add_reader(self._links.sockets.fileno(), self.run_core, self._on_links)
         try:
             self._perform(self.core.start(self.now_ms()))
             for listener in self.listeners:
@@ -313,7 +313,7 @@ class GatewayLoop(BaseActorLoop):
         else:
             self._contain(error, context.get(DURING, "connection" if "transport" in context else "task"))
 
-    def _run_core(self, step: Callable[[], None]) -> None:
+    def run_core(self, step: Callable[[], None]) -> None:
         """Run a step that changes what all clients share, so that its exception must end the gateway."""
         try:
             step()
@@ -326,7 +326,7 @@ class GatewayLoop(BaseActorLoop):
     def _plan_turn(self) -> None:
         if not self._turn_planned:
             self._turn_planned = True
-            self.loop.call_soon(self._run_core, self._end_turn)
+            self.loop.call_soon(self.run_core, self._end_turn)
 
     def _end_turn(self) -> None:
         self._turn_planned = False
@@ -460,7 +460,7 @@ class GatewayLoop(BaseActorLoop):
             self._handle_message(message, source, now)
             if received and self.overdue:
                 self._received_planned = True
-                self.loop.call_soon(self._run_core, self._handle_received)
+                self.loop.call_soon(self.run_core, self._handle_received)
                 break
         self._plan_turn()
 
@@ -498,4 +498,4 @@ class GatewayLoop(BaseActorLoop):
             self._handle_message(future.result(), Source("gateway"), self.now_ms())
             self._plan_turn()
 
-        future.add_done_callback(lambda _future: self._run_core(done))
+        future.add_done_callback(lambda _future: self.run_core(done))

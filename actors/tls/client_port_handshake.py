@@ -138,7 +138,10 @@ class TlsConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Wait for the client's first bytes, or close the connection if there is no place for it."""
         self.raw = cast("asyncio.Transport", transport)  # uvloop's has no common base
-        if not self._listener.admit(self, transport):
+        run_for(self, self._admit)
+
+    def _admit(self) -> None:
+        if not self._listener.admit(self, self.raw):
             self._failed = True
             self.raw.abort()
 

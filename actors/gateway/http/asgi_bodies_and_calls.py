@@ -56,6 +56,8 @@ async def call_core(
     disconnected = asyncio.ensure_future(wait_for_disconnect(receive))
     try:
         await asyncio.wait((answered, disconnected), return_when=asyncio.FIRST_COMPLETED)
+        if disconnected.done():
+            disconnected.result()
         if not answered.done():
             raise ClientDisconnected
         return answered.result()

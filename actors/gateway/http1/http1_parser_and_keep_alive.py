@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
-from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
+from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from actors.gateway.http.asgi_bodies_and_calls import BODY_PIECE_BYTES, send_body, send_head
 from actors.gateway.http.asgi_over_http2 import AsgiApp, Receive, Send, with_holder
@@ -22,6 +22,7 @@ from actors.gateway.http1.asgi_over_http1 import AsgiExchange
 from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_failure, encode_response, fields_bytes
 from actors.gateway.sharing.holder import Holder
 from storage.spool import Body
+from protocol.errors import PeerFault
 
 HEAD_BYTES_MAX: Final = 64 * 1024
 """The size limit of the request line and header fields of one request."""
@@ -133,7 +134,11 @@ class Http1Protocol:
                 data = b""
             except HttpParserUpgrade as upgrade:
                 data = self._after_upgrade(data[upgrade.args[0] :])
-            except HttpParserError:
+            except HttpParserError as error:
+                if isinstance(error, HttpParserCallbackError) and not isinstance(error.__context__, PeerFault):
+                    raise (
+                        error.__context__ or error
+                    ) from None  # our own bug, which must not pass for an invalid request
                 self._refuse_input()
         if self._bytes_without_progress > HEAD_BYTES_MAX and not self._ignores_input:
             self._refuse_input()
@@ -193,7 +198,7 @@ class Http1Protocol:
         keep_alive = version == "1.1" and parser.should_keep_alive()
         request = Http1Request(parser.get_method(), self._target, version, self._fields, keep_alive)
         if not request.is_valid:
-            raise ValueError("invalid request")  # The parser raises `HttpParserError` for it.
+            raise PeerFault("invalid request")  # The parser raises `HttpParserError` for it.
         self._target, self._fields = b"", []
         self._bytes_without_progress = 0
         self._receiving = request

@@ -1,9 +1,11 @@
 """Selects the protocol of a new connection by its first bytes: HTTP/2, HTTP/1.1, or none."""
 
 import asyncio
+from functools import partial
 from typing import Final, Protocol, cast
 
 from actors.gateway.http2.frames import PREFACE
+from actors.runtime.connection_errors import run_for
 
 DETECTION_BYTES: Final = len(b"PRI * HTTP/2.0\r\n")
 """The part of the HTTP/2 preface that selects the protocol; `Http2Connection` checks the rest."""
@@ -48,9 +50,12 @@ class ProtocolDetector(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Wait for the first bytes, or close the connection if there is no place for it."""
-        self._transport = socket_transport = cast("asyncio.Transport", transport)  # uvloop's has no common base
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's has no common base
+        run_for(self, partial(self._admit, transport))
+
+    def _admit(self, transport: asyncio.BaseTransport) -> None:
         if not self._client_port.admit(self, transport):
-            socket_transport.abort()
+            self.abort()
 
     def data_received(self, data: bytes) -> None:
         """Choose the protocol when there are enough bytes."""

@@ -10,6 +10,7 @@ waits end with the call.
 """
 
 from collections.abc import Callable, Generator, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -207,7 +208,9 @@ class ServiceSession:
         else:
             if isinstance(step, StoreRequest):
                 now = self._now = max(self._now, self._shared.clock())
-                self._shared.ask(step.method, step.body, now, self.stream.head.credentials, self._on_answer)
+                self._shared.ask(
+                    step.method, step.body, now, self.stream.head.credentials, partial(self.stream.run, self._on_answer)
+                )
             elif self._has_ended:
                 self._run_next_step(CallEnded())
             else:

@@ -385,7 +385,7 @@ class WatchHub:
         for owner in list(self._waiting):
             if owner in self._waiting:
                 del self._waiting[owner]
-                owner.resume()
+                owner.stream.run(owner.resume)
                 yield 20 * WATCHER_COST
 
     def on_applied(self, message: EventsApplied) -> None:

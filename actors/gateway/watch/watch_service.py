@@ -8,6 +8,7 @@ a progress response follows all events up to its revision.
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
@@ -125,7 +126,8 @@ class WatchService:
     def wake(self, now: Millis) -> None:
         """Handle waiting requests of one stream, and send the progress notifications that are due."""
         if self._resuming:
-            self._resuming.popleft().resume()
+            resumed = self._resuming.popleft()
+            resumed.stream.run(resumed.resume)
         due = self.notifications.due
         if due and due[0][0] <= now:
             self.notifications.send_due(now)
@@ -275,13 +277,13 @@ class WatchStream:
         for filter_type in request.filters:  # one that this build does not know filters nothing, as in etcd
             flags |= _FILTERS.get(filter_type, 0)
         watcher = Watcher(self, watch_id, key, end, flags)
+        current = hub.current
         if not hub.admit(watcher):
             self._refuse(_TOO_MANY)
             return
         self._watchers[watch_id] = watcher
-        current = hub.current
-        self.stream.send(self._service.header(current) + watch_id_field(watch_id) + CREATED)
         hub.add(watcher, request.start_revision or current + 1)
+        self.stream.send(self._service.header(current) + watch_id_field(watch_id) + CREATED)
         if request.progress_notify:
             self._service.notifications.add(self.stream, self._watchers, self._now)
 
@@ -292,7 +294,9 @@ class WatchStream:
             self._permission_code = _PENDING
             self._is_asking = True
             asked = rpc.RangeRequest(key=key, range_end=range_end).SerializeToString()
-            if not permit(asked, self._now, self.stream.head.credentials, self._on_permission):
+            if not permit(
+                asked, self._now, self.stream.head.credentials, partial(self.stream.run, self._on_permission)
+            ):
                 self._permission_code = 0
             self._is_asking = False
         if self._permission_code == _PENDING:
@@ -326,9 +330,6 @@ class WatchStream:
 
     def resume(self) -> None:
         """Handle waiting requests."""
-        self.stream.run(self._take_waiting)
-
-    def _take_waiting(self) -> None:
         for _ in range(min(RESUMED_PER_TURN_MAX, len(self._waiting_requests))):
             if not self._waiting_requests or not self._take(self._waiting_requests[0]):
                 return

@@ -37,7 +37,7 @@ from actors.gateway.zmq.zmq_streams import ended
 from actors.runtime.actor_metrics import ActorMetrics
 from config.cluster_settings import ClusterConfig
 from protocol import codec
-from protocol.errors import ErrorCode, PeerFault
+from protocol.errors import ErrorCode, InvariantViolation, PeerFault
 from protocol.message import Message
 from protocol.messages.zmq_client import (
     CALLS_PER_BATCH_MAX,
@@ -145,7 +145,7 @@ class ZmqEndpoint:
             socket.close(linger=0)
             raise OSError(error.errno, f"cannot listen on {self._address} for ZeroMQ clients: {error}") from error
         self._socket = self._clients.socket = socket
-        self._loop.loop.add_reader(int(socket.getsockopt(zmq.FD)), self._receive)
+        self._loop.loop.add_reader(int(socket.getsockopt(zmq.FD)), self._loop.run_core, self._receive)
         self._schedule_receive()
         self._loop.loop.call_later(IDLE_CHECK_S, self._forget_idle)
 
@@ -169,16 +169,15 @@ class ZmqEndpoint:
         self._schedule_receive_if_readable()
 
     def abort(self) -> None:
-        """Remove all clients, because `flush` has failed for none of them in particular."""
-        for routing_id in self._clients.routing_ids():
-            self._clients.forget(routing_id)
+        """End the gateway: `flush` has failed for none of the clients in particular, so none would be served."""
+        raise InvariantViolation("the ZeroMQ endpoint cannot send")
 
     # --- receiving ---------------------------------------------------------------------------------
 
     def _schedule_receive(self) -> None:
         if not self._receive_scheduled:
             self._receive_scheduled = True
-            self._loop.loop.call_soon(self._run_scheduled_receive)
+            self._loop.loop.call_soon(self._loop.run_core, self._run_scheduled_receive)
 
     def _schedule_receive_if_readable(self) -> None:
         """Receive again after sending: the descriptor is edge-triggered, and a send can consume the edge."""
@@ -190,14 +189,6 @@ class ZmqEndpoint:
         self._receive()
 
     def _receive(self) -> None:
-        try:
-            self._receive_slice()
-        except Exception as error:  # noqa: BLE001 - only the sender of this message fails
-            self._steps = None
-            self._schedule_receive()
-            self._clients.fail(self._sender, error)
-
-    def _receive_slice(self) -> None:
         """Process received messages for one time slice, but at least one."""
         socket = self._socket
         if socket is None:
@@ -205,7 +196,8 @@ class ZmqEndpoint:
         now = time.monotonic()
         until = now + SLICE_MS_MAX / 1000
         while True:
-            steps = self._steps
+            steps, self._steps = self._steps, None
+            frames: list[bytes] = []
             if steps is None:
                 try:
                     received = socket.recv_multipart(zmq.NOBLOCK, copy=False)
@@ -215,14 +207,14 @@ class ZmqEndpoint:
                 last = received[-1]
                 self._clients.traffic.received(frames, int(last.get(zmq.SRCFD)), str(last.get("Peer-Address")), now)
                 self._last_received_at, self._sender = now, frames[0]
-                steps = self._handle_message(frames, now)
-            if steps is not None:
-                for _ in steps:
+            try:
+                steps = steps or self._handle_message(frames, now)
+                for _ in steps or ():
                     if time.monotonic() >= until:
                         self._steps = steps
-                        self._schedule_receive()
-                        return
-                self._steps = None
+                        break
+            except Exception as error:  # noqa: BLE001 - only the sender of this message fails
+                self._clients.fail(self._sender, error)
             now = time.monotonic()
             if now >= until:
                 self._schedule_receive()

@@ -151,9 +151,11 @@ class EchoGateway:
         undetected_connections_max: int = UNDETECTED_CONNECTIONS_MAX,
         *,
         tls_is_optional: bool = False,
+        core: Any = None,
     ) -> None:
+        """`core` replaces the `EchoCore`."""
         self.asyncio_loop = uvloop.new_event_loop()
-        self.core = EchoCore()
+        self.core: EchoCore = core or EchoCore()
         self.health = HealthService()
         self.core.streams.serve(HEALTH_WATCH, self.health.open_watch)
         self.loop = GatewayLoop(self.core, self.asyncio_loop)
@@ -264,15 +266,22 @@ def echo_gateway(
     *,
     tls_is_optional: bool = False,
 ) -> Iterator[EchoGateway]:
-    """Run a gateway in a thread; it must end without a failure."""
+    """Make a gateway, and run it as `running` does."""
     gateway = EchoGateway(limits, http2_limits, tls, undetected_connections_max, tls_is_optional=tls_is_optional)
+    with running(gateway):
+        yield gateway
+
+
+@contextmanager
+def running(gateway: EchoGateway) -> Iterator[None]:
+    """Run a gateway in a thread; it must end without a failure."""
     last = _StartedSignal()
     gateway.loop.listeners.append(last)
     thread = threading.Thread(target=gateway.run, name="echo-gateway")
     thread.start()
     try:
         assert last.opened.wait(60), "the gateway does not start"
-        yield gateway
+        yield
     finally:
         if thread.is_alive():
             gateway.asyncio_loop.call_soon_threadsafe(gateway.loop.stop)

@@ -12,6 +12,8 @@ from core_parts import (
     get,
     lead,
     make_core,
+    mark_caught_up,
+    method,
     only_turn,
     progress,
     put,
@@ -22,8 +24,9 @@ from core_parts import (
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.runtime.actor_interface import Source
-from actors.runtime.effects import Halt
+from actors.runtime.effects import Halt, Send
 from protocol.errors import ErrorCode
+from protocol.log_entries.command_batch import decode_batch
 from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, Millis, Revision
@@ -38,9 +41,9 @@ def gateway() -> Iterator[GatewayCore]:
     made.check_invariants()
 
 
-def started(gateway: GatewayCore, actor: str) -> None:
+def started(gateway: GatewayCore, actor: str, incarnation: int = 5) -> None:
     """Report that another actor was restarted."""
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor=actor, incarnation=Incarnation(5)))
+    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor=actor, incarnation=Incarnation(incarnation)))
 
 
 def compact(physical: bool = True) -> bytes:
@@ -134,6 +137,40 @@ def test_physical_compaction_is_answered_when_it_is_done(gateway: GatewayCore) -
     tell(gateway, "applier", answered)
     tell(gateway, "applier", answered)
     assert gateway.answers[1:] == [(2, 0, b"compacted")]
+
+
+@pytest.mark.parametrize(
+    ("name", "service", "body", "code"),
+    [
+        ("Range", "KV", get(), ErrorCode.LOST_TWICE),
+        ("Range", "KV", get(serializable=True), ErrorCode.LOST_TWICE),
+        ("HashKV", "Maintenance", b"", ErrorCode.LOST_TWICE),
+        ("LeaseTimeToLive", "Lease", b"", ErrorCode.UNHEALTHY),
+    ],
+)
+def test_request_that_was_open_at_two_deaths_is_answered_and_not_sent_again(
+    gateway: GatewayCore, name: str, service: str, body: bytes, code: ErrorCode
+) -> None:
+    """It may be their cause. A request that has come between the deaths is still sent again."""
+
+    def restart(incarnation: int) -> list[bytes]:
+        for actor in ("wal", "applier", "raft"):
+            started(gateway, actor, incarnation)
+        lead(gateway, incarnation)
+        mark_caught_up(gateway)
+        return sent()
+
+    def sent() -> list[bytes]:
+        messages = [effect.message for effect in gateway.end_turn(Millis(0)) if isinstance(effect, Send)]
+        batches = [decode_batch(data) for message in messages if (data := getattr(message, "data", b""))]
+        return [command.body for batch in batches for command in batch.commands]
+
+    gateway.submit(1, method(name, service), body, Millis(0), None)
+    assert sent() == restart(5) == [body]
+    assert not gateway.answers
+    ask(gateway, 2, "Range", get(b"later"))
+    assert sent() == restart(6) == [get(b"later")]
+    assert gateway.answers == [(1, code, b"")]
 
 
 def test_applier_restart_fails_open_compaction(gateway: GatewayCore) -> None:

@@ -5,7 +5,9 @@ from watch_world import ALL, WatchClient, WatchWorld
 
 from actors.gateway import open_streams
 from actors.gateway.watch import watch_responses
+from protocol import codec
 from protocol.errors import ErrorCode
+from protocol.messages.event_subscription import EventsUnreadable, ReadEvents
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
@@ -569,3 +571,33 @@ def test_slow_watcher_is_cancelled_if_its_events_are_compacted(
     mains = [main for main, _, _ in received(slow)]
     assert mains == list(range(2, 2 + len(mains)))
     assert len(received(quick)) == 30
+
+
+@pytest.mark.parametrize("ends_applier", [False, True])
+def test_catch_up_that_meets_a_bug_cancels_only_its_watcher(world: WatchWorld, ends_applier: bool) -> None:
+    """Two watchers share a job. The applier reports a failure, or dies, whenever it must read for one of them."""
+    world.put(b"bad")
+    world.put(b"good")
+    world.driver.store.engine.flush()
+    clients = [world.connect(), world.connect()]
+    for client, key in zip(clients, (b"bad", b"good"), strict=True):
+        world.watch(client, key, start_revision=2)
+    failures = 0
+    for _ in range(20):
+        reads = [each for each in map(codec.decode, world.to_applier) if isinstance(each, ReadEvents)]
+        if reads and (b"bad", b"") in reads[0].ranges:
+            failures += 1
+            if ends_applier:
+                world.restart_applier()
+            else:
+                world.to_applier.clear()
+                world.hub.on_unreadable(EventsUnreadable(read_number=reads[0].read_number))
+        else:
+            world.applier_turn()
+        world.gateway_turn()
+    for client in clients:
+        client.read()
+    assert failures == 2
+    assert clients[0].canceled[0].cancel_reason.startswith("rpc error: code = Internal desc = actd: ")
+    assert received(clients[1]) == [(3, "PUT", b"good")]
+    assert [client.outcome for client in clients] == [None, None]

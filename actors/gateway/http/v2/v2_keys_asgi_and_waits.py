@@ -136,9 +136,9 @@ class _WaitExchange:
         sending = asyncio.ensure_future(self._send_events(call_id, send, fields))
         disconnected = asyncio.ensure_future(wait_for_disconnect(receive))
         try:
-            await asyncio.wait((sending, disconnected), return_when=asyncio.FIRST_COMPLETED)
-            if sending.done():
-                sending.result()
+            ended, _ = await asyncio.wait((sending, disconnected), return_when=asyncio.FIRST_COMPLETED)
+            for task in ended:
+                task.result()
         finally:
             sending.cancel()
             disconnected.cancel()
