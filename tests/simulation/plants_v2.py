@@ -9,6 +9,7 @@ from actors.applier import v2_wait_matching
 from actors.applier.v2_wait_matching import V2Waits
 from protocol.message import Message
 from protocol.messages.v2_waits import BeginV2Wait
+from protocol.v2.v2_command import V2Command
 from storage.mvcc.mvcc_store import MvccStore
 from storage.v2 import v2_reads
 from testing.simulator.clients import v2_clients
@@ -50,6 +51,12 @@ def ignores_old_events(monkeypatch: pytest.MonkeyPatch) -> None:
         return original(waits, message, store)
 
     monkeypatch.setattr(V2Waits, "handle", handle)
+
+
+@planted("a v2 directory that replaces a key below a file", V2_CLIENTS, "v2 directories form a tree", 12)
+def makes_directory_below_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its row has none above it."""
+    monkeypatch.setattr(V2Command, "has_strict_tree", False)
 
 
 @planted("v2 reads with `quorum=true` that are served locally", V2_CLIENTS, "linearizable reads are fresh", 12)

@@ -18,6 +18,7 @@ from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import ClusterId, Incarnation, MemberId
 from protocol.v2.v2_command import V2Action, V2Command, V2Read
+from protocol.v2.v2_path_rules import is_root, parent_of
 from storage.mvcc.apply_commands import Result
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
@@ -28,7 +29,7 @@ from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 from storage.v2.v2_history import concerns, read_events
 from storage.v2.v2_index import INDEXES_PER_REVISION, index_of
 from storage.v2.v2_json import Event, event_json
-from storage.v2.v2_record_format import event_key, unpack_event
+from storage.v2.v2_record_format import DIRECTORY, EVENT, directory_key, event_key, unpack_event
 from testing.simulator.checks.log_replay import MinPositions, Replay, describe_call
 from testing.simulator.clients.calls_and_history import Call
 from testing.simulator.runs.run_failures import SimulationFailed
@@ -112,6 +113,11 @@ class V2Replay(Replay):
             if event is not None:
                 self.events.append((index_of(main, sub), event))
         self._serve_reads(entry.index)
+        for key in store.engine.scan_keys(DIRECTORY, EVENT):
+            above = parent_of(key[1:])
+            if not is_root(above) and store.engine.get(directory_key(above)) is None:
+                text = f"after entry {entry.index} the directory {key[1:]!r} has none above it"
+                raise SimulationFailed("v2 directories form a tree", text)
 
     def new_commands(self, entry: Entry) -> list[Command]:
         """Return the new commands, after the reference store has applied the entry."""

@@ -14,6 +14,7 @@ from actors.gateway.services.v2_wait_service import V2_WAIT, encode_v2_wait
 from actors.runtime.actor_interface import Actor
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.node_identity import NodeIdentity
+from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import Millis
 from protocol.v2.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from storage.spool import whole
@@ -21,7 +22,7 @@ from storage.v2.v2_dispatch import unpack_v2_response
 from storage.v2.v2_index import INDEXES_PER_REVISION
 from testing.simulator.checks.v2_replay import V2WaitRecord
 from testing.simulator.clients.calls_and_history import Call, SimClient
-from testing.simulator.clients.kv_workload import ObservedState, Request, Workload
+from testing.simulator.clients.kv_workload import ObservedState, Request, Workload, write_request
 from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClient, StreamClients
 from testing.simulator.faults.read_bugs import count_failed_request
 
@@ -34,8 +35,8 @@ BEGIN_NS: Final = 1_800_000_000_000_000_000
 TTL_MS_MAX: Final = 3000
 CLOCK_ERRORS_MS: Final = (0, 0, 20, -20, 1000, -1000)
 """How far a member's time of day can be wrong."""
-PATHS: Final = (b"/k/0", b"/k/0/0", b"/k/1", b"/k/2", b"/k/0/1", b"/k/d/0", b"/k/_h")
-DIRECTORIES: Final = (b"/k", b"/k/0", b"/k/0/0", b"/k/d", b"/")
+PATHS: Final = (b"/k/0", b"/k/1", b"/k/2", b"/k/0/0", b"/k/0/1", b"/k/d/0", b"/k/_h")
+DIRECTORIES: Final = (b"/k", b"/k/0", b"/k/d", b"/")
 METHODS: Final = {
     "v2_write": v2_method("write", Route.COMMAND, CommandKind.V2, quota=True),
     "v2_delete": v2_method("delete", Route.COMMAND, CommandKind.V2),
@@ -165,6 +166,48 @@ class V2Workload(Workload):
             if command.refresh:
                 command = command._replace(value=b"")
         return command
+
+
+class NestedKeysClient(V2Client):
+    """A client of both APIs, for the states in which a file is above other nodes."""
+
+    def make_workload(self, rng: random.Random) -> Workload:
+        """Return the source of this client's requests."""
+        return NestedKeysWorkload(rng, self.number, self.world)
+
+    def revision_in(self, call: Call, body: bytes) -> int:
+        """Return the revision in a response of either API."""
+        return (V2Client if call.request.method in METHODS else SimClient).revision_in(self, call, body)
+
+    def _remember_answer(self, call: Call, body: bytes) -> None:
+        """Do nothing: its requests have no conditions."""
+
+
+class NestedKeysWorkload(V2Workload):
+    """Puts a key and one below it by v3, changes them by v2, and lists them.
+
+    Then it takes a new pair, because a write by v2 makes the directories above it permanent.
+    """
+
+    STEPS: Final = 7
+
+    def next(self, seen: ObservedState) -> Request:
+        """Return the next request."""
+        del seen
+        pair, step = divmod(self._request_count, self.STEPS)
+        self._request_count += 1
+        rng, now_ns = self._rng, time_of_day_ns(self._world) + self._client
+        upper = b"/k/%d-%d" % (self._client, pair)
+        paths = (upper, upper + b"/0")
+        if step < len(paths):
+            return write_request("put", PutRequest(key=paths[step], value=self._unique()))
+        if step == self.STEPS - 1:
+            read = V2Read(b"/k", True, now_ns)
+            return Request("v2_read", read, encode_v2_read(read), writes=False)
+        action = rng.choice((V2Action.SET, V2Action.SET, V2Action.UPDATE, V2Action.DELETE, V2Action.DELETE))
+        command = V2Command(action, rng.choice(paths), directory=rng.random() < 0.7, now_ns=now_ns)
+        method = "v2_delete" if action == V2Action.DELETE else "v2_write"
+        return Request(method, command, encode_v2_command(command), writes=True)
 
 
 class V2WaitClient(StreamClient):

@@ -13,7 +13,7 @@ from testing.simulator.checks.log_replay import check_history
 from testing.simulator.checks.v2_replay import V2Replay, check_waits
 from testing.simulator.clients.calls_and_history import SimClient
 from testing.simulator.clients.stream_clients import StreamClients
-from testing.simulator.clients.v2_clients import V2ActorFactory, V2Client, V2WaitClient, V3Client
+from testing.simulator.clients.v2_clients import NestedKeysClient, V2ActorFactory, V2Client, V2WaitClient, V3Client
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
 from testing.simulator.runs.run_failures import SimulationFailed
@@ -42,7 +42,7 @@ def run_v2_seed(seed: int, options: Options | None = None, *, show: Callable[[st
         clients_max=options.clients,
         show=show,
     )
-    kinds = (V2Client, V3Client, V2Client)
+    kinds = (V2Client, V3Client, NestedKeysClient, V2Client)
     world.clients = [
         kinds[number % len(kinds)](world, number, world.rng(f"client:{number}")) for number in range(len(world.clients))
     ]
