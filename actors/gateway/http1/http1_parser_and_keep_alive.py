@@ -21,8 +21,8 @@ from actors.gateway.http.asgi_over_http2 import AsgiApp, Receive, Send, with_hol
 from actors.gateway.http1.asgi_over_http1 import AsgiExchange
 from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_failure, encode_response, fields_bytes
 from actors.gateway.sharing.holder import Holder
-from storage.spool import Body
 from protocol.errors import PeerFault
+from storage.spool import Body
 
 HEAD_BYTES_MAX: Final = 64 * 1024
 """The size limit of the request line and header fields of one request."""

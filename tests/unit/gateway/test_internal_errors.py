@@ -1,5 +1,6 @@
 """A bug in any function that serves a client ends neither the gateway nor the service of the next client."""
 
+import gc
 import http.client
 import re
 import sys
@@ -189,6 +190,7 @@ def hit_next_function(gateway: Gateway, ask: Callable[[Gateway], None], bug: Bug
     return True
 
 
+@pytest.mark.filterwarnings("ignore:unclosed resource:ResourceWarning")
 def test_bug_in_each_function_fails_only_its_client(tmp_path: Path) -> None:
     """The client learns of it before its deadline, the bug is counted and logged, and the next client is served."""
     bug = Bug()
@@ -199,4 +201,5 @@ def test_bug_in_each_function_fails_only_its_client(tmp_path: Path) -> None:
             while hit_next_function(gateway, ask, bug):
                 pass
             assert len(bug.hit) > hits, ask
+    gc.collect()  # closes the sockets whose closing has met the bug, with a warning
     assert any("InjectedError" in line.get("traceback", "") for line in logs)
