@@ -125,6 +125,19 @@ class SpoolDirectory:
         self._files += 1
         return f"{SPOOL_DIR}/{reader}.{self._process}.{self._files}"
 
+    def create(self) -> SpoolFile:
+        """Return a new file without a name, for this process. Raises `DiskFailed`."""
+        path = self.new_path("own")
+        file = SpoolFile(self.disk.open(path, create=True))
+        self.remove(path)
+        return file
+
+    def write(self, file: SpoolFile, offset: int, data: bytes) -> None:
+        """Write to a file; raise `DiskFailed` also if too little of the disk would remain."""
+        if self.disk.free_bytes() - len(data) < FREE_BYTES_MIN:
+            raise DiskFailed(f"{SPOOL_DIR}: less than {FREE_BYTES_MIN} bytes would be free")
+        file.file.write_at(offset, data)
+
     def take(self, path: str) -> Spooled:
         """Return the content of a file, and remove its name. Raise `ClientError` if that fails."""
         try:
@@ -195,18 +208,14 @@ class Spool:
             self._directory.remove(self._path)
 
     def _flush(self) -> None:
-        disk, data = self._directory.disk, b"".join(self._pieces)
+        directory = self._directory
         try:
-            if disk.free_bytes() - len(data) < FREE_BYTES_MIN:
-                raise ClientError(ErrorCode.SPOOL_FAILED)
-            if self._file is None:
-                path = self._directory.new_path(self._reader or "own")
-                self._file = SpoolFile(disk.open(path, create=True))
-                if self._reader is None:
-                    disk.remove(path)
-                else:
-                    self._path = path
-            self._file.file.write_at(self._written, data)
+            if self._file is None and self._reader is not None:
+                self._path = directory.new_path(self._reader)
+                self._file = SpoolFile(directory.disk.open(self._path, create=True))
+            elif self._file is None:
+                self._file = directory.create()
+            directory.write(self._file, self._written, b"".join(self._pieces))
         except DiskFailed as error:
             raise ClientError(ErrorCode.SPOOL_FAILED) from error
         self._pieces, self._written = [], self.size

@@ -7,6 +7,7 @@ from actors.gateway.open_streams import StreamTable
 from actors.gateway.request_batcher import RequestBatcher
 from actors.gateway.rpc_table import Method
 from actors.gateway.sharing.holder import NODE, Holder
+from actors.gateway.sharing.spools import ClientSpools
 from actors.runtime.actor_interface import Actor
 from actors.runtime.internal_errors import InternalErrors
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity
@@ -65,6 +66,7 @@ class Core(Actor, RequestHandler, Protocol):
     answers: list[tuple[int, int, Body]]
     """Answered calls: id, error code, response. The loop takes them at the end of each turn."""
     streams: StreamTable
+    spools: ClientSpools
 
     def cancel(self, call_id: int) -> None:
         """Forget a call whose client is gone."""

@@ -62,6 +62,18 @@ def test_range_arrives_on_every_transport_without_growing_the_gateway(node: Clus
     assert peak_bytes(node) - before < KEYS * VALUE_BYTES
 
 
+def test_client_that_reads_slower_than_the_applier_gets_all_its_responses(node: Cluster) -> None:
+    """The 400 MB exceed the memory that a connection may have."""
+    endpoint, before = GrpcEndpoint(node.client_address("n1")), peak_bytes(node)
+    calls = [endpoint.ask(rpc.RangeRequest(key=PAIRS[0][0]), CALL_S) for _ in range(400)]
+    while calls:
+        assert pairs(answer_of(calls.pop())[1].kvs) == PAIRS[:1]
+    with node.client(timeout_s=CALL_S) as client, client.pipeline() as pipeline:
+        gets = [pipeline.get(key) for key, _ in PAIRS]
+    assert pairs(get.result() for get in gets) == PAIRS
+    assert peak_bytes(node) - before < 100 * VALUE_BYTES
+
+
 def test_concurrent_puts_all_get_their_previous_values(node: Cluster) -> None:
     """The requests are small, so they share an entry."""
     endpoint = GrpcEndpoint(node.client_address("n1"))

@@ -303,6 +303,8 @@ class GrpcConnection:
     def _answer(self, stream_id: int, entry: GrpcMethod, began: Millis, code: int, body: Body) -> None:
         if self._open_calls.pop(stream_id, None) is not None:  # after an exception here, `INTERNAL` follows
             entry.ended(_CODE_OF[code] if code else 0, self._calls.now_ms() - began)
+        if unread_bytes := self.responses.sender.unsent_bytes:
+            body = self._calls.core.spools.spill(self.holder, body, unread_bytes)
         if code:
             self.responses.send_headers(stream_id, error_block(code), end_stream=True)
         elif isinstance(body, bytes):

@@ -7,6 +7,9 @@ thousand connections of one program count as one, or as a few if only their age 
 
 from collections.abc import Hashable
 from typing import Final
+from weakref import ReferenceType
+
+from storage.spool import SpoolFile
 
 STRANGERS_PERCENT: Final = 1
 """The part of each limit that strangers keep against users, because logins and health checks come without a token."""
@@ -18,7 +21,18 @@ Path = tuple[Hashable, ...]
 class Holder:
     """One connection of a client, on any transport."""
 
-    __slots__ = ("address", "common_name", "group", "is_stranger", "kept_bytes", "path", "responses", "second", "user")
+    __slots__ = (
+        "address",
+        "common_name",
+        "group",
+        "is_stranger",
+        "kept_bytes",
+        "path",
+        "responses",
+        "second",
+        "spill",
+        "user",
+    )
 
     def __init__(self, address: str = "", connected_at_ms: int = 0, common_name: str = "") -> None:
         """`address` is without the port; `common_name` is that of a verified client certificate."""
@@ -35,6 +49,8 @@ class Holder:
         """Memory that services keep for this client, outside the buffers of its connection."""
         self.responses: dict[object, bytes] = {}
         """Responses that are kept until the client has read them. Several holders can share one."""
+        self.spill: tuple[ReferenceType[SpoolFile], int] | None = None
+        """The file that takes its next unread response, and the size of that file (`ClientSpools.spill`)."""
 
     def identify(self, user: str) -> None:
         """Count the connection for `user` from now on; without authentication all clients are the user ""."""

@@ -6,13 +6,18 @@ from weakref import ReferenceType, ref
 
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.limit import SharedLimit
-from protocol.errors import ClientError, ErrorCode
+from protocol.errors import ClientError, DiskFailed, ErrorCode
 from protocol.node_identity import NodeIdentity
 from storage.engine.disk_interface import Disk
-from storage.spool import Body, Spool, SpoolDirectory, SpoolFile
+from storage.spool import Body, Spool, SpoolDirectory, Spooled, SpoolFile, SpoolUnreadable
 
 SPOOL_FILES_MAX: Final = 1000
 """Each file needs a descriptor, so it counts at least as this part of the limit."""
+UNREAD_IN_MEMORY_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Responses that one connection keeps in memory; the applier can be much faster than a client that does read."""
+SPILLED_BYTES_MIN: Final = 4096
+SPILL_FILE_BYTES: Final = 16 * 1024 * 1024
+"""Its further responses share files of about this size."""
 
 
 class ClientSpools:
@@ -41,17 +46,36 @@ class ClientSpools:
         Raises:
             ClientError: the limit is reached, and `holder` is the one to lose.
         """
-        if isinstance(body, bytes):
-            return
+        if not isinstance(body, bytes):
+            self._count(holder, body.source, len(body))
+
+    def spill(self, holder: Holder, body: Body, unread_bytes: int) -> Body:
+        """Return `body`, in a file if its connection has too many `unread_bytes` in memory and there is room."""
+        if unread_bytes < UNREAD_IN_MEMORY_BYTES_MAX or not isinstance(body, bytes) or len(body) < SPILLED_BYTES_MIN:
+            return body
+        last, holder.spill = holder.spill, None
+        file, offset = (None, 0) if last is None else (last[0](), last[1])
+        try:
+            if file is None:
+                file, offset = self.directory.create(), 0
+                self._count(holder, file, SPILL_FILE_BYTES)
+            self.directory.write(file, offset, body)
+        except (ClientError, DiskFailed, SpoolUnreadable):
+            return body  # then the limit of memory decides
+        if offset + len(body) < SPILL_FILE_BYTES:
+            holder.spill = ref(file), offset + len(body)
+        return Spooled(file, offset, len(body))
+
+    def _count(self, holder: Holder, file: SpoolFile, size: int) -> None:
         while self._closed:
             number = self._closed.pop()
             self._limit.release(number)
             del self._files[number]
         self._last_number += 1
-        if not self._limit.take(holder, self._last_number, max(len(body), self._limit.limit // SPOOL_FILES_MAX)):
+        if not self._limit.take(holder, self._last_number, max(size, self._limit.limit // SPOOL_FILES_MAX)):
             raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
-        self._files[self._last_number] = ref(body.source)
-        body.source.on_close = partial(self._closed.append, self._last_number)
+        self._files[self._last_number] = ref(file)
+        file.on_close = partial(self._closed.append, self._last_number)
 
     def _evict(self, number: int) -> None:
         file = self._files[number]()

@@ -64,6 +64,7 @@ class ZmqClient:
         "outbox",
         "outbox_bytes",
         "replies",
+        "reply_bytes",
         "routing_id",
         "session",
         "streams",
@@ -85,6 +86,7 @@ class ZmqClient:
         """By the client's call id: the loop's call id and the request size, packed into one integer."""
         self.bytes_open = 0
         self.replies: list[tuple[int, int, bytes]] = []
+        self.reply_bytes = 0
         self.outbox: deque[tuple[int, Body, int]] = deque()
         """Large replies, which are sent in pieces as the client acknowledges them: call id, body, bytes sent."""
         self.outbox_bytes = 0
@@ -227,6 +229,9 @@ class ZmqClients:
     def reply(self, client: ZmqClient, call_id: int, code: int, body: Body) -> None:
         """Queue the reply to a call."""
         self._schedule_flush(client)
+        body = self._loop.core.spools.spill(
+            client.holder, body, client.unread + client.outbox_bytes + client.reply_bytes
+        )
         if code:
             body = _TEXTS[code]
         elif not isinstance(body, bytes) or len(body) > REPLY_FRAME_BYTES_MAX:
@@ -234,6 +239,7 @@ class ZmqClients:
             client.outbox_bytes += len(body) if isinstance(body, bytes) else 0
             return
         client.replies.append((call_id, code, body))
+        client.reply_bytes += len(body)
 
     def _streams_of(self, client: ZmqClient) -> ClientStreams:
         return ClientStreams(self._loop, partial(self.queue_frame, client))
@@ -344,7 +350,7 @@ class ZmqClients:
                 self.fail(client.routing_id, error)
 
     def _flush_client(self, client: ZmqClient) -> None:
-        replies, client.replies = client.replies, []
+        replies, client.replies, client.reply_bytes = client.replies, [], 0
         frames, client.frames = client.frames, []
         for part in _frames(replies):
             if not self._send_counted(client, codec.encode(ReplyBatch.make(replies=tuple(part)))):

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import uvloop
@@ -31,6 +32,7 @@ from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Method
+from actors.gateway.sharing.spools import ClientSpools
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt
@@ -44,6 +46,8 @@ from protocol.messages.actor_lifecycle import StopActor
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, StoreId
+from storage.spool import SpoolDirectory
+from testing.simulator.storage.power_cut_disk import SimDisk
 
 IDENTITY = NodeIdentity(ClusterId(7), MemberId(0x1F), "n1", StoreId(3), Incarnation(1), ())
 HOLD = b"hold"
@@ -69,6 +73,7 @@ class EchoCore:
         """The delay of every response."""
         self._later: list[tuple[Millis, tuple[int, int, bytes]]] = []
         self.streams = StreamTable(streams_max=100, election_timeout_ms=1000, errors=InternalErrors(self.metrics))
+        self.spools = ClientSpools(SpoolDirectory(SimDisk(Random(1)), "gateway"), 1 << 30)
         self.streams.require_leader.on_leader_changed(self.leader, Millis(0))
 
     @property

@@ -9,6 +9,7 @@ from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_core import FORGET_CLOSED_MS, GatewayCore
 from actors.gateway.late_answers import HOLDER_RESUMED_MAX, RESUMED_MAX
 from actors.gateway.sharing.holder import Holder
+from actors.gateway.sharing.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch
@@ -16,7 +17,7 @@ from protocol.messages import actor_lifecycle, gateway_raft
 from protocol.messages.applier_gateway import CallAnswered, DropCalls, ReadsUnconfirmed, ResumeCall, Ticket
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, Millis, Revision
-from storage.spool import SPOOL_DIR, SpoolUnreadable, whole
+from storage.spool import FREE_BYTES_MIN, SPOOL_DIR, SpoolUnreadable, whole
 
 SPOOL_BYTES_MAX = 1 << 20
 FIRST, SECOND = Holder("10.0.0.1"), Holder("10.0.0.2")
@@ -136,6 +137,18 @@ def test_largest_holder_of_unread_spools_loses_and_a_write_keeps_its_outcome_ope
     gateway.answers.clear()
     answer(gateway, tickets[5], 3 * third, in_spool=True)
     assert [code for _, code, _ in gateway.answers] == [0]
+
+
+def test_unread_responses_of_a_connection_share_a_file_while_there_is_room() -> None:
+    """Without room on the disk they stay in memory."""
+    spools = make_core().spools
+    bodies = [bytes([number]) * SPILLED_BYTES_MIN for number in range(3)]
+    assert spools.spill(FIRST, bodies[0], UNREAD_IN_MEMORY_BYTES_MAX - 1) is bodies[0]
+    spilled = [spools.spill(FIRST, body, UNREAD_IN_MEMORY_BYTES_MAX) for body in bodies]
+    assert [each.read() for each in spilled] == bodies
+    assert len({each.source for each in spilled}) == 1
+    spools.directory.disk.capacity_bytes = FREE_BYTES_MIN
+    assert spools.spill(FIRST, bodies[0], UNREAD_IN_MEMORY_BYTES_MAX) is bodies[0]
 
 
 def test_keys_of_a_lease_are_read_at_this_member_after_the_leaders_answer(gateway: GatewayCore) -> None:
