@@ -7,7 +7,9 @@ from typing import Final
 
 SLICE_ROWS: Final = 500
 """Small rows per slice of a long read or a compaction; about 0.5 ms."""
-ROW_BYTES: Final = 2048
+SLICE_BYTES: Final = 1000 * 1024
+"""Bytes of large rows per slice."""
+ROW_BYTES: Final = SLICE_BYTES // SLICE_ROWS
 """A row counts as one more for each of this number of bytes."""
 
 

@@ -50,8 +50,10 @@ class BurstReplay(Replay):
             super().check_read(call, min_positions)
 
 
-def check_large_answers(history: History, replay: Replay, response_bytes_max: int) -> None:
+def check_large_answers(history: History, replay: Replay, response_bytes_max: int, *, disks_fail: bool) -> None:
     """Check the keys of leases, and that only a response that is too large by itself is refused as too large.
+
+    If `disks_fail`, a large response can also be lost with its spool.
 
     Raises:
         SimulationFailed: a rule is broken.
@@ -67,10 +69,12 @@ def check_large_answers(history: History, replay: Replay, response_bytes_max: in
                 ]
             keys = sorted(rpc.LeaseTimeToLiveResponse.FromString(call.body).keys)
             _require(call, keys in attached[request.ID], f"{len(keys)} keys, which the lease never had together")
-        elif call.code and "RESPONSE" in ErrorCode(call.code).name:
+        elif call.code == ErrorCode.RESPONSE_TOO_LARGE or (call.code == ErrorCode.RESPONSE_LOST and not disks_fail):
             size = _largest_response_bytes(call, replay)
             if size * ESTIMATE_FACTOR < response_bytes_max and not _sorts_too_much(call, replay):
-                text = f"{describe_call(call)} {ErrorCode(call.code).name}, but its response has at most {size} bytes"
+                text = (
+                    f"{describe_call(call)} {ErrorCode(call.code or 0).name}, but its response has at most {size} bytes"
+                )
                 raise SimulationFailed("an answer does not depend on its neighbours", text)
 
 
