@@ -13,7 +13,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, Final
 
 import grpc
@@ -23,7 +23,7 @@ from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2.v2_command import V2Read
 from testing.bursts import PREFIX, PREFIX_END, REQUEST_BYTES_MAX, Burst, Bursts
-from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
+from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, TargetFailed, await_leader, make_target
 from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
 from testing.chaos.random_requests.requests_to_all_rpcs import NO_MEMBER, Step
 from testing.chaos.random_requests.rpc_list import RPCS
@@ -55,6 +55,11 @@ def run(seed: int, seconds: float, directory: Path) -> SurvivalVerdict:
     with cluster_slot(), closing(make_target("actd", directory, 3, seed, SETTINGS)) as target:
         target.start()
         await_leader(target, START_S)
+        until = monotonic() + START_S
+        while not all(map(target.status, target.names)):  # a late member would refuse the connection of its watch
+            if monotonic() > until:
+                raise TargetFailed(f"not all members answer; see {directory}")
+            sleep(0.1)
         with closing(_Run(target, Random(seed))) as load:
             load.run(monotonic() + seconds)
             load.verdict.failures[:0] = ended_processes(target)
