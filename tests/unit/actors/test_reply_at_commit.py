@@ -43,6 +43,10 @@ def driver() -> RaftDriver:
     driver.acknowledge_all()
     driver.persist()
     driver.acknowledge_all()
+    for follower in (N2, N3):  # a reply binds it to its directory; before that its requests are dropped
+        driver.turn(peer.HeartbeatReply(term=last(driver).term, round=0), sender=follower)
+        commit(driver)
+        commit(driver)
     core = driver.actor.core
     assert core is not None
     assert core.applying == core.log.last.index
