@@ -4,8 +4,8 @@ The applier writes a large response to a file while it reads it, and sends only 
 file, removes its name, and reads a piece whenever the client has room for one. So neither process has the response in
 memory, small responses pass it, and a slow client holds nothing of the store. The files are never synced, and most are
 deleted before the kernel writes them to the disk.
-Invariants: a spool leaves `FREE_BYTES_MIN` of the disk to the log and the store; an error of the disk fails only the
-response.
+Invariants: a spool leaves `FREE_BYTES_MIN` and its own size free for the log and the store; an error of the disk fails
+only the response.
 """
 
 from collections.abc import Callable
@@ -134,8 +134,8 @@ class SpoolDirectory:
 
     def write(self, file: SpoolFile, offset: int, data: bytes) -> None:
         """Write to a file; raise `DiskFailed` also if too little of the disk would remain."""
-        if self.disk.free_bytes() - len(data) < FREE_BYTES_MIN:
-            raise DiskFailed(f"{SPOOL_DIR}: less than {FREE_BYTES_MIN} bytes would be free")
+        if self.disk.free_bytes() - len(data) < FREE_BYTES_MIN + offset + len(data):
+            raise DiskFailed(f"{SPOOL_DIR}: too little would be free for the log and the store")
         file.file.write_at(offset, data)
 
     def take(self, path: str) -> Spooled:

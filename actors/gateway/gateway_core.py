@@ -635,6 +635,7 @@ class GatewayCore:
             self._publish(message.applied, message.revision)
         self._early_replies.has_no_alarms = not message.alarms
         self._periodic_tasks.progressed(message)
+        self.spools.fit_to_disk()
 
     def _on_actor_started(self, message: actor_lifecycle.ActorStarted, now: Millis) -> None:
         if message.actor in GATEWAY_BY_NAME:

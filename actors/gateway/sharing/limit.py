@@ -6,7 +6,7 @@ Invariants: the items together stay within the limit; below the limit nothing is
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from actors.gateway.sharing.holder import Holder, losses
+from actors.gateway.sharing.holder import NODE, Holder, losses
 
 Item = TypeVar("Item")
 HOLDERS_PER_DECISION: Final = 32
@@ -56,6 +56,13 @@ class SharedLimit(Generic[Item]):
         self._holding_of[item] = holding
         self.total += amount
         return True
+
+    def change(self, limit: int) -> None:
+        """Use another limit; evict the newest items of the largest holders while they exceed it."""
+        self.limit = limit
+        if self.total > limit:
+            self._decisions_left = 0
+            self._make_room(NODE, 0)
 
     def release(self, item: Item) -> None:
         """Stop counting an item; do nothing if it is not counted."""

@@ -1,5 +1,9 @@
-"""The limit on the files of large responses that their clients have not read yet (`storage.spool`)."""
+"""The limit on the files of large responses that their clients have not read yet (`storage.spool`).
 
+Invariant: they take at most half of the disk's spare room, also when the store grows, so readers cannot fill the disk.
+"""
+
+from contextlib import suppress
 from functools import partial
 from typing import Final
 from weakref import ReferenceType, ref
@@ -9,7 +13,7 @@ from actors.gateway.sharing.limit import SharedLimit
 from protocol.errors import ClientError, DiskFailed, ErrorCode
 from protocol.node_identity import NodeIdentity
 from storage.engine.disk_interface import Disk
-from storage.spool import Body, Spool, SpoolDirectory, Spooled, SpoolFile, SpoolUnreadable
+from storage.spool import FREE_BYTES_MIN, Body, Spool, SpoolDirectory, Spooled, SpoolFile, SpoolUnreadable
 
 SPOOL_FILES_MAX: Final = 1000
 """Each file needs a descriptor, so it counts at least as this part of the limit."""
@@ -25,6 +29,7 @@ class ClientSpools:
 
     def __init__(self, directory: SpoolDirectory, bytes_max: int) -> None:
         self.directory = directory
+        self._bytes_max = bytes_max
         self._limit: SharedLimit[int] = SharedLimit(bytes_max, self._evict)
         self._files: dict[int, ReferenceType[SpoolFile]] = {}
         self._last_number = 0
@@ -38,7 +43,7 @@ class ClientSpools:
 
     def new_spool(self) -> Spool:
         """Return a spool for a response that the gateway makes itself; `admit` must follow when it is complete."""
-        return Spool(self.directory, None, self._limit.limit)
+        return Spool(self.directory, None, self._bytes_max)
 
     def admit(self, holder: Holder, body: Body) -> None:
         """Count the file of a response, if it has one. At the limit, files of larger holders become unreadable.
@@ -66,11 +71,19 @@ class ClientSpools:
             holder.spill = ref(file), offset + len(body)
         return Spooled(file, offset, len(body))
 
-    def _count(self, holder: Holder, file: SpoolFile, size: int) -> None:
+    def fit_to_disk(self, uncounted_bytes: int = 0) -> None:
+        """Lower or raise the limit with the free space; `uncounted_bytes` are those of a new file."""
         while self._closed:
             number = self._closed.pop()
             self._limit.release(number)
             del self._files[number]
+        if self._files or uncounted_bytes:
+            with suppress(DiskFailed):
+                spare = self.directory.disk.free_bytes() - FREE_BYTES_MIN + self._limit.total + uncounted_bytes
+                self._limit.change(max(0, min(self._bytes_max, spare // 2)))
+
+    def _count(self, holder: Holder, file: SpoolFile, size: int) -> None:
+        self.fit_to_disk(size)
         self._last_number += 1
         if not self._limit.take(holder, self._last_number, max(size, self._limit.limit // SPOOL_FILES_MAX)):
             raise ClientError(ErrorCode.TOO_MANY_REQUESTS)

@@ -3,7 +3,20 @@
 from typing import Any
 
 import pytest
-from core_parts import INCARNATION, TIMEOUT_MS, applied, get, lead, make_core, method, only_turn, put, served, tell
+from core_parts import (
+    INCARNATION,
+    TIMEOUT_MS,
+    applied,
+    get,
+    lead,
+    make_core,
+    method,
+    only_turn,
+    progress,
+    put,
+    served,
+    tell,
+)
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_core import FORGET_CLOSED_MS, GatewayCore
@@ -137,6 +150,26 @@ def test_largest_holder_of_unread_spools_loses_and_a_write_keeps_its_outcome_ope
     gateway.answers.clear()
     answer(gateway, tickets[5], 3 * third, in_spool=True)
     assert [code for _, code, _ in gateway.answers] == [0]
+
+
+def test_spools_leave_half_of_the_disk_to_the_store_and_the_largest_holder_loses() -> None:
+    """They give room back when the store grows."""
+    gateway = make_core()
+    lead(gateway, 1)
+    disk, size = gateway.spools.directory.disk, 100_000
+    free = [FREE_BYTES_MIN + 9 * size]
+    disk.free_bytes = lambda: free[0]  # type: ignore[method-assign]
+    for ticket in late(gateway, [FIRST] * 4 + [SECOND], ErrorCode.PENDING):
+        free[0] -= size
+        answer(gateway, ticket, bytes(size), in_spool=True)
+
+    def readable() -> list[bool]:
+        return [body.source._file is not None for _, _, body in gateway.answers]
+
+    assert readable() == [True, True, True, False, True]
+    free[0] = FREE_BYTES_MIN
+    progress(gateway, 10)
+    assert readable() == [True, False, False, False, True]
 
 
 def test_unread_responses_of_a_connection_share_a_file_while_there_is_room() -> None:
