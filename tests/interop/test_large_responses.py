@@ -1,5 +1,6 @@
 """Responses and events above 64 MiB on every transport of a real member. No process ends or keeps them in memory."""
 
+import contextlib
 import json
 import queue
 import urllib.request
@@ -9,8 +10,12 @@ from typing import Any
 
 import pytest
 from clusters import STABLE_LEADER, Cluster, running
+from google.protobuf import json_format
 from grpc_endpoint import GrpcEndpoint, answer_of
+from websocket_client import WebSocket
 
+from actd.errors import RequestRefused
+from actd.streams.watch_events_and_resume import WatchQueue
 from protocol.protobuf import rpc_pb2 as rpc
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -100,6 +105,31 @@ def test_deletion_answers_and_notifies_with_all_previous_values(node: Cluster) -
         client.watch("/large/", start_revision=deleted.header.revision, prev_kv=True) as events,
     ):
         assert pairs(next(events).previous for _ in PAIRS) == PAIRS
+    load(node)
+
+
+def test_many_watchers_of_a_large_revision_do_not_each_have_it_in_memory(node: Cluster) -> None:
+    """JSON streams get it in pieces. A ZeroMQ stream without `fragment` and a WebSocket cannot, and are told so."""
+    address, before = node.client_address("n1"), peak_bytes(node)
+    part = rpc.DeleteRangeRequest(key=PAIRS[0][0], range_end=PAIRS[40][0])
+    revision = GrpcEndpoint(address).answer(part, CALL_S)[1].header.revision
+    create = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(**RANGE, prev_kv=True, start_revision=revision))
+    text = json_format.MessageToJson(create).encode()
+    with contextlib.ExitStack() as stack:
+        url = f"http://{address}/v3/watch"
+        pages = [stack.enter_context(urllib.request.urlopen(url, text, CALL_S)) for _ in range(10)]
+        assert json.loads(pages[0].readline())["result"]["created"]
+        assert len(json.loads(pages[0].readline())["result"]["events"]) == 40
+    with node.client(timeout_s=CALL_S) as client, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(WatchQueue, "_request", lambda _: create.SerializeToString())
+        with client.watch("/large/") as events, pytest.raises(RequestRefused, match="over the byte budget"):
+            next(events)
+    websocket = WebSocket(address, "/v3/watch")
+    websocket.send(json.loads(text))
+    assert websocket.receive()["result"]["created"]
+    assert websocket.receive() is None
+    websocket.disconnect()
+    assert peak_bytes(node) - before < 100 * VALUE_BYTES
     load(node)
 
 

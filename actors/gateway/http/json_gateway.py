@@ -38,7 +38,7 @@ from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.connection_errors import report_error
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
-from storage.spool import WHOLE_BYTES_MAX, Body, SpoolUnreadable, whole
+from storage.spool import Body, SpoolUnreadable, whole
 
 PART_BYTES: Final = 32 * 1024
 """Bytes of a response that are converted and sent in one step."""
@@ -406,26 +406,36 @@ class _StreamExchange:
     async def _send_messages(self) -> None:
         """Send each message as one piece, which is one chunk in HTTP/1.1: some clients expect one line per chunk.
 
-        Only a message that is too large for the memory is sent in several.
+        Only a message in a spool is sent in several.
         """
         while self._messages and not self._client_disconnected:
             pieces = self._messages.popleft()
             size = sum(map(len, pieces))
             self._entry.sent += 1
             self._gateway.shared.sent_bytes += size
-            texts = [b'{"result":']
             if size <= PART_BYTES:
                 message = self._route.response.FromString(b"".join(map(whole, pieces)))
-                texts.append(self._route.codec.render(message).encode())
+                await self._write(b'{"result":%b}\n' % self._route.codec.render(message).encode())
             else:
-                async for text in self._gateway.render(self._route, pieces):
-                    texts.append(text)
-                    if size > WHOLE_BYTES_MAX:
-                        await self._write(b"".join(texts))
-                        texts = []
-            await self._write(b"".join([*texts, b"}\n"]))
+                await self._send_in_parts(pieces)
             self._keep(-_memory_bytes(pieces))
             self._on_message_sent(size)
+
+    async def _send_in_parts(self, pieces: Pieces) -> None:
+        texts = [b'{"result":']
+        kept = 0
+        async for text in self._gateway.render(self._route, pieces):
+            texts.append(text)
+            if isinstance(pieces[-1], bytes):
+                kept += len(text)
+                self._keep(len(text))
+            else:
+                await self._write(b"".join(texts))
+                texts = []
+        self._keep(-kept)
+        line = b"".join([*texts, b"}\n"])
+        del texts
+        await self._write(line)
 
     def _keep(self, size: int) -> None:
         self._kept_bytes += size

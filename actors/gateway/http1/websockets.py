@@ -17,11 +17,22 @@ from uvicorn.config import Config
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
-from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX, WEBSOCKET, AsgiApp, Event, Receive, Send, with_holder
+from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected
+from actors.gateway.http.asgi_over_http2 import (
+    BODY_BYTES_MAX,
+    HOLDER,
+    WEBSOCKET,
+    AsgiApp,
+    Event,
+    Receive,
+    Send,
+    with_holder,
+)
 from actors.gateway.http.json_paths import API_PREFIX, CLIENT_STREAMING_PATHS, OLD_API_PREFIX
 from actors.gateway.http.path_normalization import with_absolute_urls
 from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import report_error
+from storage.spool import WHOLE_BYTES_MAX
 
 BEARER: Final = "Bearer"
 """The first item of a subprotocol `Bearer, TOKEN`, the only place where a page can send a token."""
@@ -83,7 +94,9 @@ class _WebSocketRequest:
         self._accepted = False
         self._message_received = False
         self._client_disconnected = False
-        self._line = bytearray()
+        self._line: list[bytes] = []
+        """The parts of a line that has not ended; they count as memory of the client."""
+        self._line_bytes = 0
 
     def request(self) -> dict[str, Any]:
         """Return the scope of the request."""
@@ -126,15 +139,27 @@ class _WebSocketRequest:
             return
         if event["type"] != "http.response.body" or self._client_disconnected:
             return
-        self._line += event.get("body", b"")
-        *lines, rest = self._line.split(b"\n")
-        self._line = bytearray(rest)
         more = event.get("more_body", False)
-        for line in lines if more else (*lines, rest):
+        *ends, rest = (event.get("body", b"") + (b"" if more else b"\n")).split(b"\n")
+        for end in ends:
+            line = self._take_line() + end
             if line:
                 await self._send({"type": "websocket.send", "text": line.decode()})
+        self._line.append(rest)
+        self._line_bytes += len(rest)
+        HOLDER.get().kept_bytes += len(rest)
+        if self._line_bytes > WHOLE_BYTES_MAX:
+            # uvicorn sends only whole messages.
+            self._take_line()
+            await self._send({"type": "websocket.close", "code": 1009, "reason": "too large: use HTTP or gRPC"})
+            raise ClientDisconnected
         if not more:
             await self._send({"type": "websocket.close", "code": 1000})
+
+    def _take_line(self) -> bytes:
+        HOLDER.get().kept_bytes -= self._line_bytes
+        parts, self._line, self._line_bytes = self._line, [], 0
+        return b"".join(parts)
 
 
 class WebSocketProtocol(WSProtocol):

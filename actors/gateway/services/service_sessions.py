@@ -247,8 +247,10 @@ class ServiceSession:
         """Keep events until `on_progress`, because more responses of the same delivery can follow."""
         if not self._events:
             self._shared.hub.subscribe_progress(self)
+        # Only a wait for a prefix can have a large revision, and it needs just the first event.
+        payload = chunk.payload if isinstance(chunk.payload, bytes) else chunk.payload.part(0, chunk.ends[0])
         try:
-            self._events += rpc.WatchResponse.FromString(whole(chunk.payload)).events
+            self._events += rpc.WatchResponse.FromString(whole(payload)).events
         except ClientError as error:
             self.cancel(watcher, error.code)
 

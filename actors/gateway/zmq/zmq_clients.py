@@ -63,8 +63,8 @@ class ZmqClient:
         "name",
         "outbox",
         "outbox_bytes",
+        "queued_bytes",
         "replies",
-        "reply_bytes",
         "routing_id",
         "session",
         "streams",
@@ -86,7 +86,8 @@ class ZmqClient:
         """By the client's call id: the loop's call id and the request size, packed into one integer."""
         self.bytes_open = 0
         self.replies: list[tuple[int, int, bytes]] = []
-        self.reply_bytes = 0
+        self.queued_bytes = 0
+        """The size of `replies` and `frames`."""
         self.outbox: deque[tuple[int, Body, int]] = deque()
         """Large replies, which are sent in pieces as the client acknowledges them: call id, body, bytes sent."""
         self.outbox_bytes = 0
@@ -230,7 +231,7 @@ class ZmqClients:
         """Queue the reply to a call."""
         self._schedule_flush(client)
         body = self._loop.core.spools.spill(
-            client.holder, body, client.unread + client.outbox_bytes + client.reply_bytes
+            client.holder, body, client.unread + client.outbox_bytes + client.queued_bytes
         )
         if code:
             body = _TEXTS[code]
@@ -239,10 +240,14 @@ class ZmqClients:
             client.outbox_bytes += len(body) if isinstance(body, bytes) else 0
             return
         client.replies.append((call_id, code, body))
-        client.reply_bytes += len(body)
+        client.queued_bytes += len(body)
 
     def _streams_of(self, client: ZmqClient) -> ClientStreams:
-        return ClientStreams(self._loop, partial(self.queue_frame, client))
+        return ClientStreams(
+            self._loop,
+            partial(self.queue_frame, client),
+            lambda: UNREAD_BYTES_MAX - client.unread - client.queued_bytes,
+        )
 
     def _schedule_flush(self, client: ZmqClient) -> None:
         """Send what is queued for a client at the end of the turn."""
@@ -255,6 +260,7 @@ class ZmqClients:
         """Queue a frame of a stream."""
         self._schedule_flush(client)
         client.frames.append(frame)
+        client.queued_bytes += len(frame)
 
     def _send_pieces(self, client: ZmqClient) -> None:
         """Send pieces until `PIECES_IN_FLIGHT_BYTES` are unacknowledged; more follow after the next acknowledgement."""
@@ -350,7 +356,7 @@ class ZmqClients:
                 self.fail(client.routing_id, error)
 
     def _flush_client(self, client: ZmqClient) -> None:
-        replies, client.replies, client.reply_bytes = client.replies, [], 0
+        replies, client.replies, client.queued_bytes = client.replies, [], 0
         frames, client.frames = client.frames, []
         for part in _frames(replies):
             if not self._send_counted(client, codec.encode(ReplyBatch.make(replies=tuple(part)))):

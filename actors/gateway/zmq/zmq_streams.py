@@ -17,6 +17,7 @@ from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
 from protocol.messages.zmq_client import (
     CALLS_PER_BATCH_MAX,
     STREAM_TAKEN_STEP_BYTES,
+    UNREAD_BYTES_MAX,
     OpenStream,
     SendToStream,
     StreamEnded,
@@ -46,10 +47,11 @@ class _Stream:
 class ClientStreams:
     """The streams of one client, by the client's call ids."""
 
-    __slots__ = ("_calls", "_queue_frame", "open")
+    __slots__ = ("_calls", "_queue_frame", "_room", "open")
 
-    def __init__(self, calls: GatewayLoop, queue_frame: Callable[[bytes], None]) -> None:
-        """`queue_frame` queues a frame for the client."""
+    def __init__(self, calls: GatewayLoop, queue_frame: Callable[[bytes], None], room: Callable[[], int]) -> None:
+        """`queue_frame` queues a frame for the client; `room` returns how many more bytes it may have unread."""
+        self._room = room
         self.open: dict[int, _Stream] = {}
         self._calls = calls
         self._queue_frame = queue_frame
@@ -108,8 +110,8 @@ class ClientStreams:
         size = 0
         for pieces in messages:
             try:
-                body = b"".join(map(whole, pieces))
-            except ClientError as error:  # a frame holds whole messages, so such a watch needs `fragment`
+                body = self._joined(pieces)
+            except ClientError as error:
                 self._calls.cancel(stream.call)
                 outcome = error.code
                 break
@@ -125,6 +127,13 @@ class ClientStreams:
             self._queue_end(call_id, outcome)
             del self.open[call_id]
         return stream.buffered_bytes
+
+    def _joined(self, pieces: Pieces) -> bytes:
+        """Return a message, because a frame holds only whole ones; raise `ClientError` if its spool is too large."""
+        if not isinstance(pieces[-1], bytes) and len(pieces[-1]) > self._room():
+            is_ever_possible = len(pieces[-1]) <= UNREAD_BYTES_MAX
+            raise ClientError(ErrorCode.TOO_MANY_REQUESTS if is_ever_possible else ErrorCode.RESPONSE_TOO_LARGE)
+        return b"".join(map(whole, pieces))
 
     def _queue_messages(self, call_id: int, messages: list[bytes]) -> None:
         self._queue_frame(codec.encode(StreamMessages.make(call_id=call_id, messages=tuple(messages))))
