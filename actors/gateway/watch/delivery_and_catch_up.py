@@ -3,8 +3,9 @@
 A watcher is a cursor: `next` is the first revision whose events it has not received. A SYNCED watcher gets each event
 that the applier publishes; its `next` matters only for a start in the future. When its stream is not writable, the
 watcher is BEHIND. When the stream is writable again, or after unpublished events, it is QUEUED. Then a job reads the
-log in slices for up to `JOB_WATCHERS_MAX` watchers (READING) until they are synced. One job runs at a time. It starts
-at the cursor of the watcher whose turn it is, and takes others with the same or a later cursor.
+log in slices for up to `JOB_WATCHERS_MAX` watchers (READING) until they are synced. One job reads at a time. It starts
+at the cursor of the watcher whose turn it is, and takes others with the same or a later cursor. A job whose slice ends
+inside a revision is *unfinished*; such jobs alternate with new ones, because one revision can have a thousand slices.
 
 All work that grows with the number of watchers is a *task*: a generator that yields the cost of its last step. Tasks
 run one after the other, `COST_PER_TURN` in each turn, so a message of the applier is handled as if it had come later.
@@ -51,6 +52,8 @@ JOB_RANGE_BYTES_MAX: Final = 256 * 1024
 """Limit of the keys' bytes in a request for a slice, for more than one watcher."""
 REVISION_BYTES_MAX: Final = 4 * 1024 * 1024
 """A revision whose events exceed this size goes through a `LargeRevision`."""
+UNFINISHED_JOBS_MAX: Final = 4
+"""Each keeps a revision in memory or in spools. One `Holder.group` has at most one."""
 CONSUMED_STEP_BYTES: Final = 1024 * 1024
 """The gateway acknowledges published events to the applier in steps of this size."""
 COST_PER_TURN: Final = 10_000
@@ -205,6 +208,9 @@ class WatchHub:
         self._suspects: deque[Watcher] = deque()
         """The watchers of a job that failed. Each reads its next slice alone, so that a bug ends only those it hits."""
         self._job: _Job | None = None
+        self._unfinished: dict[Path, _Job] = {}
+        """By the group of their first watcher; the one whose turn is next comes first."""
+        self._is_turn_of_new_job = False
         self._last_read_number = 0
         self._stalled = False
         """Whether the last slice was empty, so that the next job waits for new events."""
@@ -356,8 +362,12 @@ class WatchHub:
             self._end_session()
         elif self._requested_previous and self._confirmed_previous and not self._with_previous and not self._waiting:
             self._subscribe(previous=False)
-        if (self._queue or self._suspects) and self._job is None and not self._sending_to and not self._stalled:
-            self._begin_job()
+        if self._job is None and not self._sending_to and not self._stalled:
+            if (self._queue or self._suspects) and (self._is_turn_of_new_job or not self._unfinished):
+                self._begin_job()
+            self._is_turn_of_new_job = self._job is None
+            while self._job is None and self._unfinished:
+                self._continue_job(self._unfinished.pop(next(iter(self._unfinished))))
         outbox, self.outbox = self.outbox, []
         return outbox
 
@@ -492,6 +502,7 @@ class WatchHub:
         self._requested_previous = self._confirmed_previous = None
         self._stalled = False
         self._suspects.clear()
+        self._unfinished.clear()
         self._job = None
 
     def _skip(self, revision: int) -> Task:
@@ -691,8 +702,19 @@ class WatchHub:
                 self._set_synced(watcher)
             else:
                 self._enqueue(watcher)
-        if unfinished:
-            self._read(unfinished, message.next_main, message.next_sub, incomplete_revision)
+        if not unfinished:
+            return
+        group = unfinished[0].owner.stream.head.credentials.holder.group
+        if group in self._unfinished or len(self._unfinished) >= UNFINISHED_JOBS_MAX:
+            for watcher in unfinished:
+                self._enqueue(watcher)  # it begins this revision again
+        else:
+            self._unfinished[group] = _Job(0, unfinished, message.next_main, message.next_sub, incomplete_revision)
+
+    def _continue_job(self, job: _Job) -> None:
+        watchers = [watcher for watcher in job.watchers if watcher.state is WatcherState.READING]
+        if watchers:
+            self._read(watchers, job.main, job.sub, job.incomplete_revision)
 
     def check(self) -> None:
         """Assert that states, queue and counters agree."""
@@ -709,5 +731,6 @@ class WatchHub:
         queued = sum(watcher.state is WatcherState.QUEUED for watcher in (*self._queue, *self._suspects))
         assert queued == counts[WatcherState.QUEUED], "a queued watcher is in the queue once"
         reading = len(self._job.watchers) if self._job else len(self._sending_to)
-        assert counts[WatcherState.READING] <= reading, "a reading watcher belongs to the current job"
+        reading += sum([len(job.watchers) for job in self._unfinished.values()])
+        assert counts[WatcherState.READING] <= reading, "a reading watcher belongs to a job"
         assert not counts[WatcherState.GONE], "a removed watcher is in no group"

@@ -4,6 +4,7 @@ import pytest
 from watch_world import WatchWorld
 
 from actors.gateway.open_streams import STREAM_UNSENT_BYTES_MAX
+from actors.gateway.sharing.holder import Holder
 from actors.gateway.watch.large_revision import RESPONSES_MAX
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.spool import FREE_BYTES_MIN
@@ -53,6 +54,25 @@ def test_more_different_watchers_than_one_pass_serves_all_get_the_revision() -> 
         world.watch(client, b"k%03d" % number, b"l", prev_kv=number != 2, start_revision=3)
     world.settle()
     assert [len(client.received[0]) for client in clients] == list(range(12, 0, -1))
+
+
+def test_other_watchers_catch_up_between_the_slices_of_a_large_revision() -> None:
+    """They do not wait for its end."""
+    world = loaded(30)
+    world.do(DELETION)
+    world.put(b"small")
+    bulk, other = world.connect(Holder("10.0.0.1")), world.connect(Holder("10.0.0.2"))
+    world.watch(bulk, b"k", b"l", prev_kv=True, start_revision=3)
+    for turn in range(10):
+        if turn == 4:
+            world.watch(other, b"small", start_revision=4)
+        world.applier_turn()
+        world.gateway_turn()
+    bulk.read()
+    other.read()
+    assert (len(bulk.received[0]), len(other.received[0])) == (0, 1)
+    world.settle()
+    bulk.check_complete(0, 4)
 
 
 def test_full_disk_cancels_only_the_watcher_that_needs_a_spool() -> None:
