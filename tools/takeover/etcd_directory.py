@@ -86,6 +86,8 @@ def find_etcd_data(path: Path, wal_dir: str = "") -> EtcdDirectory | None:
 
 def has_etcd_log(log_dir: Path) -> bool:
     """Return whether a directory has a log of etcd, and not one of actd."""
+    if log_dir.name == WAL_DIR and (log_dir.parent / IDENTITY_FILE).exists():
+        return False  # also if it is too damaged to show that it is actd's
     for file in log_dir.glob("*.wal"):
         with file.open("rb") as opened:
             return not begins_segment(opened.read(_LOG_TAIL_BYTES))

@@ -66,8 +66,8 @@ def _run_child(parent: int, writer: int, directory: Path, config: ClusterConfig,
 
 
 def _mib(path: Path) -> int:
-    """Return the size of a file, or 0 if it was removed meanwhile."""
+    """Return the size of a file, or 0 if it is not there."""
     try:
         return path.stat().st_size >> 20
-    except FileNotFoundError:
+    except OSError:
         return 0
