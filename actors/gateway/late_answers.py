@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from actors.gateway.open_calls import OpenCalls
 from actors.gateway.request_batcher import Batch, Request
-from actors.gateway.sharing.holder import Holder
+from actors.gateway.sharing.holder import Holder, Path
 from actors.gateway.sharing.queue import FairQueue
 from actors.gateway.sharing.spools import ClientSpools
 from actors.runtime.effects import Effect, Send
@@ -21,11 +21,11 @@ from protocol.messages.applier_gateway import CallAnswered, DropCalls, ResumeCal
 from protocol.types import Millis
 from storage.spool import Body, whole
 
-RESUMED_MAX: Final = 8
-"""Calls that the applier works on for this gateway. Each needs a few MiB, or `SORTED_BYTES_MAX` if it sorts."""
-GROUP_RESUMED_MAX: Final = 6
-"""The same for one `Holder.group`. A call can keep its place for many seconds, so some are left for others."""
-HOLDER_RESUMED_MAX: Final = 3
+PLACES_MAX: Final = (12, 10, 8, 6, 3)
+"""Calls that the applier works on: for this gateway, and for each branch of a `Holder.path`, down to the connection.
+
+Each needs a few MiB, or `SORTED_BYTES_MAX` if it sorts. A call can keep its place for minutes, so every branch leaves
+some to its siblings."""
 LATE_TIMEOUT_MS: Final = 3_600_000
 """The usual timeout is for a request that does not get through. etcd has none for the work on its response."""
 PENDING: Final = int(ErrorCode.PENDING)
@@ -37,6 +37,10 @@ class _Call(NamedTuple):
     holder: Holder
     read: tuple[int, bytes] | None
     """The kind and body of a read; None for a command."""
+
+
+def _branches(holder: Holder) -> list[Path]:
+    return [holder.path[:depth] for depth in range(1, len(PLACES_MAX))]
 
 
 class LateAnswers:
@@ -108,15 +112,13 @@ class LateAnswers:
             effects.append(Send("applier", DropCalls.make(tickets=tuple(self._dropped))))
             self._dropped = []
         skipped: list[Holder] = []
-        by_holder = Counter(self._resumed.values())
-        by_group = Counter([holder.group for holder in self._resumed.values()])
-        while self._turns and len(self._resumed) < RESUMED_MAX:
+        taken = Counter([branch for holder in self._resumed.values() for branch in _branches(holder)])
+        while self._turns and len(self._resumed) < PLACES_MAX[0]:
             holder = self._turns.popleft()
-            if by_holder[holder] >= HOLDER_RESUMED_MAX or by_group[holder.group] >= GROUP_RESUMED_MAX:
+            if any(taken[branch] >= PLACES_MAX[len(branch)] for branch in _branches(holder)):
                 skipped.append(holder)
                 continue
-            by_holder[holder] += 1
-            by_group[holder.group] += 1
+            taken.update(_branches(holder))
             ticket = next(iter(self._queued[holder]))
             self._unqueue(holder, ticket)
             if holder in self._queued:

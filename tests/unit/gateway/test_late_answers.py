@@ -20,7 +20,7 @@ from core_parts import (
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_core import FORGET_CLOSED_MS, GatewayCore
-from actors.gateway.late_answers import HOLDER_RESUMED_MAX, RESUMED_MAX
+from actors.gateway.late_answers import PLACES_MAX
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
 from actors.runtime.effects import Send
@@ -44,9 +44,11 @@ def gateway() -> GatewayCore:
     return core
 
 
-def late(gateway: GatewayCore, holders: list[Holder], code: ErrorCode, name: str = "Range") -> list[Ticket]:
-    """Send one call for each holder in one batch, whose results are all `code`; the call ids count from 1."""
-    for call_id, holder in enumerate(holders, 1):
+def late(
+    gateway: GatewayCore, holders: list[Holder], code: ErrorCode, name: str = "Range", first: int = 1
+) -> list[Ticket]:
+    """Send one call for each holder in one batch, whose results are all `code`; the call ids count from `first`."""
+    for call_id, holder in enumerate(holders, first):
         body = get() if name == "Range" else put()
         gateway.submit(call_id, method(name), body, Millis(0), None, Credentials(holder=holder))
     number = only_turn(gateway).batch_number
@@ -78,20 +80,26 @@ def test_long_read_of_one_client_does_not_wait_behind_the_hundred_of_another(gat
     """Each answer gives its place to the next queued read."""
     tickets = late(gateway, [FIRST] * 100 + [SECOND], ErrorCode.QUEUED)
     resumed = sent(gateway, ResumeCall)
-    assert {message.ticket for message in resumed} == {*tickets[:HOLDER_RESUMED_MAX], tickets[-1]}
+    assert {message.ticket for message in resumed} == {*tickets[: PLACES_MAX[-1]], tickets[-1]}
     assert resumed[0].read == (ReadKind.RANGE, get())
     answer(gateway, tickets[0])
-    assert [message.ticket for message in sent(gateway, ResumeCall)] == [tickets[HOLDER_RESUMED_MAX]]
+    assert [message.ticket for message in sent(gateway, ResumeCall)] == [tickets[PLACES_MAX[-1]]]
     assert gateway.answers == [(1, 0, b"late")]
 
 
-def test_many_connections_of_one_client_leave_places_for_others(gateway: GatewayCore) -> None:
-    """No more calls are resumed than there are places."""
-    crowd = [Holder("10.0.0.1") for _ in range(50)]
-    tickets = late(gateway, [*crowd, *[SECOND] * 5], ErrorCode.QUEUED)
+@pytest.mark.parametrize("depth", [1, 2, 3])
+def test_many_connections_of_one_client_leave_places_for_others(gateway: GatewayCore, depth: int) -> None:
+    """The client is one user, one address or one second, and has taken its places before the other comes."""
+    crowd = [Holder(f"10.1.0.{each * (depth < 2)}", 1000 * each * (depth < 3)) for each in range(50)]
+    other = Holder("10.1.0.0" if depth == 3 else "10.2.0.0", 99_000)
+    other.identify("root" if depth == 1 else "")
+    for holder in crowd:
+        holder.identify("")
+    late(gateway, crowd, ErrorCode.QUEUED)
+    assert len(sent(gateway, ResumeCall)) == PLACES_MAX[depth]
+    tickets = late(gateway, [other] * 5, ErrorCode.QUEUED, first=100)
     resumed = {message.ticket for message in sent(gateway, ResumeCall)}
-    assert len(resumed) == RESUMED_MAX
-    assert len(resumed & set(tickets[50:])) == HOLDER_RESUMED_MAX
+    assert resumed == set(tickets[:2])
 
 
 def test_work_on_a_response_is_not_limited_by_the_usual_timeout(gateway: GatewayCore) -> None:
