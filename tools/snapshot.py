@@ -42,6 +42,8 @@ def save_snapshot(directory: Path, file: Path) -> int:
     """
     if file.exists():
         raise StartRefused(f"{file}: exists; give a new file")
+    if directory.resolve() in file.parent.resolve().parents:
+        raise StartRefused(f"{file}: is among the member's files; give a file outside {directory}")
     with stopped_member(directory), tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
         work = Path(temporary)
         reader, _ = read_log(directory)

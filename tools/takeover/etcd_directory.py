@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from actors.supervisor.data_directory import IDENTITY_FILE
 from protocol.errors import Corruption, StartRefused
 from protocol.log_entries.entry_and_hard_state import LOG_START, LogPosition
 from protocol.protobuf.etcd_log_pb2 import MemberSnapshot

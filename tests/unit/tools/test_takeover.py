@@ -26,7 +26,7 @@ from storage.snapshots.snapshot_directories import STORE_DIR
 from storage.v2.v2_node_lookup import find_node
 from tools.takeover import new_directory
 from tools.takeover.__main__ import app
-from tools.takeover.etcd_directory import locked
+from tools.takeover.etcd_directory import find_etcd_data, locked
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory, take_over
 
 CONFIG = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
@@ -235,3 +235,11 @@ def test_refused_takeover_leaves_no_files(tmp_path: Path) -> None:
     with pytest.raises(StartRefused, match=r"/a/a/a.* has more than 128 parts; delete it with etcd"):
         take_over(directory, CONFIG, TakeoverOptions(with_v2=True))
     assert [path.name for path in directory.iterdir()] == ["member"]
+
+
+def test_own_log_that_is_cut_to_nothing_is_not_taken_for_etcds(tmp_path: Path) -> None:
+    """Some file systems leave such a file after a crash."""
+    (tmp_path / "wal").mkdir()
+    (tmp_path / "wal" / "0.wal").touch()
+    (tmp_path / "identity.json").touch()
+    assert find_etcd_data(tmp_path) is None
