@@ -34,7 +34,10 @@ def connect(address: str, source_ip: str | None = None) -> socket.socket:
     else:
         host, _, port = rest.rpartition(":")
         source = None if source_ip is None else (source_ip, 0)
-        connection = socket.create_connection((host.strip("[]"), int(port)), DIAL_TIMEOUT_S, source)
+        try:
+            connection = socket.create_connection((host.strip("[]"), int(port)), DIAL_TIMEOUT_S, source)
+        except UnicodeError:
+            raise socket.gaierror(socket.EAI_NONAME, f"{host} is not a valid host name") from None
     try:
         if scheme == "ipc":
             connection.setblocking(False)  # a blocking connect would wait while the listener's queue is full
