@@ -12,7 +12,7 @@ Invariants:
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Generator, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
@@ -40,6 +40,8 @@ from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
 from storage.spool import Body, SpoolUnreadable, whole
 
+RENDER_FACTOR: Final = 4
+"""Copies of a part that exist while it is sent: parsed, as fields, as one text, and encoded."""
 PART_BYTES: Final = 32 * 1024
 """Bytes of a response that are converted and sent in one step."""
 SPLIT_BYTES: Final = 4 * 1024
@@ -190,9 +192,13 @@ class JsonGateway:
             await send({"type": "http.response.body", "body": text})
             return
         await send_head(send, 200, [_JSON, _FROM_GRPC])
-        with unread(answer):
-            async for piece in self.render(route, (answer,)):
-                await send({"type": "http.response.body", "body": piece, "more_body": True})
+        disconnect = asyncio.ensure_future(wait_for_disconnect(receive))
+        try:
+            with unread(answer):
+                async for piece in self.render(route, (answer,), disconnect.done):
+                    await send({"type": "http.response.body", "body": piece, "more_body": True})
+        finally:
+            disconnect.cancel()
         await send({"type": "http.response.body", "body": b""})
 
     async def _call_core(
@@ -266,15 +272,27 @@ class JsonGateway:
         self.shared.received_bytes += len(message)
         return message
 
-    async def render(self, route: JsonRoute, pieces: Pieces) -> AsyncIterator[bytes]:
-        """Yield a response as JSON, in pieces."""
+    async def render(self, route: JsonRoute, pieces: Pieces, is_gone: Callable[[], bool]) -> AsyncIterator[bytes]:
+        """Yield a response as JSON, in pieces. The memory of this work counts for the client.
+
+        Raises:
+            ClientDisconnected: `is_gone` has returned True.
+        """
         texts = route.codec.render_parts(pieces, PART_BYTES)
-        while True:
-            async with self._time_slice():
-                text = next(texts, None)
-            if text is None:
-                return
-            yield text.encode()
+        holder, kept = HOLDER.get(), 0
+        try:
+            while not is_gone():
+                async with self._time_slice():
+                    text = None if is_gone() else next(texts, None)
+                if text is None:
+                    break
+                holder.kept_bytes += RENDER_FACTOR * len(text) - kept
+                kept = RENDER_FACTOR * len(text)
+                yield text.encode()
+        finally:
+            holder.kept_bytes -= kept
+        if is_gone():
+            raise ClientDisconnected
 
 
 class _StreamExchange:
@@ -424,7 +442,7 @@ class _StreamExchange:
     async def _send_in_parts(self, pieces: Pieces) -> None:
         texts = [b'{"result":']
         kept = 0
-        async for text in self._gateway.render(self._route, pieces):
+        async for text in self._gateway.render(self._route, pieces, lambda: self._client_disconnected):
             texts.append(text)
             if isinstance(pieces[-1], bytes):
                 kept += len(text)
