@@ -22,7 +22,6 @@ from actors.gateway.rpc_table import Method
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
 from actors.gateway.watch.watch_responses import Chunk
 from protocol.errors import ClientError, ErrorCode
-from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 from storage.spool import Body, whole
@@ -110,6 +109,8 @@ class ServiceSessions:
         self.clock = clock
         self.open_flows = 0
         """The number of flows that have not ended, including those that still clean up."""
+        self.last_response = b""
+        """The observers of an election get the same response one after the other, and share one copy of it."""
 
     def opener(self, service: Service) -> Callable[[Stream, Millis], StreamHandler]:
         """Return the opener for streams of `service`."""
@@ -147,7 +148,8 @@ class ServiceSession:
         self._awaited: WaitForEvents | None = None
         """A wait that starts when the hub is ready for watchers."""
         self._watcher: Watcher | None = None
-        self._events: list[mvcc.Event] = []
+        self._events: list[Body] = []
+        """Encoded, and shared with other watchers."""
         self._has_ended = False
         self._now = now
 
@@ -187,7 +189,10 @@ class ServiceSession:
 
     def _respond(self, message: Message) -> bool:
         is_open = self.stream.outcome is None
-        self.stream.send(message.SerializeToString())
+        response = message.SerializeToString()
+        if response != self._shared.last_response:
+            self._shared.last_response = response
+        self.stream.send(self._shared.last_response)
         return is_open
 
     def _run_next_step(self, outcome: object) -> None:
@@ -248,17 +253,19 @@ class ServiceSession:
         if not self._events:
             self._shared.hub.subscribe_progress(self)
         # Only a wait for a prefix can have a large revision, and it needs just the first event.
-        payload = chunk.payload if isinstance(chunk.payload, bytes) else chunk.payload.part(0, chunk.ends[0])
-        try:
-            self._events += rpc.WatchResponse.FromString(whole(payload)).events
-        except ClientError as error:
-            self.cancel(watcher, error.code)
+        self._events.append(chunk.payload if isinstance(chunk.payload, bytes) else chunk.payload.part(0, chunk.ends[0]))
 
     def on_progress(self) -> None:
         """Continue the flow with the events that have arrived."""
-        if self._events:
-            events, self._events = self._events, []
-            self._stop_watching()
+        payloads = self._events
+        if not payloads:
+            return
+        self._stop_watching()
+        try:
+            events = [event for payload in payloads for event in rpc.WatchResponse.FromString(whole(payload)).events]
+        except ClientError as error:
+            self._run_next_step(Refused(error.code))
+        else:
             self._run_next_step(events)
 
     def cancel_compacted(self, watcher: Watcher, compacted: int) -> None:
