@@ -388,14 +388,17 @@ class ApplierActor:
         self._reads.drop(message.tickets)
         return []
 
+    def _oldest_needed(self, store: MvccStore) -> int:
+        return min(self._reads.oldest_needed(store), self._event_publishers.oldest_needed(store, self._now))
+
     def _may_compact(self, store: MvccStore) -> bool:
         if not store.compacting or self._hash_checks.busy:
             return False
-        needed = self._reads.oldest_needed(store)
+        needed = self._oldest_needed(store)
         return needed == store.compacted or store.cursor <= needed
 
     def _advance_compaction(self, store: MvccStore, effects: list[Effect]) -> None:
-        for wait in store.compact_step(SLICE_ROWS, self._reads.oldest_needed(store)):
+        for wait in store.compact_step(SLICE_ROWS, self._oldest_needed(store)):
             ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
             effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
         if not store.compacting:

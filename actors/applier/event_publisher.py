@@ -4,7 +4,8 @@ The gateway subscribes while it has watchers, and distributes the events to them
 
 Invariants: without a subscription no events are collected, so that writes cost no more; each message continues where
 the last one ended, or its `after` shows the gap, which the gateway reads from the history; at most `EVENT_CREDIT_BYTES`
-and one message are unacknowledged.
+and one message are unacknowledged; a compaction does not take events that watchers have missed through no fault of
+theirs, unless they are not read within `GAP_MS_MAX`.
 """
 
 from collections.abc import Mapping
@@ -13,6 +14,7 @@ from typing import Final
 from protocol.message import LocalMessage, Message
 from protocol.messages.event_subscription import (
     EventsApplied,
+    EventsCaughtUp,
     EventsConsumed,
     EventsRead,
     EventsSubscribed,
@@ -20,12 +22,12 @@ from protocol.messages.event_subscription import (
     SubscribeEvents,
     UnsubscribeEvents,
 )
-from protocol.types import Incarnation, Revision
+from protocol.types import Incarnation, Millis, Revision
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import LOG, trailer
-from storage.mvcc.watch_event_history import previous_pair, ranges_of, read_history
+from storage.mvcc.watch_event_history import HistorySlice, previous_pair, ranges_of, read_history
 
-WATCH_KINDS: Final = ("SubscribeEvents", "UnsubscribeEvents", "EventsConsumed", "ReadEvents")
+WATCH_KINDS: Final = ("SubscribeEvents", "UnsubscribeEvents", "EventsConsumed", "EventsCaughtUp", "ReadEvents")
 EVENT_CREDIT_BYTES: Final = 8 * 1024 * 1024
 """Limit of event bytes that the gateway has not acknowledged. It reads further events from the history."""
 EVENT_MESSAGE_BYTES: Final = 512 * 1024
@@ -34,6 +36,8 @@ TURN_BYTES_MAX: Final = 4 * 1024 * 1024
 TURN_EVENTS_MAX: Final = 5000
 """Limits of the events that one turn publishes, with the pairs that they replace, so that turns stay short and
 messages small. The gateway reads further events in slices."""
+GAP_MS_MAX: Final = 60_000
+"""How long a compaction waits for the gateway to read events that were not published."""
 _LOG_BYTE: Final = LOG[0]
 
 
@@ -53,6 +57,28 @@ class EventPublisher:
         self._overflowed = False
         """Whether this turn exceeded `TURN_BYTES_MAX` or `TURN_EVENTS_MAX`."""
         self._unacknowledged_bytes = 0
+        self._gap: range | None = None
+        """The revisions from the first to the last that was not published, until the gateway has read them."""
+        self._gap_blocks_since: Millis | None = None
+
+    def oldest_needed(self, store: MvccStore, now: Millis) -> int:
+        """Return the revision beyond which the running compaction must not walk yet."""
+        if self._gap is not None and self._gap_blocks_since is None:
+            self._gap_blocks_since = now
+        elif self._gap_blocks_since is not None and now - self._gap_blocks_since > GAP_MS_MAX:
+            self._close_gap()
+        return self._kept_after(store)
+
+    def _kept_after(self, store: MvccStore) -> int:
+        """Return the revision after which all events are readable with their previous pairs, for this session."""
+        if not self.active or not self._is_session_confirmed or not store.compacting:
+            return store.compacted
+        needed = self._published_revision if self._gap is None else self._gap.start - 1
+        # A snapshot from the leader can lack them.
+        return needed if max(store.finished, store.cursor - 1) <= needed < store.compacted else store.compacted
+
+    def _close_gap(self) -> None:
+        self._gap = self._gap_blocks_since = None
 
     # --- applied entries ---------------------------------------------------------------------------
 
@@ -79,6 +105,7 @@ class EventPublisher:
             return []
         if not self._is_session_confirmed:
             self._is_session_confirmed = True
+            self._close_gap()
             self._discard_records()
             self._published_revision = store.revision
             return [self._subscribed()]
@@ -90,6 +117,8 @@ class EventPublisher:
         if self._unacknowledged_bytes < EVENT_CREDIT_BYTES:
             previous = self._previous_pairs(store) if complete else None
             if previous is None:
+                first = self._published_revision + 1 if self._gap is None else self._gap.start
+                self._gap = range(first, store.revision + 1)
                 messages = [self._applied(store.revision, store.revision, [], [])]
             else:
                 messages = self._messages(store, previous)
@@ -105,9 +134,9 @@ class EventPublisher:
     def _previous_pairs(self, store: MvccStore) -> list[bytes] | None:
         """Return the pairs that the collected events replace, if they are wanted; None if they exceed the turn."""
         pairs: list[bytes] = []
-        size = self._record_bytes
+        size, compacted = self._record_bytes, self._kept_after(store)
         for record in self._records if self._wants_previous else []:
-            pairs.append(previous_pair(store.engine, record, store.compacted))
+            pairs.append(previous_pair(store.engine, record, compacted))
             size += len(pairs[-1])
             if size > TURN_BYTES_MAX:
                 return None
@@ -162,6 +191,9 @@ class EventPublisher:
             return [self.read(message, store)]
         if isinstance(message, EventsConsumed):
             self.acknowledged(message.session, message.size)
+        elif isinstance(message, EventsCaughtUp):
+            if message.session == self._session and self._gap is not None and message.revision + 1 >= self._gap.stop:
+                self._close_gap()
         elif isinstance(message, UnsubscribeEvents):
             self.unfollow(message.session, store)
         return []
@@ -210,23 +242,24 @@ class EventPublisher:
     def read(self, message: ReadEvents, store: MvccStore | None) -> EventsRead:
         """Return a slice of the history. It ends at the published revision, where live events continue."""
         if store is None:
-            return _read(message, [], [], 0, 0, 0)
-        if message.main < store.compacted:
-            return _read(message, [], [], message.main, message.sub, store.compacted)
+            return _read(message, HistorySlice([], [], 0, 0), 0, 0)
+        kept_after = self._kept_after(store)
+        kept_from = min(kept_after + 1, store.compacted)
+        if message.main < kept_from:
+            return _read(message, HistorySlice([], [], message.main, message.sub), store.compacted, kept_from)
         through = self._published_revision if self.active and self._is_session_confirmed else store.revision
         ranges, begin = ranges_of(message.ranges), (message.main, message.sub)
-        found = read_history(store.engine, ranges, begin, through, store.compacted, previous=message.previous)
-        return _read(message, found.records, found.previous, found.next_main, found.next_sub, store.compacted)
+        found = read_history(store.engine, ranges, begin, through, kept_after, previous=message.previous)
+        return _read(message, found, store.compacted, kept_from)
 
 
-def _read(
-    request: ReadEvents, records: list[bytes], previous: list[bytes], next_main: int, next_sub: int, compacted: int
-) -> EventsRead:
+def _read(request: ReadEvents, found: HistorySlice, compacted: int, kept_from: int) -> EventsRead:
     return EventsRead.make(
         read_number=request.read_number,
-        records=tuple(records),
-        previous=tuple(previous),
-        next_main=Revision(next_main),
-        next_sub=next_sub,
+        records=tuple(found.records),
+        previous=tuple(found.previous),
+        next_main=Revision(found.next_main),
+        next_sub=found.next_sub,
         compacted=Revision(compacted),
+        kept_from=Revision(kept_from),
     )

@@ -11,7 +11,7 @@ from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol.message import LocalMessage, Message
 from protocol.messages.event_subscription import EventsUnreadable, ReadEvents
-from protocol.types import Incarnation
+from protocol.types import Incarnation, Millis
 from storage.mvcc.mvcc_store import MvccStore
 
 
@@ -41,6 +41,10 @@ class EventPublishers:
                 messages = publisher.skip(store)
             effects += [Send(name, message) for message in messages]
         return effects
+
+    def oldest_needed(self, store: MvccStore, now: Millis) -> int:
+        """Return the revision beyond which the running compaction must not walk yet."""
+        return min([store.compacted, *[publisher.oldest_needed(store, now) for _, publisher in self.active]])
 
     def handle(self, gateway: str, message: Message, store: MvccStore | None) -> list[Effect]:
         """Return the answers to a message of a gateway."""

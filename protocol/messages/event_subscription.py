@@ -55,6 +55,13 @@ class EventsConsumed(LocalMessage):
     size: int
 
 
+class EventsCaughtUp(LocalMessage):
+    """From gateway to applier: the events up to `revision` that were not published have been read."""
+
+    session: int
+    revision: Revision
+
+
 class ReadEvents(LocalMessage):
     """From gateway to applier: read a part of the revision log from revision (main, sub) on, for these keys and ranges.
 
@@ -78,7 +85,8 @@ class EventsRead(LocalMessage):
     """Response to `ReadEvents`: matching records before revision (next_main, next_sub).
 
     It has no revision that was not published on this link before. With `next_sub` above 0 the part ends inside a
-    revision. With `compacted` above the requested revision, the history there is incomplete and nothing was read.
+    revision. With `kept_from` above the requested revision, the history there is incomplete and nothing was read.
+    `kept_from` is `compacted`, or lower while the compaction waits for `EventsCaughtUp`.
     `next_main` 0: the store is not open.
     """
 
@@ -88,3 +96,4 @@ class EventsRead(LocalMessage):
     next_main: Revision
     next_sub: int
     compacted: Revision
+    kept_from: Revision

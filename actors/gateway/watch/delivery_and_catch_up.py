@@ -33,6 +33,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.message import LocalMessage
 from protocol.messages.event_subscription import (
     EventsApplied,
+    EventsCaughtUp,
     EventsConsumed,
     EventsRead,
     EventsSubscribed,
@@ -212,6 +213,10 @@ class WatchHub:
         """By the group of their first watcher; the one whose turn is next comes first."""
         self._is_turn_of_new_job = False
         self._last_read_number = 0
+        self._skipped: set[Watcher] = set()
+        """Slow watchers that were synced when events were not published. They can read them after a compaction."""
+        self._has_gap = False
+        """Whether the applier keeps events that it has not published, until `EventsCaughtUp`."""
         self._stalled = False
         """Whether the last slice was empty, so that the next job waits for new events."""
 
@@ -292,6 +297,7 @@ class WatchHub:
         assert watcher.state is not WatcherState.GONE, "a watcher is removed once"
         watcher.state = WatcherState.GONE
         self._slow.discard(watcher)
+        self._skipped.discard(watcher)
         self._queue.discard(watcher)
         self.limit.release(watcher)
         watcher.owner.behind.pop(watcher, None)
@@ -368,6 +374,9 @@ class WatchHub:
             self._is_turn_of_new_job = self._job is None
             while self._job is None and self._unfinished:
                 self._continue_job(self._unfinished.pop(next(iter(self._unfinished))))
+        if self._has_gap and not self._skipped and not self.tasks:
+            self._has_gap = False
+            self.outbox.append(EventsCaughtUp(session=self._session, revision=Revision(self.live)))
         outbox, self.outbox = self.outbox, []
         return outbox
 
@@ -422,6 +431,7 @@ class WatchHub:
             if message.after > through:
                 yield from self._send_live(events, through)
                 yield from self._skip(message.after)
+                self._has_gap = True
                 events, through = [], message.after
             if message.through > through:
                 events += [event for event in _events_of(message.records, message.previous) if event.main > through]
@@ -451,11 +461,12 @@ class WatchHub:
             return
         self._job = None
         watchers = [watcher for watcher in job.watchers if watcher.state is WatcherState.READING]
-        if message.compacted > job.main:
-            for watcher in watchers:
-                if watcher.next < message.compacted and watcher.state is WatcherState.READING:
-                    watcher.owner.cancel_compacted(watcher, message.compacted)
-            self._requeue([watcher for watcher in watchers if watcher.state is WatcherState.READING])
+        for watcher in watchers if message.compacted > job.main else []:
+            first = message.kept_from if watcher in self._skipped else message.compacted
+            if watcher.next < first and watcher.state is WatcherState.READING:
+                watcher.owner.cancel_compacted(watcher, message.compacted)
+        if message.kept_from > job.main:
+            self._requeue(watchers)
             return
         if (message.next_main, message.next_sub) <= (job.main, job.sub):
             self._stalled = True
@@ -514,6 +525,7 @@ class WatchHub:
             for group in list(self._index.values()):
                 for watcher in list(group):
                     if watcher.state is WatcherState.SYNCED and watcher.next <= revision:
+                        self._skipped.add(watcher)
                         self._fall_behind(watcher, first)
                     yield WATCHER_COST
         finally:
@@ -572,6 +584,7 @@ class WatchHub:
     def _set_synced(self, watcher: Watcher) -> None:
         watcher.state = WatcherState.SYNCED
         self._slow.discard(watcher)
+        self._skipped.discard(watcher)
 
     def _enqueue(self, watcher: Watcher) -> None:
         self._slow.add(watcher)

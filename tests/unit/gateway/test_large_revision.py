@@ -3,6 +3,7 @@
 import pytest
 from watch_world import WatchWorld
 
+from actors.applier.event_publisher import GAP_MS_MAX
 from actors.gateway.open_streams import STREAM_UNSENT_BYTES_MAX
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.watch.large_revision import RESPONSES_MAX
@@ -73,6 +74,31 @@ def test_other_watchers_catch_up_between_the_slices_of_a_large_revision() -> Non
     assert (len(bulk.received[0]), len(other.received[0])) == (0, 1)
     world.settle()
     bulk.check_complete(0, 4)
+
+
+@pytest.mark.parametrize("is_in_time", [True, False])
+def test_compaction_after_a_large_revision_waits_for_the_watchers_that_were_synced(is_in_time: bool) -> None:
+    """A new watcher of that history is refused as usual, and a gateway that does not read is not awaited for ever."""
+    world = loaded(12)
+    client = world.connect()
+    world.watch(client, b"k", b"l", prev_kv=True)
+    world.watch(client, b"idle")
+    world.settle()
+    world.do(DELETION)
+    world.put(b"idle")
+    world.put(b"other")
+    world.compact(5)
+    world.applier_turn()
+    assert world.driver.store.compacting
+    world.now += 0 if is_in_time else GAP_MS_MAX + 1
+    world.applier_turn()
+    world.gateway_turn()
+    world.watch(client, b"idle", start_revision=3)
+    world.settle()
+    assert not world.driver.store.compacting
+    assert sorted(client.canceled) == ([2] if is_in_time else [0, 1, 2])
+    assert [bool(change.previous) for change in client.received[0]] == [True] * 12 * is_in_time
+    assert len(client.received[1]) == is_in_time
 
 
 def test_full_disk_cancels_only_the_watcher_that_needs_a_spool() -> None:

@@ -241,9 +241,14 @@ class WatchWorld:
             self.history[main] = changes
 
     def compact(self, revision: int) -> None:
-        """Compact the store, and remove old versions immediately."""
+        """Compact the store, and remove old versions immediately, as far as the publisher allows."""
         self.driver.compact(revision)
-        self.driver.finish_compaction(rows=3)
+        self._continue_compaction()
+
+    def _continue_compaction(self) -> None:
+        store = self.driver.store
+        while store.compacting and store.cursor <= (needed := self.feed.oldest_needed(store, self.now)):
+            store.compact_step(3, needed)
 
     # --- turns -------------------------------------------------------------------------------------
 
@@ -252,18 +257,11 @@ class WatchWorld:
         store = self.driver.store if self.store_open else None
         answers: list[LocalMessage] = []
         while self.to_applier and limit != 0:
-            message = codec.decode(self.to_applier.popleft())
-            if isinstance(message, event_subscription.SubscribeEvents):
-                answers += self.feed.follow(message, store)
-            elif isinstance(message, event_subscription.UnsubscribeEvents):
-                self.feed.unfollow(message.session, store)
-            elif isinstance(message, event_subscription.EventsConsumed):
-                self.feed.acknowledged(message.session, message.size)
-            elif isinstance(message, event_subscription.ReadEvents):
-                answers.append(self.feed.read(message, store))
+            answers += self.feed.handle(codec.decode(self.to_applier.popleft()), store)
             limit = None if limit is None else limit - 1
         if store is not None:
             answers += self.feed.publish(store)
+            self._continue_compaction()
         self.to_gateway += [codec.encode(answer) for answer in answers]
 
     def gateway_turn(self, limit: int | None = None) -> None:
