@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 from clusters import ROOT, START_S, wait_until
 from kubeadm_machines import Machine, control_plane
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(9000)]
 PAGE = (ROOT / "docs" / "kubernetes.md").read_text()
 IMAGE = "registry.example/etcd:3.7.1-actd"
+OBJECTS = 15_000
 ETCDCTL = """
 export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379 ETCDCTL_CACERT=/etc/kubernetes/pki/etcd/ca.crt
 export ETCDCTL_CERT=/etc/kubernetes/pki/etcd/server.crt ETCDCTL_KEY=/etc/kubernetes/pki/etcd/server.key
@@ -66,9 +68,9 @@ def apply(machine: Machine, text: str, options: str = "", *, fails: bool = False
 
 
 @contextlib.contextmanager
-def watched(machine: Machine, file: Path, resource: str) -> Iterator[None]:
+def watched(machine: Machine, file: Path, *resource: str) -> Iterator[None]:
     """Write the kind of each change and the changed object to a file."""
-    command = machine.command("kubectl", "get", resource, "--watch", "--output-watch-events")
+    command = machine.command("kubectl", "get", *resource, "--watch", "--output-watch-events")
     with file.open("wb") as output, subprocess.Popen(command, stdout=output) as process:
         try:
             yield
@@ -135,6 +137,47 @@ def test_kubernetes_works_while_leader_is_killed(tmp_path: Path) -> None:
         for machine in machines:  # the kubelet has started the member again
             machine.await_health()
             assert "tops3cret" in machine.run(f"{ETCDCTL} get /registry/secrets/default/mysecret")
+
+
+def test_api_server_starts_with_lists_and_deletes_15000_large_objects(tmp_path: Path) -> None:
+    """Without RangeStream it reads their 150 MB in one response, and it watches them with their previous values."""
+    with control_plane(tmp_path, 3, IMAGE, on_actd=True) as machines:
+        first = machines[0]
+        for machine in machines[1:]:
+            (machine.kubernetes / "manifests" / "kube-apiserver.yaml").unlink()
+        first.run("kubectl create namespace large")
+        path, file = "/api/v1/namespaces/large/configmaps", tmp_path / "object.json"
+        file.write_text(json.dumps({"metadata": {"generateName": "large-"}, "data": {"text": "x" * 10_000}}))
+        with subprocess.Popen(first.command("kubectl", "proxy")) as proxy:
+            try:
+                first.run("until curl --silent --fail 127.0.0.1:8001/readyz; do :; done")
+                post = f"-d {file} -H 'content-type: application/json' http://127.0.0.1:8001{path}"
+                for _ in range(OBJECTS // 1000):
+                    assert "1000 2xx" in first.run(f"h2load --h1 -n 1000 -c 10 {post}")
+            finally:
+                proxy.kill()
+        manifest = first.kubernetes / "manifests" / "kube-apiserver.yaml"
+        pod = yaml.safe_load(manifest.read_text())
+        for streams in ("true", "false"):
+            before = first.kubelet.containers["kube-apiserver"]
+            pod["spec"]["containers"][0]["command"].append(f"--feature-gates=EtcdRangeStream={streams}")
+            (tmp_path / "pod").write_text(yaml.safe_dump(pod))
+            shutil.move(tmp_path / "pod", manifest)
+            wait_until(
+                lambda before=before: first.kubelet.containers.get("kube-apiserver", before) is not before,
+                START_S,
+                "the API server is started again",
+            )
+            first.await_health()
+            assert first.run("kubectl get configmaps -n large -o name").count("large-") == OBJECTS
+        changes = tmp_path / "changes"
+        with watched(first, changes, "configmaps", "--namespace=large"):
+            wait_until(lambda: changes.read_text().count("ADDED") == OBJECTS, START_S, "the watch has started")
+            # The API server deletes objects one by one, an operator the rest in one revision.
+            first.run(f"kubectl delete --raw '{path}?limit=300' > /dev/null")
+            first.run(f"{ETCDCTL} del --command-timeout=60s --prefix /registry/configmaps/large/")
+            wait_until(lambda: changes.read_text().count("DELETED") == OBJECTS, START_S, "all deletions are reported")
+        assert not any("actor_died" in machine.kubelet.containers["etcd"][1].log for machine in machines)
 
 
 @pytest.mark.parametrize("size", [1, 3])
