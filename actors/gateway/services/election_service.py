@@ -131,9 +131,20 @@ def _observe(request: election.LeaderRequest, respond: Respond) -> Flow:
 
 
 def _observe_one(prefix: bytes, respond: Respond) -> Steps[None]:
-    """Send each value of the current leader, or else of the next one, until its key is deleted."""
+    """Send each value of the current leader, or else of the next one, until its key is deleted.
+
+    Values live only in the functions below, so that an observer keeps none while it waits.
+    """
+    header = rpc.ResponseHeader()
+    key = yield from _send_leader(prefix, header, respond)
+    while _send_values((yield WaitForEvents(key, b"", header.revision + 1)), header, respond):
+        pass
+
+
+def _send_leader(prefix: bytes, header: rpc.ResponseHeader, respond: Respond) -> Steps[bytes]:
+    """Send the current leader, or else the next one; return its key, and set `header` to that of the response."""
     found = yield from ask(RANGE, oldest_key_request(prefix), rpc.RangeResponse, repeatable=True)
-    header = found.header
+    header.CopyFrom(found.header)
     if found.kvs:
         pair = found.kvs[0]
     else:
@@ -141,14 +152,17 @@ def _observe_one(prefix: bytes, respond: Respond) -> Steps[None]:
         pair = events[0].kv
         header.revision = pair.mod_revision
     respond(election.LeaderResponse(header=header, kv=pair))
-    seen = header.revision
-    while True:
-        events = yield WaitForEvents(pair.key, b"", seen + 1)
-        for event in events:
-            if event.type == mvcc.Event.DELETE:
-                return
-            seen = header.revision = event.kv.mod_revision
-            respond(election.LeaderResponse(header=header, kv=event.kv))
+    return pair.key
+
+
+def _send_values(events: list[mvcc.Event], header: rpc.ResponseHeader, respond: Respond) -> bool:
+    """Send the leader's new values and advance `header`; return False if its key is deleted."""
+    for event in events:
+        if event.type == mvcc.Event.DELETE:
+            return False
+        header.revision = event.kv.mod_revision
+        respond(election.LeaderResponse(header=header, kv=event.kv))
+    return True
 
 
 CAMPAIGN: Final = Service(election.CampaignRequest, _campaign)

@@ -521,3 +521,9 @@ def test_threads_with_sockets_of_their_own_do_not_meet() -> None:
     for thread in threads:
         thread.join()
     assert not damaged
+
+
+def test_invalid_host_name_fails_like_one_that_does_not_resolve() -> None:
+    """Links try again after an `OSError`; any other error ends their thread."""
+    with pytest.raises(OSError, match="not a valid host name"):
+        connect("tcp://c..d:2380")

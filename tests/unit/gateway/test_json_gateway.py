@@ -19,12 +19,14 @@ from stream_services import Echo
 
 from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.method_metrics import all_methods
-from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX
-from actors.gateway.http.json_gateway import JsonGateway
-from actors.gateway.http.json_paths import PATHS
+from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected
+from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX, HOLDER
+from actors.gateway.http.json_gateway import PART_BYTES, JsonGateway
+from actors.gateway.http.json_paths import PATHS, json_routes
 from actors.gateway.http2 import frames as wire
 from actors.gateway.open_streams import HIGH_WATER_BYTES, Stream, StreamHandler, StreamMethod
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, WATCH
+from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
@@ -158,6 +160,24 @@ def test_large_message_is_transferred_both_ways(gateway: EchoGateway) -> None:
         assert (status, answer["code"]) == (429, 8)
         assert answer["message"].startswith("grpc: received message larger than max")
         assert small.kept_bytes() == 0
+
+
+def test_rendering_counts_for_the_client_and_ends_when_it_is_gone(gateway: EchoGateway) -> None:
+    """Otherwise the parsed parts of closed connections pile up while they wait for their turns."""
+    response = rpc.RangeResponse(kvs=[{"value": bytes(PART_BYTES)}] * 9).SerializeToString()
+    holder, counted = Holder(), list[int]()
+
+    async def render() -> None:
+        HOLDER.set(holder)
+        pages = JsonGateway(gateway.shared)
+        route = json_routes(pages.shared.methods)["/kv/range"]
+        async for _ in pages.render(route, (response,), lambda: len(counted) == 3):
+            counted.append(holder.kept_bytes)
+
+    with pytest.raises(ClientDisconnected):
+        asyncio.run(render())
+    assert (len(counted), holder.kept_bytes) == (3, 0)
+    assert max(counted) > 3 * PART_BYTES
 
 
 def test_call_of_disconnected_client_is_cancelled(gateway: EchoGateway) -> None:

@@ -1,6 +1,7 @@
 """etcd's lock and election services in a node."""
 
 import random
+import tracemalloc
 
 import pytest
 from service_world import ServiceWorld
@@ -243,6 +244,19 @@ def test_observer_gets_each_leader_and_value_in_order(world: ServiceWorld) -> No
     assert observer not in world.ended
     world.cancel(observer)
     assert (world.core.watches.watchers, world.core.service_sessions.open_flows) == (0, 0)
+
+
+def test_observers_share_one_copy_of_a_large_value(world: ServiceWorld) -> None:
+    """A copy for each of them would exist before the memory of any client is checked."""
+    leader = world.do(campaign(world.grant(), b"one")).leader
+    observers = [world.observe(b"e") for _ in range(100)]
+    tracemalloc.start()
+    try:
+        world.do(election.ProclaimRequest(leader=leader, value=bytes(500_000)))
+        assert tracemalloc.get_traced_memory()[1] < 25 * 500_000
+    finally:
+        tracemalloc.stop()
+    assert {len(world.observed[observer][-1].kv.value) for observer in observers} == {500_000}
 
 
 def test_second_campaign_changes_the_value(world: ServiceWorld) -> None:
