@@ -31,6 +31,8 @@ DISCARDED_READS_MAX: Final = 16
 BATCH_S_MAX: Final = 0.05
 """A read must be tried to find out whether it is short. After this many long ones of a batch, or after this time, only
 gets are tried."""
+HOLD_S_MAX: Final = 300
+"""A job of this age fails if a compaction waits for it."""
 _PENDING: Final = int(ErrorCode.PENDING)
 _QUEUED: Final = int(ErrorCode.QUEUED)
 
@@ -160,11 +162,13 @@ class ReadQueue:
             return []
         ticket = next(iter(self._jobs))
         job = self._jobs.pop(ticket)
-        code, response = self._next_slice(job, ticket)
+        timings = store.engine.timings
+        holds_compaction = store.compacting and NO_COMPACTION < job.read.compaction_max < store.compacted
+        is_late = holds_compaction and timings.clock() - job.began > HOLD_S_MAX
+        code, response = (int(ErrorCode.COMPACTED), b"") if is_late else self._next_slice(job, ticket)
         if code == _PENDING:
             return []
         if not job.is_command:
-            timings = store.engine.timings
             timings.note(RANGE_REFUSED if code else RANGE, timings.clock() - job.began)
         if code:
             _stop(job)

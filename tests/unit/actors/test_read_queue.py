@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from actors.applier.read_queue import DISCARDED_READS_MAX, EAGER_JOBS_MAX, ReadQueue
+from actors.applier.read_queue import DISCARDED_READS_MAX, EAGER_JOBS_MAX, HOLD_S_MAX, ReadQueue
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
@@ -236,6 +236,20 @@ def test_compactions_go_on_while_long_reads_overlap_without_end(reader: Reader, 
     assert max(reader.store.cursor, reader.store.finished) > reader.store.revision - 15
     assert len(reader.answers) > 3
     assert {code for code, _ in reader.answers.values()} == {ErrorCode.OK}
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_very_long_read_fails_only_if_a_compaction_waits_for_it(reader: Reader, is_compacted: bool) -> None:
+    """Nested txns can scan for an hour."""
+    (ticket,) = reader.read(ALL)
+    if is_compacted:
+        reader.driver.put(b"small")
+        reader.driver.compact(reader.store.revision)
+    later = reader.store.engine.timings.clock() + HOLD_S_MAX + 1
+    reader.store.engine.timings.clock = lambda: later
+    while ticket not in reader.answers:
+        reader.step()
+    assert reader.answers[ticket][0] == (ErrorCode.COMPACTED if is_compacted else ErrorCode.OK)
 
 
 def test_end_answers_running_and_postponed_calls_with_its_code(reader: Reader) -> None:
