@@ -89,7 +89,9 @@ class PeerAdmission:
         member = source.member
         if isinstance(message, peer.HeartbeatReply | peer.AppendEntriesReply):
             can_bind = message.term == core.term and source.store != NO_STORE
-            if can_bind and configuration_changes.should_bind_store(core, member):
+            # The leader comes first: a member that is bound refuses a leader that is not.
+            is_next = not configuration_changes.should_bind_store(core, core.member)
+            if can_bind and is_next and configuration_changes.should_bind_store(core, member):
                 configuration_changes.bind_store(core, member, source.store)
         elif isinstance(message, peer.ClusterDescription) and message.store == self._actor.identity.store:
             self._introduced.add(member)

@@ -15,7 +15,7 @@ from actors.runtime.effects import SendPeer, SpawnHelper, UpdatePeers
 from protocol import codec
 from protocol.errors import PeerFault
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
+from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, LogPosition
 from protocol.message import REGISTRY, Message
 from protocol.messages import gateway_raft, peer
 from protocol.messages.membership import ChangeKind, MemberChange
@@ -166,6 +166,23 @@ def test_member_that_is_not_bound_leads_only_after_it_names_this_nodes_store_id(
         described = peer.ClusterDescription(members=core.configuration.views(), refusal="", store=store)
         driver.turn(described, append, sender=STRANGER, store=StoreId(5))
         assert (core.log.last != last) == believed
+
+
+def test_first_leader_binds_itself_before_a_member_that_replies() -> None:
+    """Otherwise that member would refuse it until it has introduced itself, for two election timeouts."""
+    driver = RaftDriver()
+    members = {member: MemberRecord(f"n{member}", (f"http://n{member}:2380",), (), NO_STORE) for member in STORES}
+    first = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, Configuration((N1, N2, N3), members=members).encode())
+    driver.open((first,), term=Term(1), commit=Index(1), applied=Index(1))
+    driver.wait()
+    core = raft_of(driver)
+    for pre_vote in (True, False):
+        vote = peer.RequestVoteReply(term=core.term, requested_term=Term(2), granted=True, pre_vote=pre_vote)
+        driver.turn(vote, sender=N2)
+        driver.persist()
+    accepted = peer.AppendEntriesReply(term=core.term, matched=core.log.last.index, rejected=False, conflict=LOG_START)
+    driver.turn(accepted, peer.HeartbeatReply(term=core.term, round=0), sender=N2)
+    assert [member for member, record in core.configuration.members.items() if record.store] == [N1]
 
 
 def test_member_stops_at_its_leaders_notice_of_removal() -> None:
