@@ -197,18 +197,15 @@ class ZmqEndpoint:
         until = now + SLICE_MS_MAX / 1000
         while True:
             steps, self._steps = self._steps, None
-            frames: list[bytes] = []
+            received: list[zmq.Frame] = []
             if steps is None:
                 try:
                     received = socket.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
                     return
-                frames = [frame.bytes for frame in received]
-                last = received[-1]
-                self._clients.traffic.received(frames, int(last.get(zmq.SRCFD)), str(last.get("Peer-Address")), now)
-                self._last_received_at, self._sender = now, frames[0]
+                self._last_received_at, self._sender = now, received[0].bytes
             try:
-                steps = steps or self._handle_message(frames, now)
+                steps = steps or self._handle_frames(received, now)
                 for _ in steps or ():
                     if time.monotonic() >= until:
                         self._steps = steps
@@ -219,6 +216,17 @@ class ZmqEndpoint:
             if now >= until:
                 self._schedule_receive()
                 return
+
+    def _handle_frames(self, received: list[zmq.Frame], now: float) -> Iterator[None] | None:
+        frames = [frame.bytes for frame in received]
+        try:
+            descriptor, address = int(received[-1].get(zmq.SRCFD)), str(received[-1].get("Peer-Address"))
+        except zmq.ZMQError:
+            # Random bytes pass for ZMTP 1.0, whose messages do not say which connection they count for.
+            self._refuse_malformed(frames[0], "a version of ZMTP before 3.0", now)
+            return None
+        self._clients.traffic.received(frames, descriptor, address, now)
+        return self._handle_message(frames, now)
 
     def _handle_message(self, frames: list[bytes], now: float) -> Iterator[None] | None:
         """Process a message; return an iterator over the remaining steps if it contains many calls or messages."""

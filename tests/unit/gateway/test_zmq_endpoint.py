@@ -1,6 +1,7 @@
 """The ZeroMQ endpoint: hello, calls, limits, and invalid messages."""
 
 import os
+import socket
 from collections.abc import Callable, Iterator
 
 import msgpack
@@ -600,3 +601,14 @@ def test_many_calls_are_processed_over_several_turns(
     other.greet()
     assert sorted(call_id for call_id, code, _ in replies(peer, 200) if not code) == list(range(200))
     assert node.store.revision == 101
+
+
+def test_message_of_an_old_zmtp_without_metadata_is_refused(node: SingleNode) -> None:
+    """The library takes any bytes without the greeting for ZMTP 1.0, whose messages have no address of the sender."""
+    host, _, port = node.endpoint.removeprefix("tcp://").rpartition(":")
+    with socket.create_connection((host, int(port)), timeout=TIMEOUT_S) as raw:
+        raw.sendall(b"\x01\x00\x02\x00x")
+        received = b""
+        while b"ClientRefused" not in received:
+            received += (piece := raw.recv(4096))
+            assert piece
