@@ -68,7 +68,7 @@ def test_limits_in_the_text_equal_the_constants() -> None:
         ("no more than 8,000 in all", zmq_client.CALLS_PER_BATCH_MAX * codec.ITEMS_PER_ARRAY_MAX == 8000),
         ("at most 6 MiB.", zmq_limits.REPLY_FRAME_BYTES_MAX / mib == 4 and mib * 2 > zmq_limits.PIECE_BYTES_MAX),
         ("response over 4 MiB", zmq_limits.REPLY_FRAME_BYTES_MAX / mib == 4),
-        ("at most 64 MiB in all", LimitsConfig().max_response_bytes / mib == 64),
+        ("2 GiB in all", round(LimitsConfig().max_response_bytes / mib) == 2048),
         ("no pieces for a minute", zmq_limits.STALLED_CLIENT_S == 60),
         ("at most 64 MiB together", zmq_limits.CALL_BYTES_OPEN_MAX / mib == 64),
         ("10,000 clients are connected", zmq_limits.CLIENTS_MAX == 10_000),

@@ -13,7 +13,9 @@ from http2_peer import Frame, Peer, read_frames
 
 from actors.gateway.grpc.grpc_headers_and_framing import frame_message
 from actors.gateway.http2 import frames as wire
+from actors.gateway.listener import client_port
 from actors.gateway.listener.zmq_descriptor_limit import HELLO_BYTES_MAX, ZmqConnectionLimiter
+from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 
@@ -26,8 +28,9 @@ Connect = Callable[..., socket.socket]
 
 
 @pytest.fixture(name="gateway")
-def small_gateway() -> Iterator[EchoGateway]:
-    """A gateway with `CONNECTIONS_MAX` places."""
+def small_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoGateway]:
+    """A gateway with `CONNECTIONS_MAX` places, whose connections all count as opened in the same second."""
+    monkeypatch.setattr(client_port, "Holder", lambda address, _at_ms, name: Holder(address, 0, name))
     with echo_gateway(LimitsConfig(max_connections=CONNECTIONS_MAX)) as gateway:
         yield gateway
 

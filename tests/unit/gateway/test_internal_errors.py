@@ -176,12 +176,15 @@ def hit_next_function(gateway: Gateway, ask: Callable[[Gateway], None], bug: Bug
     """Let the bug strike during one request; return False if that calls no further function."""
     counters = gateway.echo.core.metrics.counters
     hits, counted, failure = len(bug.hit), counters.get(INTERNAL_ERRORS, 0), ""
+    gc.disable()  # it closes the generators of failed calls, which the profiler takes for calls
     gateway.echo.call(sys.setprofile, bug)
     try:
         ask(gateway)
     except (grpc.RpcError, OSError, http.client.HTTPException, AssertionError) as error:
         failure = repr(error)
-    gateway.echo.call(sys.setprofile, None)
+    finally:
+        gateway.echo.call(sys.setprofile, None)
+        gc.enable()
     if len(bug.hit) == hits:
         return False
     assert not re.search("TimeoutError|DEADLINE_EXCEEDED", failure), f"no response after a bug in {bug.hit[-1]}"
