@@ -369,16 +369,20 @@ class WatchHub:
         elif self._requested_previous and self._confirmed_previous and not self._with_previous and not self._waiting:
             self._subscribe(previous=False)
         if self._job is None and not self._sending_to and not self._stalled:
-            if (self._queue or self._suspects) and (self._is_turn_of_new_job or not self._unfinished):
-                self._begin_job()
-            self._is_turn_of_new_job = self._job is None
-            while self._job is None and self._unfinished:
-                self._continue_job(self._unfinished.pop(next(iter(self._unfinished))))
+            self._start_next_job()
         if self._has_gap and not self._skipped and not self.tasks:
             self._has_gap = False
             self.outbox.append(EventsCaughtUp(session=self._session, revision=Revision(self.live)))
         outbox, self.outbox = self.outbox, []
         return outbox
+
+    def _start_next_job(self) -> None:
+        """New jobs and those inside a large revision take turns."""
+        if (self._queue or self._suspects) and (self._is_turn_of_new_job or not self._unfinished):
+            self._begin_job()
+        self._is_turn_of_new_job = self._job is None
+        while self._job is None and self._unfinished:
+            self._continue_job(self._unfinished.pop(next(iter(self._unfinished))))
 
     def applier_started(self) -> None:
         """Start a new session with a restarted applier, and try each watcher of the current job once more, alone."""
