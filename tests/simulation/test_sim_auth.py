@@ -9,7 +9,7 @@ from testing.simulator.runs.auth_run import run_auth_seed
 from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.run_options import Options
 
-SEEDS = (7, 8, 12)
+SEEDS = (8, 16, 17)
 SHORT = Options(nodes=3, ticks=60)
 
 
