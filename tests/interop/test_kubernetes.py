@@ -173,9 +173,9 @@ def test_api_server_starts_with_lists_and_deletes_15000_large_objects(tmp_path: 
         changes = tmp_path / "changes"
         with watched(first, changes, "configmaps", "--namespace=large"):
             wait_until(lambda: changes.read_text().count("ADDED") == OBJECTS, START_S, "the watch has started")
-            # The API server deletes objects one by one, an operator the rest in one revision.
-            first.run(f"kubectl delete --raw '{path}?limit=300' > /dev/null")
-            first.run(f"{ETCDCTL} del --command-timeout=60s --prefix /registry/configmaps/large/")
+            # In pages, because the API server ends a request after a minute.
+            for _ in range(OBJECTS // 1000):
+                first.run(f"kubectl delete --raw '{path}?limit=1000' > /dev/null")
             wait_until(lambda: changes.read_text().count("DELETED") == OBJECTS, START_S, "all deletions are reported")
         assert not any("actor_died" in machine.kubelet.containers["etcd"][1].log for machine in machines)
 
