@@ -41,6 +41,7 @@ def built(
     *,
     slow: bool = False,
     timeout_s: float = BUILD_S,
+    variant: str = "",
 ) -> Path:
     """Return the directory with the result of `build(directory)`; build it if it does not exist.
 
@@ -49,7 +50,7 @@ def built(
     """
     folder = PROGRAMS / name
     digest = hashlib.sha256(b"".join((folder / source).read_bytes() for source in sources)).hexdigest()[:16]
-    target = CACHE / f"{name}-{digest}"
+    target = CACHE / f"{name}-{digest}{variant}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with Path(CACHE, f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -78,6 +79,7 @@ def python_packages(name: str) -> Path:
             *(sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"),
             *("--target", str(target), "--requirement", "requirements.txt"),
         ],
+        variant=f"-{sys.implementation.cache_tag}",  # extension modules work with one version of Python only
     )
 
 
