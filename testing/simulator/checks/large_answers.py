@@ -50,10 +50,13 @@ class BurstReplay(Replay):
             super().check_read(call, min_positions)
 
 
-def check_large_answers(history: History, replay: Replay, response_bytes_max: int, *, disks_fail: bool) -> None:
+def check_large_answers(
+    history: History, replay: Replay, response_bytes_max: int, *, disks_fail: bool, bugs: int
+) -> None:
     """Check the keys of leases, and that only a response that is too large by itself is refused as too large.
 
-    If `disks_fail`, a large response can also be lost with its spool.
+    If `disks_fail`, a large response can also be lost with its spool. Each of the `bugs`, which are injected
+    exceptions that no failed read accounts for, can lose one response.
 
     Raises:
         SimulationFailed: a rule is broken.
@@ -72,6 +75,9 @@ def check_large_answers(history: History, replay: Replay, response_bytes_max: in
         elif call.code == ErrorCode.RESPONSE_TOO_LARGE or (call.code == ErrorCode.RESPONSE_LOST and not disks_fail):
             size = _largest_response_bytes(call, replay)
             if size * ESTIMATE_FACTOR < response_bytes_max and not _sorts_too_much(call, replay):
+                if call.code == ErrorCode.RESPONSE_LOST and bugs > 0:
+                    bugs -= 1
+                    continue
                 text = (
                     f"{describe_call(call)} {ErrorCode(call.code or 0).name}, but its response has at most {size} bytes"
                 )

@@ -68,7 +68,8 @@ def run_burst_seed(seed: int, options: Options | None = None, *, show: Show | No
         converge(world, report)
         replay = check_history(world.history, world.logs.committed.entries, BurstReplay())
         disks_fail = any(kind.startswith("disk_") for kind in world.fault_plan.rates)
-        check_large_answers(world.history, replay, config.limits.max_response_bytes, disks_fail=disks_fail)
+        bugs = world.counts["read_bugs"] - world.counts["failed_by_read_bugs"]
+        check_large_answers(world.history, replay, config.limits.max_response_bytes, disks_fail=disks_fail, bugs=bugs)
         world.counts["watch_events_checked"] = check_watchers(watchers, replay)
     return report
 
