@@ -1,10 +1,13 @@
 """Rules of style: sizes, banned calls, docstrings, and tests that can fail. Each test lists all violations."""
 
 import ast
+import inspect
 import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+
+import actd.recipes
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = sorted(path.parent.name for path in ROOT.glob("*/__init__.py"))
@@ -142,21 +145,26 @@ def test_tests_do_not_assert_that_they_have_a_fixture() -> None:
     assert not asserting, "\n".join(asserting)
 
 
-def test_every_test_has_a_docstring() -> None:
-    """It describes the behaviour that the test checks."""
-    undocumented = [
-        f"{place(path, test.lineno)}: {test.name}" for path, test in each_test() if not ast.get_docstring(test)
-    ]
-    assert not undocumented, "\n".join(undocumented)
-
-
-def test_modules_and_public_names_have_docstrings() -> None:
-    """This applies to classes and functions at the top level of a module."""
+def test_modules_and_classes_have_docstrings() -> None:
     undocumented = [place(path, 1) for path in modules() if not ast.get_docstring(syntax_tree(path))]
     undocumented += [
         f"{place(path, node.lineno)}: {node.name}"
         for path in modules()
         for node in syntax_tree(path).body
-        if isinstance(node, Function | ast.ClassDef) and not node.name.startswith("_") and not ast.get_docstring(node)
+        if isinstance(node, ast.ClassDef) and not node.name.startswith("_") and not ast.get_docstring(node)
     ]
+    assert not undocumented, "\n".join(undocumented)
+
+
+def test_public_api_of_the_client_has_docstrings() -> None:
+    """`help` shows them. Other functions have one only where it says more than their name."""
+    exported = {name: getattr(package, name) for package in (actd, actd.recipes) for name in package.__all__}
+    methods = {
+        f"{owner}.{name}": member
+        for owner, cls in exported.items()
+        for name, member in inspect.getmembers(cls, lambda each: inspect.isfunction(each) or isinstance(each, property))
+        if not name.startswith("_") and getattr(member, "fget", member).__module__.startswith("actd.")
+    }
+    assert "Client.put" in methods
+    undocumented = [name for name, each in (exported | methods).items() if not inspect.getdoc(each)]
     assert not undocumented, "\n".join(undocumented)
