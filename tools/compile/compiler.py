@@ -63,7 +63,7 @@ COMPILED_MODULES: Final = {
         "forwarded_batch_checks log_replay peer_addresses stop_after_removal"
     ),
     "actors/runtime": (
-        "actor_interface actor_loop actor_metrics base_actor_loop effects internal_errors memory_trimming"
+        "actor_interface actor_loop actor_metrics base_actor_loop dispatch effects internal_errors memory_trimming"
     ),
     "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
