@@ -9,6 +9,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 from actd import calls
 from actd.calls import Call, Key, as_bytes, protobuf
 from actd.results import TxnResult
+from protocol.varint import varint
 
 R = TypeVar("R")
 
@@ -50,7 +51,7 @@ class Subject(_Unevaluated):
         if self.target == "value":
             body += protobuf.message(number, as_bytes(operand))
         else:
-            body += protobuf.varint(number << 3) + protobuf.varint(int(operand))
+            body += varint(number << 3) + varint(int(operand))
         return Condition(body + protobuf.blob(64, self.range_end))
 
     def __eq__(self, operand: object) -> Condition:  # type: ignore[override]  # returns a condition, not a bool

@@ -278,6 +278,10 @@ class PeerFault(ActdError):
     """Data from outside is malformed or impossible: drop it, count it, log it, continue."""
 
 
+class MalformedMessage(ValueError):
+    """The bytes are not a protobuf message of the expected type."""
+
+
 class EntriesLost(ActdError):
     """This member lacks log entries that it has acknowledged: it must stop."""
 

@@ -16,14 +16,14 @@ from actors.gateway.http import json_encoding
 from actors.gateway.http2 import frames
 from actors.links import zmtp
 from config import auth_token_option
-from protocol import codec
+from protocol import codec, varint
 from protocol.log_entries import caller_identity
 from protocol.log_entries.command_batch import CommandKind
 from protocol.messages.raft_applier import EntriesApplied
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import Index
 from protocol.v2 import v2_command
-from storage.mvcc import record_format, response_encoding
+from storage.mvcc import record_format
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = sorted(path.parent.name for path in ROOT.glob("*/__init__.py"))
@@ -53,7 +53,7 @@ def test_interactive_examples_give_their_output() -> None:
 @pytest.mark.parametrize(
     ("module", "data"),
     [
-        (protobuf, protobuf.varint(300)),
+        (varint, varint.varint(300)),
         (protobuf, protobuf.blob(1, b"k") + protobuf.blob(2, b"v")),
         (grpc_headers_and_framing, grpc_headers_and_framing.frame_message(b"\x0a\x01")),
         (frames, frames.SETTINGS_ACK),
@@ -76,7 +76,6 @@ def test_values_in_examples_are_those_of_the_encoders() -> None:
     fields = repr(msgpack.unpackb(v2_command.encode_v2_command(command)))
     assert fields.replace("'", '"').replace("False", "false") in shown_in(v2_command)
     assert auth_token_option.parse_token_options(shown_in(auth_token_option)[0]).ttl_s == 600
-    assert f"varint(300) == {response_encoding.varint(300)!r}".replace("'", '"') in shown_in(response_encoding)
 
 
 def test_record_in_example_is_read_as_described() -> None:

@@ -2,10 +2,13 @@
 
 Unknown fields are skipped, as protobuf requires.
 
-Example: `varint(300)` is `ac 02`; a PutRequest with key `k` and value `v` is `0a 01 6b 12 01 76`.
+Example: a PutRequest with key `k` and value `v` is `0a 01 6b 12 01 76`.
 """
 
 from typing import Any, Final, NamedTuple
+
+from protocol.errors import MalformedMessage as MalformedMessage
+from protocol.varint import read_varint, varint
 
 VARINT: Final = 0
 FIXED64: Final = 1
@@ -16,25 +19,6 @@ _SIGN: Final = 1 << 63
 DEPTH_MAX: Final = 100
 """Maximum nesting of messages, as in protobuf's own libraries. Transactions can be nested."""
 _NUMBERS: Final = frozenset({"int", "uint", "bool"})
-
-
-class MalformedMessage(ValueError):
-    """The bytes are not a valid message of the expected type."""
-
-
-def varint(value: int) -> bytes:
-    """Return the varint encoding of an integer. Negative ones are 64-bit two's complement, as for protobuf's int64."""
-    if 0 <= value < 128:
-        return _ONE_BYTE[value]
-    value &= _WORD - 1
-    out = bytearray()
-    while value >= 128:
-        out.append(value & 127 | 128)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
-
-
 _ONE_BYTE: Final = tuple(bytes((value,)) for value in range(128))
 _BLOB_KEYS: Final = _ONE_BYTE[2::8]
 """The first byte of a length-delimited field, for field numbers below 16."""
@@ -176,22 +160,8 @@ HASH_KV: Final[Spec] = {
 }
 
 
-def _read_varint(data: bytes, at: int, end: int) -> tuple[int, int]:
-    value = shift = 0
-    while at < end:
-        byte = data[at]
-        at += 1
-        value |= (byte & 127) << shift
-        if byte < 128:
-            return value & (_WORD - 1), at
-        shift += 7
-        if shift > 63:
-            break
-    raise MalformedMessage("unfinished or overlong varint")
-
-
 def _skip_varint(data: bytes, at: int, end: int) -> int:
-    """Return the end of a varint whose remaining bytes start at `at`."""
+    """Return the end of a varint whose remaining bytes start at `at`. Every header has two long ids to skip."""
     last = min(end, at + 9)
     while at < last:
         if data[at] < 128:
@@ -215,7 +185,7 @@ def decode(spec: Spec, data: bytes, at: int = 0, end: int | None = None, depth: 
         key = data[at]
         at += 1
         if key > 127:
-            key, at = _read_varint(data, at - 1, end)
+            key, at = read_varint(data, at - 1)
         field = spec.get(key >> 3)
         wire_type = key & 7
         if wire_type in (FIXED64, FIXED32):
@@ -231,12 +201,12 @@ def decode(spec: Spec, data: bytes, at: int = 0, end: int | None = None, depth: 
             if field is None and wire_type == VARINT:
                 at = _skip_varint(data, at, end)
                 continue
-            number, at = _read_varint(data, at - 1, end)
+            number, at = read_varint(data, at - 1)
         value: Any = number
         if wire_type == LENGTH_DELIMITED:
             start, at = at, at + number
-            if at > end:
-                raise MalformedMessage("a field is longer than its message")
+        if at > end:
+            raise MalformedMessage("a field is longer than its message")
         if field is None:
             continue
         name, form, repeated, inner = field

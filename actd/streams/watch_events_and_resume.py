@@ -10,6 +10,7 @@ from actd.calls import Key, as_bytes, protobuf
 from actd.errors import RequestRefused, WatchCompacted
 from actd.results import KeyValue, WatchEvent
 from actd.streams.received_queue import ReceiveQueue
+from protocol.varint import varint
 
 WATCH_METHOD: Final = 102
 FILTERS: Final = {"put": 0, "delete": 1}
@@ -41,7 +42,7 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         self._fragments: list[WatchEvent] = []
         """The events of a large revision until its last part arrives. Without fragments it could exceed a message."""
         if without is not None:
-            self._options += protobuf.varint(5 << 3) + protobuf.varint(FILTERS[without])
+            self._options += varint(5 << 3) + varint(FILTERS[without])
 
     def _request(self) -> bytes:
         self._fragments = []

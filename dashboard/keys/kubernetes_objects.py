@@ -6,6 +6,9 @@ fields depend on the kind and are shown with their numbers, because the schema o
 
 from typing import Any, Final
 
+from protocol.errors import MalformedMessage
+from protocol.varint import read_varint
+
 PREFIX: Final = b"k8s\0"
 DEPTH_MAX: Final = 12
 _VARINT: Final = 0
@@ -33,48 +36,32 @@ _DATA_FIELDS: Final = {"ConfigMap": {2: "data", 3: "binaryData", 4: "immutable"}
 Fields = list[tuple[int, int | bytes]]
 
 
-class NotAMessage(ValueError):
-    """The bytes are not a protobuf message."""
-
-
 def fields_of(body: bytes) -> Fields:
     """Return the numbers and values of all fields of a protobuf message.
 
     Raises:
-        NotAMessage: the bytes are no message.
+        MalformedMessage: the bytes are no message.
     """
     fields: Fields = []
     at = 0
     while at < len(body):
-        tag, at = _varint(body, at)
+        tag, at = read_varint(body, at)
         number, kind = tag >> 3, tag & 7
         if not 0 < number < 1 << 29:
-            raise NotAMessage
+            raise MalformedMessage
         value: int | bytes
         if kind == _VARINT:
-            value, at = _varint(body, at)
+            value, at = read_varint(body, at)
         elif kind in (_FIXED64, _FIXED32, _BYTES):
-            size, at = _varint(body, at) if kind == _BYTES else ({_FIXED64: 8, _FIXED32: 4}[kind], at)
+            size, at = read_varint(body, at) if kind == _BYTES else ({_FIXED64: 8, _FIXED32: 4}[kind], at)
             value = body[at : at + size]
             if len(value) < size:
-                raise NotAMessage
+                raise MalformedMessage
             at += size
         else:
-            raise NotAMessage
+            raise MalformedMessage
         fields.append((number, value))
     return fields
-
-
-def _varint(body: bytes, at: int) -> tuple[int, int]:
-    result = shift = 0
-    while at < len(body) and shift < 64:
-        byte = body[at]
-        at += 1
-        result |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return result, at
-        shift += 7
-    raise NotAMessage
 
 
 def read_object(value: bytes) -> dict[str, Any] | None:
@@ -94,7 +81,7 @@ def read_object(value: bytes) -> dict[str, Any] | None:
                 result.setdefault(names[number], {}).update([_map_entry(_bytes(content))])
             else:
                 _add(result, names.get(number, f"field {number}"), _readable(content, DEPTH_MAX))
-    except NotAMessage:
+    except MalformedMessage:
         return None
     return result
 
@@ -137,7 +124,7 @@ def _readable(content: int | bytes, depth: int) -> Any:
             message: dict[str, Any] = {}
             for number, inner in fields_of(content):
                 _add(message, f"field {number}", _readable(inner, depth - 1))
-        except NotAMessage:
+        except MalformedMessage:
             pass
         else:
             return message
@@ -156,7 +143,7 @@ def _add(message: dict[str, Any], name: str, content: Any) -> None:
 
 def _bytes(content: int | bytes) -> bytes:
     if isinstance(content, int):
-        raise NotAMessage
+        raise MalformedMessage
     return content
 
 

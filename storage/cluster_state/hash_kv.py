@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from protocol.protobuf.rpc_pb2 import HashKVRequest, HashRequest, HashResponse
+from protocol.varint import varint
 from storage.cluster_state.alarms_and_refusals import ALARM_END, ALARM_PREFIX
 from storage.engine.duration_metrics import HASH, HASH_REVISION
 from storage.engine.engine_interface import Engine
@@ -45,7 +46,6 @@ from storage.mvcc.record_format import (
     trailer,
     unpack_old_version,
 )
-from storage.mvcc.response_encoding import varint
 
 COMPACTED_CHANGES_KEY: Final = META + b"compacted"
 _BUCKET: Final = b"key"

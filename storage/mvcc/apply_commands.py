@@ -31,6 +31,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
 from protocol.v2.v2_command import V2_REMOVALS, decode_v2_command
+from protocol.varint import varint
 from storage.auth.auth_dispatch import AUTH_COMMANDS
 from storage.auth.auth_store import AuthStore
 from storage.auth.permission_checks import PermissionChecks
@@ -45,7 +46,7 @@ from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.postponed import ROOM_BYTES, Encoded, Postponed, Room, joined
 from storage.mvcc.puts_and_deletions import check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.mvcc.record_format import StoreState
-from storage.mvcc.response_encoding import header_frame, header_prefix, term_field, value_and_lease_fields, varint
+from storage.mvcc.response_encoding import header_frame, header_prefix, term_field, value_and_lease_fields
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put, guarded_put_response
 from storage.mvcc.txns.txn_execution import TxnRun, check_path, choose, read_only_txn
 from storage.v2.v2_dispatch import V2Commands

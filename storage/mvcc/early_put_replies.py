@@ -12,7 +12,8 @@ from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind
 from protocol.log_entries.plain_put_parser import plain_put
 from protocol.types import Revision, Term
-from storage.mvcc.response_encoding import header_frame, term_field, varint
+from protocol.varint import varint
+from storage.mvcc.response_encoding import header_frame, term_field
 
 _OK: Final = int(ErrorCode.OK)
 _PUT: Final = int(CommandKind.PUT)

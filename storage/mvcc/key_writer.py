@@ -10,6 +10,7 @@ from typing import Final
 
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import Revision
+from protocol.varint import varint
 from storage.engine.engine_interface import Engine
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.record_format import (
@@ -27,13 +28,7 @@ from storage.mvcc.record_format import (
     pack_trailer,
     trailer,
 )
-from storage.mvcc.response_encoding import (
-    key_value_frame,
-    mod_revision_field,
-    tombstone_frame,
-    value_and_lease_fields,
-    varint,
-)
+from storage.mvcc.response_encoding import key_value_frame, mod_revision_field, tombstone_frame, value_and_lease_fields
 from storage.mvcc.unwritten_changes import UnwrittenChanges
 
 CACHED_VERSIONS_MAX: Final = 16_384

@@ -12,7 +12,7 @@ from typing import Final
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import RESPONSE_BYTES_MAX
-from storage.mvcc.response_encoding import varint
+from protocol.varint import varint
 
 ROOM_BYTES: Final = 4 * 1024 * 1024
 """Bytes of the responses of one entry, or of one txn that only reads, that are made at once."""

@@ -6,12 +6,12 @@ from functools import partial
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest
+from protocol.varint import varint
 from storage.engine.engine_interface import Engine
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
 from storage.mvcc.key_writer import KeyWriter
 from storage.mvcc.postponed import Encoded, Postponed, Room, Slices, joined
 from storage.mvcc.record_format import KV, TRAILER_BYTES, frame, key_value_bytes, log_key, request_bounds
-from storage.mvcc.response_encoding import varint
 from storage.mvcc.watch_event_history import replaced_pair
 
 

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 from protocol.errors import Corruption
 from protocol.types import Index, LeaseId, Revision, Term
-from storage.mvcc.response_encoding import read_varint, varint
+from protocol.varint import read_varint, varint
 
 FORMAT_VERSION: Final = 2
 """Format 1 has all key counts in one row, which is also a valid first section."""

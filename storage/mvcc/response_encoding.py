@@ -1,36 +1,16 @@
-r"""Fast protobuf encoding for hot paths: varints, headers and KeyValue records.
+"""Fast protobuf encoding for hot paths: headers and KeyValue records.
 
 Invariant: the bytes equal those of the generated protobuf classes.
-Example: `varint(300) == b"\xac\x02"`.
 """
 
 import functools
 from typing import Final
 
 from protocol.types import ClusterId, MemberId, Revision, Term
+from protocol.varint import varint
 
-_LAST: Final = tuple(bytes([value]) for value in range(128))
-_MORE: Final = tuple(bytes([value | 0x80]) for value in range(128))
-_TWO: Final = tuple(bytes([value & 127 | 0x80, value >> 7]) for value in range(128, 16384))
-"""All two-byte varints. Most lengths and versions have one or two bytes."""
 HEADERS_KEPT: Final = 64
 """Size of the cache of headers; all watchers of a revision get the same header."""
-
-
-def varint(value: int) -> bytes:
-    """Return the protobuf varint of `value`; negative values are encoded as 64-bit two's complement."""
-    if value < 128:
-        return _LAST[value] if value >= 0 else varint(value & 0xFFFFFFFFFFFFFFFF)
-    if value < 16384:
-        return _TWO[value - 128]
-    if value < 2097152:
-        return _MORE[value & 127] + _TWO[(value >> 7) - 128]
-    low = _MORE[value & 127] + _MORE[value >> 7 & 127]
-    value >>= 14
-    while value >= 128:
-        low += _MORE[value & 127]
-        value >>= 7
-    return low + _LAST[value]
 
 
 @functools.lru_cache(maxsize=HEADERS_KEPT)
@@ -67,13 +47,13 @@ def header_frame(prefix: bytes, revision: bytes, term: bytes) -> bytes:
         term: from `term_field`.
     """
     body = b"%b\x18%b%b" % (prefix, revision, term)
-    return b"\x0a%b%b" % (_LAST[len(body)], body)
+    return b"\x0a%b%b" % (varint(len(body)), body)
 
 
 def inner_header_bytes(revision: int) -> bytes:
     """Return the header of a response in a txn, which has only a revision, as in etcd."""
     body = b"\x18" + varint(revision)
-    return b"\x0a" + _LAST[len(body)] + body
+    return b"\x0a" + varint(len(body)) + body
 
 
 def key_value_frame(key_field: bytes, create: bytes, mod_field: bytes, version: int, value_field: bytes) -> bytes:
@@ -105,15 +85,3 @@ def tombstone_frame(key: bytes, mod: bytes) -> bytes:
     """Return the framed KeyValue of a deletion: key and mod revision only (etcd-semantics, rule 15)."""
     body = b"\x0a" + varint(len(key)) + key + b"\x18" + mod
     return b"\x12" + varint(len(body)) + body
-
-
-def read_varint(data: bytes, offset: int) -> tuple[int, int]:
-    """Return the varint at `offset`, and the offset after it."""
-    value = shift = 0
-    while True:
-        byte = data[offset]
-        offset += 1
-        value |= (byte & 127) << shift
-        if byte < 128:
-            return value, offset
-        shift += 7

@@ -20,6 +20,7 @@ from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.types import Index, LeaseId, MemberId, Revision, Term
+from protocol.varint import varint
 from storage.cluster_state.alarms_and_refusals import alarm_key
 from storage.cluster_state.lease_store import LEASE_COST_BYTES
 from storage.engine.engine_interface import Engine
@@ -59,7 +60,7 @@ from storage.mvcc.record_format import (
     unpack_old_version,
     unpack_state,
 )
-from storage.mvcc.response_encoding import tombstone_frame, varint
+from storage.mvcc.response_encoding import tombstone_frame
 from storage.mvcc.unwritten_changes import UnwrittenChanges
 from storage.snapshots.bbolt_file import BoltFile
 from storage.v2.v2_record_format import row_bytes

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from actors.gateway.rpc_table import METHODS
 from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
-from storage.mvcc.response_encoding import varint
+from protocol.varint import varint
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -67,7 +67,7 @@ COMPILED_MODULES: Final = {
     ),
     "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
-    "protocol": "codec gateway_numbers msgpack_packer unchecked_messages",
+    "protocol": "codec gateway_numbers msgpack_packer unchecked_messages varint",
     "protocol/log_entries": "command_batch plain_put_parser",
     "protocol/v2": "v2_command v2_path_rules",
     "raft": (

@@ -24,9 +24,11 @@ from itertools import chain
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from protocol.errors import MalformedMessage
+from protocol.varint import read_varint
 from storage.spool import Body, part_of, slice_of
 
 _INT64: Final = (-(2**63), 2**63 - 1)
@@ -254,7 +256,7 @@ class JsonCodec:
         Each part is made from about `part_bytes`, or from one larger key or value.
 
         Raises:
-            DecodeError: a piece is not a message.
+            DecodeError, MalformedMessage: a piece is not a message.
         """
         self._fields()
         before = "{"
@@ -427,10 +429,10 @@ def _parts_of(descriptor: Any, body: Body, part_bytes: int) -> Iterator[Message 
         at = 0
         large: tuple[Any, Body] | None = None
         while at < min(part_bytes, len(window)) and large is None:
-            key, content = _varint(window, at)
+            key, content = read_varint(window, at)
             if key & 7 not in (0, 2):
-                raise DecodeError("unknown wire type")
-            length, content = _varint(window, content)
+                raise MalformedMessage("unknown wire type")
+            length, content = read_varint(window, content)
             end = content + length if key & 7 == 2 else content
             field = descriptor.fields_by_number.get(key >> 3)
             if end - content > _NESTED_PARTS * part_bytes and field is not None and field.message_type is not None:
@@ -441,15 +443,3 @@ def _parts_of(descriptor: Any, body: Body, part_bytes: int) -> Iterator[Message 
         if large is not None:
             yield large
         begin += end
-
-
-def _varint(body: bytes, at: int) -> tuple[int, int]:
-    value = shift = 0
-    while at < len(body):
-        byte = body[at]
-        at += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, at
-        shift += 7
-    raise DecodeError("truncated varint")

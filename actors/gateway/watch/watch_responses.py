@@ -8,8 +8,8 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from protocol.varint import varint
 from storage.mvcc.record_format import PUT, frame, trailer
-from storage.mvcc.response_encoding import varint
 from storage.spool import Body, slice_of
 
 CHUNK_BYTES: Final = 1024 * 1024

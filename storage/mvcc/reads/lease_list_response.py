@@ -3,13 +3,13 @@
 from protocol.log_entries.caller_identity import Identity
 from protocol.protobuf.rpc_pb2 import LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveResponse
 from protocol.types import LeaseId
+from protocol.varint import varint
 from storage.cluster_state.lease_store import lease_record
 from storage.engine.engine_interface import Engine
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.postponed import Slices
 from storage.mvcc.record_format import LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
-from storage.mvcc.response_encoding import varint
 
 
 def lease_list_slices(store: MvccStore, header: bytes, identity: Identity) -> Slices:

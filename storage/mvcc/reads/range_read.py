@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import RangeRequest
+from protocol.varint import varint
 from storage.engine.slice_budget import SLICE_ROWS, SliceBudget, further_steps
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.postponed import Slices
@@ -38,7 +39,6 @@ from storage.mvcc.record_format import (
     unpack_old_version,
     without_value,
 )
-from storage.mvcc.response_encoding import varint
 from storage.mvcc.unwritten_changes import Reader
 
 SORTED_BYTES_MAX: Final = 64 * 1024 * 1024

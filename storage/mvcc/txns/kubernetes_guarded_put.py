@@ -7,6 +7,8 @@ the same results.
 
 from typing import Final
 
+from protocol.errors import MalformedMessage
+from protocol.varint import read_varint
 from storage.mvcc.response_encoding import inner_header_bytes
 
 GuardedPut = tuple[bytes, bytes, bytes, int, int]
@@ -35,19 +37,14 @@ class _Fields:
     def number(self, tags: bytes) -> int:
         """Return the number after `tags`; it must be in its shortest encoding."""
         self.take(tags)
-        value = 0
-        for position in range(_VARINT_BYTES_MAX):
-            if self.at >= len(self.body):
-                break
-            byte = self.body[self.at]
-            self.at += 1
-            value |= (byte & 127) << 7 * position
-            if byte < 128:
-                if byte or not position:
-                    return value
-                break
-        self.is_valid = False
-        return 0
+        start = self.at
+        try:
+            value, self.at = read_varint(self.body, start)
+        except MalformedMessage:
+            self.is_valid = False
+            return 0
+        self.require(self.at - start == 1 or (self.at - start <= _VARINT_BYTES_MAX and self.body[self.at - 1] != 0))
+        return value
 
     def end_of(self, tags: bytes) -> int:
         """Return the offset after the field with `tags`, and continue at its content."""

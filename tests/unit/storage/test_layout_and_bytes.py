@@ -6,21 +6,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.errors import Corruption
+from protocol.errors import Corruption, MalformedMessage
 from protocol.log_entries.plain_put_parser import plain_put
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeResponse, ResponseHeader
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
+from protocol.varint import read_varint, varint
 from storage.mvcc import record_format
 from storage.mvcc.response_encoding import (
     header_bytes,
     inner_header_bytes,
     key_value_frame,
     mod_revision_field,
-    read_varint,
     tombstone_frame,
     value_and_lease_fields,
-    varint,
 )
 
 user_keys = st.binary(min_size=1, max_size=6) | st.lists(st.sampled_from([0, 1, 255]), min_size=1).map(bytes)
@@ -109,6 +108,13 @@ def test_record_frame_equals_protobuf(
     assert record_format.trailer(record) == (record_format.PUT, mod + 1, 3, 7, 9)
     tombstone = tombstone_frame(key, varint(mod + 1))
     assert tombstone == RangeResponse(kvs=[KeyValue(key=key, mod_revision=mod + 1)]).SerializeToString()
+
+
+@pytest.mark.parametrize("data", [b"", b"\x80", b"\x80" * 10 + b"\x01"])
+def test_unfinished_or_overlong_varint_is_refused(data: bytes) -> None:
+    """Clients and the dashboard read varints that anybody can have written."""
+    with pytest.raises(MalformedMessage):
+        read_varint(data, 0)
 
 
 @given(st.integers(-(2**63), 2**64 - 1))
