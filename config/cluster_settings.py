@@ -12,7 +12,6 @@ from config.auth_token_option import TokenOptions, parse_token_options
 from config.dashboard_settings import DashboardConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import ConfigError
-from protocol.gateway_numbers import GATEWAYS_MAX
 from protocol.node_identity import InitialCluster, InitialMember, cluster_id_of, member_id_of
 from protocol.types import RESPONSE_BYTES_MAX, ClusterId, MemberId
 from protocol.urls import Address
@@ -28,11 +27,6 @@ class RaftConfig(BaseModel):
     heartbeat_interval_ms: int = Field(100, ge=1, description="interval of an idle leader's heartbeats")
     election_timeout_ms: int = Field(
         1000, ge=5, description="time without a leader after which a follower campaigns; random, 1x to 2x"
-    )
-    commit_update_delay_ms: int = Field(
-        0,
-        ge=0,
-        description="longest delay of a new commit index for a follower without waiting clients; an append carries it",
     )
     lazy_replication_delay_ms: int = Field(
         20,
@@ -254,9 +248,6 @@ class ClusterConfig(BaseModel):
     )
     initial_cluster_state: Literal["new", "existing"] = Field(
         "new", description='"existing": a node without data joins a running cluster, to which it was added as a member'
-    )
-    gateways: int = Field(
-        1, ge=1, le=GATEWAYS_MAX, description="processes of each node that serve clients; each can use one core"
     )
     nodes: tuple[NodeConfig, ...] = Field(
         min_length=1,

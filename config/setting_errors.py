@@ -54,6 +54,11 @@ _SECTIONS: Final[dict[str, type[BaseModel]]] = {
     "curve": CurveConfig,
 }
 """The model of each section, whose keys are suggested for an unknown key."""
+_REMOVED: Final = {
+    "gateways": "a node has one gateway; for more readers and watchers add learners (docs/scaling.md)",
+    "raft.commit_update_delay_ms": "followers with clients get each commit index immediately",
+}
+"""Settings of earlier versions, and what holds instead."""
 
 
 def errors_of(error: ValidationError) -> list[ErrorDetails]:
@@ -88,6 +93,8 @@ def describe_with_key(problem: ErrorDetails) -> str:
     """Return a message with the key, the problem and the solution."""
     place = problem["loc"]
     where = ".".join(str(part) for part in place)
+    if where in _REMOVED:
+        return f"{where}: this setting was removed, so delete its line: {_REMOVED[where]}"
     if problem["type"] == "extra_forbidden":
         sections = [_SECTIONS[str(part)] for part in place[:-1] if str(part) in _SECTIONS]
         section = sections[-1] if sections else ClusterConfig

@@ -47,10 +47,6 @@ class NodeIdentity(NamedTuple):
     """The members while the log is empty: from the cluster file or flags, or as a joining node received them."""
     client_urls: tuple[str, ...] = ()
     """The client URLs that this node publishes in the membership."""
-    gateways: tuple[str, ...] = ("gateway",)
-    """The names of this node's gateways."""
-    gateway: int = 0
-    """In a gateway: its position in `gateways`."""
     peer_urls: tuple[str, ...] = ()
     """Where this node is reached according to its own settings. The member table can say something else."""
 

@@ -161,22 +161,20 @@ class Replication:
     def _can_delay_commit_update(self, leading: LeaderState, progress: Progress) -> bool:
         """Whether the follower's next append can carry the commit index to it; sets `commit_update_due` if so.
 
-        Under load the next append follows soon. This saves both sides a message and a turn.
+        Under load the next append follows soon, which saves both sides a message and a turn. A follower with clients
+        does not wait, because its watchers would get their events later.
         """
         state = self._state
-        if leading.commit_update_since is None or progress.commit_awaited > progress.commit_sent:
+        if (
+            leading.commit_update_since is None
+            or progress.commit_awaited > progress.commit_sent
+            or state.now < progress.serving_clients_until
+        ):
             return False
-        serving_clients = state.now < progress.serving_clients_until
-        config = state.config
-        delay_ms = (
-            config.commit_update_delay_ms
-            if serving_clients
-            else max(config.commit_update_delay_ms, config.lazy_replication_delay_ms)
-        )
-        due = Millis(leading.commit_update_since + delay_ms)
+        due = Millis(leading.commit_update_since + state.config.lazy_replication_delay_ms)
         if state.now >= due:
             return False
-        leading.commit_update_due = due if leading.commit_update_due is None else min(leading.commit_update_due, due)
+        leading.commit_update_due = due
         return True
 
     def _can_send_entries(self, progress: Progress) -> bool:

@@ -1,4 +1,4 @@
-"""The one way of a response of any size from the applier to a gateway: a file in the directory `spool`.
+"""The one way of a response of any size from the applier to the gateway: a file in the directory `spool`.
 
 The applier writes a large response to a file while it reads it, and sends only the file's name. The gateway opens the
 file, removes its name, and reads a piece whenever the client has room for one. So neither process has the response in
@@ -119,15 +119,15 @@ class SpoolDirectory:
         self._process = process
         self._files = 0
 
-    def new_path(self, reader: str) -> str:
-        """Return the path for a new file that the actor `reader` will take. Raises `DiskFailed`."""
+    def new_path(self) -> str:
+        """Return the path for a new file. Raises `DiskFailed`."""
         self.disk.make_dir(SPOOL_DIR)
         self._files += 1
-        return f"{SPOOL_DIR}/{reader}.{self._process}.{self._files}"
+        return f"{SPOOL_DIR}/{self._process}.{self._files}"
 
     def create(self) -> SpoolFile:
         """Return a new file without a name, for this process. Raises `DiskFailed`."""
-        path = self.new_path("own")
+        path = self.new_path()
         file = SpoolFile(self.disk.open(path, create=True))
         self.remove(path)
         return file
@@ -152,21 +152,20 @@ class SpoolDirectory:
         with suppress(DiskFailed):
             self.disk.remove(path)
 
-    def clear(self, reader: str | None = None) -> None:
-        """Remove the files for the actor `reader` after its restart, or all after the restart of their writer."""
+    def clear(self) -> None:
+        """Remove all files that the gateway has not taken, after its restart or that of their writer."""
         for name in self.disk.list(SPOOL_DIR):
-            if reader is None or name.startswith(f"{reader}."):
-                self.remove(f"{SPOOL_DIR}/{name}")
+            self.remove(f"{SPOOL_DIR}/{name}")
 
 
 class Spool:
     """Collects one response: in memory while it is small, then in a file."""
 
-    def __init__(self, directory: SpoolDirectory, reader: str | None, bytes_max: int) -> None:
-        """`reader` is the actor that takes the file after `finish`; None: this process, with `body`."""
+    def __init__(self, directory: SpoolDirectory, bytes_max: int, *, is_for_gateway: bool = False) -> None:
+        """With `is_for_gateway`, the gateway takes the file after `finish`; otherwise this process, with `body`."""
         self.size = 0
         self._directory = directory
-        self._reader = reader
+        self._is_for_gateway = is_for_gateway
         self._bytes_max = bytes_max
         self._pieces: list[bytes] = []
         self._written = 0
@@ -210,8 +209,8 @@ class Spool:
     def _flush(self) -> None:
         directory = self._directory
         try:
-            if self._file is None and self._reader is not None:
-                self._path = directory.new_path(self._reader)
+            if self._file is None and self._is_for_gateway:
+                self._path = directory.new_path()
                 self._file = SpoolFile(directory.disk.open(self._path, create=True))
             elif self._file is None:
                 self._file = directory.create()

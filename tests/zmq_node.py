@@ -138,7 +138,7 @@ class SingleNodeCore(GatewayCore):
         self.exports += 1
         spool = None
         if self.snapshot:
-            spool = self.spools.directory.new_path(self.name)
+            spool = self.spools.directory.new_path()
             self.spools.directory.disk.open(spool, create=True).write_at(0, self.snapshot)
         self.handle(
             maintenance.SnapshotExported(export_number=message.export_number, spool=spool), Source("applier"), now

@@ -11,27 +11,25 @@ from traceback import format_exception
 from typing import Final
 
 from actors.applier.defragmentation import Defragmentation
-from actors.applier.event_publisher import WATCH_KINDS
-from actors.applier.events_per_gateway import AllV2Waits, EventPublishers
+from actors.applier.event_publisher import WATCH_KINDS, EventPublisher
 from actors.applier.flushes_and_checkpoints import Checkpoints
 from actors.applier.hash_check_steps import HashChecks
 from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
 from actors.applier.open_and_replace_store import StoreOpener
 from actors.applier.read_queue import ReadQueue, answered
-from actors.applier.reports_to_raft_and_gateways import AppliedReports, auth_updates
+from actors.applier.reports_to_raft_and_gateways import AppliedReports, auth_update
 from actors.applier.snapshot_export_jobs import EXPORT_KINDS
 from actors.applier.store_metrics import measure_store
-from actors.applier.v2_wait_matching import V2_WAIT_KINDS
+from actors.applier.v2_wait_matching import V2_WAIT_KINDS, V2Waits
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation
-from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.log_entries.command_batch import decode_batch
 from protocol.log_entries.entry_and_hard_state import Entry
-from protocol.message import Message
+from protocol.message import LocalMessage, Message
 from protocol.messages.actor_lifecycle import ActorStarted, StopActor
 from protocol.messages.applier_gateway import (
     CommandsApplied,
@@ -39,10 +37,9 @@ from protocol.messages.applier_gateway import (
     ReadsServed,
     ReadsUnconfirmed,
     ResumeCall,
-    V2ReadsOutdated,
 )
 from protocol.messages.early_replies import AwaitEntry
-from protocol.messages.event_subscription import SubscribeEvents
+from protocol.messages.event_subscription import EventsUnreadable, ReadEvents, SubscribeEvents
 from protocol.messages.maintenance import TableDefragmented
 from protocol.messages.raft_applier import (
     ApplyEntries,
@@ -56,7 +53,6 @@ from protocol.messages.raft_applier import (
     StoreOpened,
     UpkeepRefused,
 )
-from protocol.messages.several_gateways import BarrierPassed, RequestBarrier
 from protocol.messages.snapshot_transfer import (
     DropSnapshot,
     InstallSnapshot,
@@ -76,11 +72,6 @@ BACKGROUND_KINDS: Final = ("StoreFlushed", "TableDefragmented")
 """Results of background jobs; other messages may wait for them."""
 
 
-def _without(gateway: str, held: deque[tuple[Message, Source]]) -> deque[tuple[Message, Source]]:
-    """Return the queued messages without those of a gateway's previous process."""
-    return deque([each for each in held if each[1].actor != gateway])
-
-
 class ApplierActor:
     """Applies entries and serves reads. Long reads and compactions run in `wake`, one slice at a time."""
 
@@ -95,7 +86,6 @@ class ApplierActor:
         self.name = "applier"
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
-        self._gateways = identity.gateways
         self._opener = StoreOpener(identity, disk, open_engine, on_progress)
         self._config = config
         self._on_progress = on_progress
@@ -105,17 +95,17 @@ class ApplierActor:
         self._spools = SpoolDirectory(disk, f"applier-{identity.incarnation}")
         self._reads = ReadQueue(self._spools, config.limits.max_response_bytes, self._errors)
         self._held_for_job: deque[tuple[Message, Source]] = deque()
-        self._reports = AppliedReports(config.raft, identity.gateways)
+        self._reports = AppliedReports(config.raft)
         self._stopped = False
         self._held_until_applied: deque[tuple[Message, Source]] = deque()
         """Gateway messages that follow an early reply whose entry is not applied yet."""
-        self._event_publishers = EventPublishers(identity.gateways, self._errors)
-        self._v2_waits = AllV2Waits(self._errors)
+        self._event_publisher = EventPublisher()
+        self._v2_waits = V2Waits(self._errors)
         self._hash_checks = HashChecks(self._errors)
         self._defragmentation = Defragmentation()
         self._checkpoints = Checkpoints(disk, self._spools, self._errors)
-        self._auth_known_to = [Incarnation(0) for _ in identity.gateways]
-        """For each gateway, the incarnation that has received the authentication state."""
+        self._auth_known_to = Incarnation(0)
+        """The incarnation of the gateway that has received the authentication state."""
         self._now = Millis(0)
         self._source = Source("none")
         self._handlers: dict[str, Callable[..., list[Effect]]] = {
@@ -123,7 +113,6 @@ class ApplierActor:
             "ServeReads": self._on_serve_reads,
             "ServeUnconfirmedReads": self._on_serve_reads,
             "AwaitEntry": self._on_await_entry,
-            "RequestBarrier": self._on_request_barrier,
             "ResumeCall": self._on_resume_call,
             "DropCalls": self._on_drop_calls,
             "OpenStore": self._on_open_store,
@@ -174,11 +163,11 @@ class ApplierActor:
         if handler is None:
             return [Log("warning", "message_ignored", {"kind": message.kind, "source": repr(source)})]
         if self._held_for_job and message.kind not in BACKGROUND_KINDS:
-            if isinstance(message, ActorStarted) and message.actor in GATEWAY_BY_NAME:
-                self._held_for_job = _without(message.actor, self._held_for_job)
+            if isinstance(message, ActorStarted) and message.actor == "gateway":
+                self._held_for_job = deque([each for each in self._held_for_job if each[1].actor != "gateway"])
             self._held_for_job.append((message, source))
             return []
-        if self._held_until_applied and source.actor in GATEWAY_BY_NAME:
+        if self._held_until_applied and source.actor == "gateway":
             self._held_until_applied.append((message, source))
             return []
         try:
@@ -216,9 +205,9 @@ class ApplierActor:
         if store is None or self._stopped:
             return []
         effects: list[Effect] = []
-        if self._event_publishers.active:
+        if self._event_publisher.active:
             try:
-                effects += self._event_publishers.publish(store)
+                effects += self._publish_events(store)
             except (Corruption, DiskFailed) as error:
                 return self._halt_node(error)
         self._reports.end_turn(store, now, effects)
@@ -248,14 +237,14 @@ class ApplierActor:
         self._use(store)
         return [
             Send("raft", StoreOpened(applied=store.applied, revision=Revision(store.revision))),
-            *self._reports.update_gateways(store, self._now),
-            *auth_updates(store, self._gateways),
+            self._reports.update_gateway(store, self._now),
+            auth_update(store),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
         ]
 
     def _use(self, store: MvccStore) -> None:
         self.store = store
-        self._event_publishers.store_opened(store)
+        self._event_publisher.store_opened(store)
         self._hash_checks.store_opened()
         self._reports.raft_knows = store.applied
 
@@ -265,15 +254,15 @@ class ApplierActor:
             return []
         self._opener.check_staged(message.stage)
         old = self._require_store()
-        effects = self._before_change(old) + self._reads.end(ErrorCode.LEADER_CHANGED, old)
+        effects = self._reads.end(ErrorCode.LEADER_CHANGED, old)
         old.engine.close()
         self.store = None
         store = self._opener.replace(message.stage, message.index)
         self._use(store)
         effects += [
             Send("raft", SnapshotInstalled(index=store.applied, revision=Revision(store.revision))),
-            *self._reports.update_gateways(store, self._now),
-            *auth_updates(store, self._gateways),
+            self._reports.update_gateway(store, self._now),
+            auth_update(store),
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
         return effects + self._handle_after_entry()
@@ -283,7 +272,7 @@ class ApplierActor:
     def _on_apply_entries(self, message: ApplyEntries) -> list[Effect]:
         store = self._require_store()
         self._commit = max(self._commit, message.commit)
-        effects = self._before_change(store)
+        effects: list[Effect] = []
         leads = self._leases.lessor.leader_term is not None
         reports = self._reports
         for entry in message.entries:
@@ -292,22 +281,19 @@ class ApplierActor:
             applied = store.apply(entry)
             self._on_progress()
             if store.auth.changed:
-                effects += auth_updates(store, self._gateways)
+                effects.append(auth_update(store))
             if reports.has_new_alarms(store):
-                effects += reports.update_gateways(store, self._now)
+                effects.append(reports.update_gateway(store, self._now))
             if leads:
                 self._update_lease_timers(store, entry, effects)
             if applied is None or not applied.results or entry.index == message.answered:
                 continue
             origin, results, postponed = applied
-            gateway = gateway_of(origin.batch_number)
-            if gateway >= len(self._gateways):
-                continue  # the node had more gateways before its restart
             if postponed:
                 results = self._reads.postpone(store, applied, compacted)
             effects.append(
                 Send(
-                    self._gateways[gateway],
+                    "gateway",
                     CommandsApplied.make(
                         incarnation=origin.incarnation,
                         batch_number=origin.batch_number,
@@ -322,13 +308,6 @@ class ApplierActor:
         if self._held_until_applied:
             effects += self._handle_after_entry()
         return effects
-
-    def _before_change(self, store: MvccStore) -> list[Effect]:
-        """Return the message that empties the gateway's `V2GetCache`, if that can have responses."""
-        if not store.v2.was_read:
-            return []
-        store.v2.was_read = False
-        return [Send(self._gateways[0], V2ReadsOutdated())]
 
     def _on_await_entry(self, message: AwaitEntry) -> list[Effect]:
         """Queue later messages from the gateway until the entry is applied."""
@@ -345,7 +324,7 @@ class ApplierActor:
         effects: list[Effect] = []
         if type(message) is ServeUnconfirmedReads:
             unconfirmed = ReadsUnconfirmed.make(incarnation=origin.incarnation, batch_number=message.batch_number)
-            effects.append(Send(sender_of(message.batch_number), unconfirmed))
+            effects.append(Send("gateway", unconfirmed))
         store = self.store
         if store is None:
             results = ((int(ErrorCode.UNHEALTHY), b""),) * len(commands)
@@ -356,24 +335,18 @@ class ApplierActor:
                 applied=Index(0),
                 revision=Revision(0),
             )
-            return [*effects, Send(sender_of(message.batch_number), nothing)]
+            return [*effects, Send("gateway", nothing)]
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
         effects.append(
             self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())
         )
-        gateway = gateway_of(message.batch_number)
-        if origin.incarnation != self._auth_known_to[gateway]:
-            self._auth_known_to[gateway] = origin.incarnation
-            effects = auth_updates(store, self._gateways) + effects
+        if origin.incarnation != self._auth_known_to:
+            self._auth_known_to = origin.incarnation
+            effects.insert(0, auth_update(store))
         if self._reads.defragmentations and not self._defragmentation.is_running:
             effects.append(self._defragment(store))
         return effects
-
-    def _on_request_barrier(self, message: RequestBarrier) -> list[Effect]:
-        applied, revision = (0, 0) if self.store is None else (self.store.applied, self.store.revision)
-        passed = BarrierPassed.make(number=message.number, applied=applied, revision=revision)
-        return [Send(sender_of(message.number), passed)]
 
     def _status_fields(self) -> StatusFields:
         return StatusFields(self._commit, self._config.storage.quota_bytes)
@@ -389,7 +362,7 @@ class ApplierActor:
         return []
 
     def _oldest_needed(self, store: MvccStore) -> int:
-        return min(self._reads.oldest_needed(store), self._event_publishers.oldest_needed(store, self._now))
+        return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._now))
 
     def _may_compact(self, store: MvccStore) -> bool:
         if not store.compacting or self._hash_checks.busy:
@@ -422,7 +395,7 @@ class ApplierActor:
         store.defragmented()
         # Report the new size before the answers: a client may write as soon as it has its answer.
         answers = self._reads.defragmented(store, ErrorCode.OK)
-        return [*self._reports.update_gateways(store, self._now), *answers, *self._handle_after_background()]
+        return [self._reports.update_gateway(store, self._now), *answers, *self._handle_after_background()]
 
     def _handle_after_background(self) -> list[Effect]:
         """Handle the messages that waited for a background job."""
@@ -437,13 +410,32 @@ class ApplierActor:
 
     # --- events ----------------------------------------------------------------------------------
 
+    def _publish_events(self, store: MvccStore) -> list[Effect]:
+        try:
+            messages = self._event_publisher.publish(store)
+        except Exception as error:  # noqa: BLE001 - each watcher then meets the bug on its own, or does not
+            self._errors.report(error, "watch")
+            messages = self._event_publisher.skip(store)
+        return [Send("gateway", message) for message in messages]
+
     def _on_watch_message(self, message: Message) -> list[Effect]:
-        answers = self._event_publishers.handle(self._source.actor, message, self.store)
-        is_new = isinstance(message, SubscribeEvents) and self.store is not None
-        return auth_updates(self._require_store(), self._gateways) + answers if is_new else answers
+        store, publisher = self.store, self._event_publisher
+        answers: list[LocalMessage]
+        try:
+            answers = publisher.handle(message, store)
+        except Exception as error:
+            if store is None:
+                raise
+            self._errors.report(error, "watch")
+            if isinstance(message, ReadEvents):
+                answers = [EventsUnreadable(read_number=message.read_number)]
+            else:
+                answers = publisher.skip(store)
+        effects = [auth_update(store)] if isinstance(message, SubscribeEvents) and store is not None else []
+        return effects + [Send("gateway", answer) for answer in answers]
 
     def _on_v2_wait(self, message: Message) -> list[Effect]:
-        return self._v2_waits.handle(self._source.actor, message, self.store)
+        return self._v2_waits.handle(message, self.store)
 
     # --- leases ----------------------------------------------------------------------------------
 
@@ -481,18 +473,16 @@ class ApplierActor:
     # --- start, stop, metrics --------------------------------------------------------------------
 
     def _on_actor_started(self, message: ActorStarted) -> list[Effect]:
-        gateway = message.actor
-        if gateway not in self._gateways:
+        if message.actor != "gateway":
             return []
-        self._held_until_applied = _without(gateway, self._held_until_applied)
-        self._event_publishers.gateway_started(gateway, message.incarnation, self.store)
-        self._checkpoints.exports.gateway_started(gateway)
-        self._v2_waits.gateway_started(gateway)
+        self._held_until_applied.clear()  # requests of the previous gateway
+        self._event_publisher.gateway_started(message.incarnation, self.store)
+        self._checkpoints.exports.gateway_started()
+        self._v2_waits.gateway_started()
         if self.store is None:
             return []
-        self._reads.gateway_started(gateway)
-        updates = self._reports.update_gateways(self.store, self._now) + auth_updates(self.store, self._gateways)
-        return updates + self._handle_after_entry()
+        self._reads.gateway_started()
+        return [self._reports.update_gateway(self.store, self._now), auth_update(self.store)]
 
     def _on_stop_actor(self, message: StopActor) -> list[Effect]:
         if self._has_job:

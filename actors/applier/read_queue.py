@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ClientError, ErrorCode
-from protocol.gateway_numbers import sender_of
 from protocol.messages.applier_gateway import CallAnswered, ReadsServed, ResumeCall, Ticket
 from protocol.types import Incarnation, Revision
 from storage.engine.duration_metrics import RANGE, RANGE_REFUSED
@@ -124,7 +123,7 @@ class ReadQueue:
             applied=store.applied,
             revision=Revision(store.revision),
         )
-        return Send(sender_of(batch_number), served)
+        return Send("gateway", served)
 
     def postpone(self, store: MvccStore, applied: BatchResults, compacted: int) -> tuple[Result, ...]:
         """Take over the postponed responses of an entry, before which the store was compacted up to `compacted`.
@@ -183,10 +182,10 @@ class ReadQueue:
             if job is not None:
                 _stop(job)
 
-    def gateway_started(self, gateway: str) -> None:
-        """Forget the calls of the previous process of a gateway, and the files that it has not taken."""
-        self.drop([ticket for ticket in self._tickets() if sender_of(ticket[1]) == gateway])
-        self._spools.clear(gateway)
+    def gateway_started(self) -> None:
+        """Drop the calls of the previous gateway, and the files that it has not taken."""
+        self.drop(self._tickets())
+        self._spools.clear()
 
     def end(self, code: ErrorCode, store: MvccStore) -> list[Effect]:
         """Answer all calls with `code`, which must leave the outcome open: the store is about to close."""
@@ -229,7 +228,7 @@ class ReadQueue:
             self._start(store, ticket, result, is_command=False)
 
     def _start(self, store: MvccStore, ticket: Ticket, read: ReadJob, *, is_command: bool) -> None:
-        spool = Spool(self._spools, sender_of(ticket[1]), self._response_bytes_max)
+        spool = Spool(self._spools, self._response_bytes_max, is_for_gateway=True)
         self._jobs[ticket] = _Job(read, spool, store.engine.timings.clock(), is_command)
 
     def _next_slice(self, job: _Job, ticket: Ticket) -> tuple[int, bytes | str]:
@@ -269,4 +268,4 @@ def answered(store: MvccStore, ticket: Ticket, code: int, response: bytes | str)
         applied=store.applied,
         revision=Revision(store.revision),
     )
-    return Send(sender_of(ticket[1]), message)
+    return Send("gateway", message)

@@ -1,4 +1,4 @@
-"""What the applier reports to raft and the gateways, and when: applied index, revisions, size, alarms and auth."""
+"""What the applier reports to raft and the gateway, and when: applied index, revisions, size, alarms and auth."""
 
 from typing import Final
 
@@ -23,8 +23,7 @@ its limits, and one wake-up of raft per entry would be the largest cost of a sin
 class AppliedReports:
     """What was reported last, and when the next report is due."""
 
-    def __init__(self, raft: RaftConfig, gateways: tuple[str, ...]) -> None:
-        self._gateways = gateways
+    def __init__(self, raft: RaftConfig) -> None:
         # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
         self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
         self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
@@ -58,35 +57,30 @@ class AppliedReports:
             self.unreported_bytes = 0
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
         if applied != self._gateway_knows and now >= self._gateway_due:
-            effects += self.update_gateways(store, now)
+            effects.append(self.update_gateway(store, now))
 
-    def update_gateways(self, store: MvccStore, now: Millis) -> list[Effect]:
-        """Return the store's progress for the gateways."""
+    def update_gateway(self, store: MvccStore, now: Millis) -> Effect:
+        """Return the store's progress for the gateway."""
         self._gateway_knows = store.applied
         self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
         self._alarm_changes_reported = store.alarms.change_count
-        return _progress_updates(store, self._gateways)
+        progressed = StoreProgressed(
+            applied=store.applied,
+            revision=Revision(store.revision),
+            compacted=Revision(store.compacted),
+            logical_bytes=store.size,
+            alarms=tuple(store.alarms.raised),
+            v2_expiry_ns=next_expiry(store.engine),
+        )
+        return Send("gateway", progressed)
 
     def has_new_alarms(self, store: MvccStore) -> bool:
         """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""
         return store.alarms.change_count != self._alarm_changes_reported
 
 
-def _progress_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
-    """Return the messages that give the gateways the store's revisions, size and alarms."""
-    progressed = StoreProgressed(
-        applied=store.applied,
-        revision=Revision(store.revision),
-        compacted=Revision(store.compacted),
-        logical_bytes=store.size,
-        alarms=tuple(store.alarms.raised),
-        v2_expiry_ns=next_expiry(store.engine),
-    )
-    return [Send(name, progressed) for name in gateways]
-
-
-def auth_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
-    """Return the messages that give the gateways the authentication state. They precede answers that depend on it."""
+def auth_update(store: MvccStore) -> Effect:
+    """Return the message that gives the gateway the authentication state. It precedes answers that depend on it."""
     auth = store.auth
     changed = AuthChanged(
         applied=store.applied,
@@ -95,4 +89,4 @@ def auth_updates(store: MvccStore, gateways: tuple[str, ...]) -> list[Effect]:
         root_users=auth.root_users,
         token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
     )
-    return [Send(name, changed) for name in gateways]
+    return Send("gateway", changed)

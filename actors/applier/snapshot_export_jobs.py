@@ -11,7 +11,6 @@ from typing import Final
 from actors.runtime.effects import Effect, Send, SpawnHelper
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import DiskFailed
-from protocol.gateway_numbers import sender_of
 from protocol.messages.actor_lifecycle import HelperEnded
 from protocol.messages.maintenance import (
     DropExport,
@@ -29,7 +28,7 @@ PREFIX: Final = "export-"
 
 
 class SnapshotExports:
-    """The exports of the running gateways. A name contains a gateway's incarnation and the export's number."""
+    """The exports of the running gateway. A name contains the gateway's incarnation and the export's number."""
 
     def __init__(
         self, spools: SpoolDirectory, checkpoint: Callable[[str], list[Effect]], errors: InternalErrors
@@ -75,12 +74,10 @@ class SnapshotExports:
         self._disk.make_dir(export_dir(name))
         return [SpawnHelper(HELPER, {"name": name})]
 
-    def gateway_started(self, gateway: str) -> None:
-        """Drop the exports of the previous process of a gateway."""
-        current = [] if self._current_export is None else [self._current_export[1]]
-        for export_number in [*current, *(number for _, number in self._waiting)]:
-            if sender_of(export_number) == gateway:
-                self._drop(export_number)
+    def gateway_started(self) -> None:
+        """Drop the exports of the previous gateway."""
+        self._waiting.clear()
+        self._is_current_dropped = True
 
     def _begin(self) -> list[Effect]:
         if self._current_export is not None or not self._waiting:
@@ -95,16 +92,15 @@ class SnapshotExports:
         self._current_export = None
         effects: list[Effect] = []
         if not self._is_current_dropped:
-            gateway = sender_of(export_number)
-            spool = None if failure else self._hand_over(name, gateway)
-            effects.append(Send(gateway, SnapshotExported(export_number=export_number, spool=spool, is_bug=is_bug)))
+            spool = None if failure else self._hand_over(name)
+            effects.append(Send("gateway", SnapshotExported(export_number=export_number, spool=spool, is_bug=is_bug)))
         self._disk.remove_tree(snapshot_path(name))
         self._disk.remove_tree(export_dir(name))
         return effects + self._begin()
 
-    def _hand_over(self, name: str, gateway: str) -> str | None:
+    def _hand_over(self, name: str) -> str | None:
         try:
-            spool = self._spools.new_path(gateway)
+            spool = self._spools.new_path()
             self._disk.rename(export_path(name), spool)
         except DiskFailed:
             return None

@@ -32,8 +32,6 @@ class EarlyReplies:
         """`answer` receives the message that the applier would send for a batch."""
         self._incarnation = identity.incarnation
         self._prefix = header_prefix(identity.cluster, identity.member)
-        self._is_only_gateway = len(identity.gateways) == 1
-        """Otherwise there are no early replies: a read through another gateway would not wait for their entry."""
         self._commands = commands
         self._answer = answer
         self.has_no_alarms = False
@@ -52,7 +50,6 @@ class EarlyReplies:
         kinds_and_bodies = batch.kinds_and_bodies
         if (
             not self.has_no_alarms
-            or not self._is_only_gateway
             or size > EARLY_REPLY_BYTES_MAX
             or len(kinds_and_bodies) > 2 * EARLY_REPLY_COMMANDS_MAX
             or not can_reply_early(kinds_and_bodies)

@@ -13,7 +13,6 @@ from actors.gateway.auth.login_and_password_calls import Authentication, Authent
 from actors.gateway.auth.root_only_streams import root_only
 from actors.gateway.core_interface import PendingCall
 from actors.gateway.early_replies import EarlyReplies
-from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.internal_requests import InternalRequests, OnAnswer
 from actors.gateway.late_answers import PENDING, QUEUED, LateAnswers
 from actors.gateway.lazy_replication_opt_out import ServingClients
@@ -55,8 +54,6 @@ from actors.gateway.services.service_sessions import ServiceSessions
 from actors.gateway.services.service_table import serve_services
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
 from actors.gateway.sharing.spools import ClientSpools
-from actors.gateway.siblings.read_order_barriers import Barriers
-from actors.gateway.siblings.shared_tokens import SharedTokens
 from actors.gateway.validation.large_txns import LargeTxns
 from actors.gateway.validation.learner_restrictions import learner_refusal
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
@@ -67,7 +64,6 @@ from actors.runtime.effects import Effect, Halt, Send
 from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode, InvariantViolation
-from protocol.gateway_numbers import GATEWAY_BY_NAME, number_base
 from protocol.log_entries.caller_identity import NO_IDENTITY, encode_with_identity
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.plain_put_parser import plain_put
@@ -94,11 +90,12 @@ def _earlier(first: Millis | None, second: Millis | None) -> Millis | None:
 class GatewayCore:
     """The actor "gateway": `submit` takes requests, `answers` has the results for `GatewayLoop`."""
 
+    name = "gateway"
+
     def __init__(
         self, identity: NodeIdentity, config: ClusterConfig, disk: Disk, authenticator: Authenticator | None = None
     ) -> None:
         """`disk` is the data directory, for spools. `authenticator` is by default the one of `config.auth`."""
-        self.name = identity.gateways[identity.gateway]
         self.identity = identity
         self.config = config
         self.metrics = ActorMetrics()
@@ -124,7 +121,7 @@ class GatewayCore:
         self._early_replies = EarlyReplies(identity, self._commands, self._on_commands_applied)
         self._proposed = ProposedBatches(self, identity, self._commands, self._calls.is_open)
         self._response_steps: dict[int, ResponseStep] = {}
-        self._last_batch_number = number_base(identity.gateway)
+        self._last_batch_number = 0
         self._restart = Incarnation(0)
         self._open_at_restart: set[int] = set()
         self.spools = ClientSpools.of(identity, disk, config.limits.max_spool_bytes)
@@ -135,8 +132,7 @@ class GatewayCore:
         self._large_txns = LargeTxns(self, self._calls, config.limits.max_txn_ops, self._timeout_ms)
         self._internal_requests = InternalRequests(self)
         authenticator = authenticator or Authenticator.of(config.auth)
-        self._shared_tokens = SharedTokens(authenticator.tokens, identity)
-        self.access = Authorization(self._shared_tokens.tokens)
+        self.access = Authorization(authenticator.tokens)
         self._authentication = Authentication(self, authenticator, self._internal_requests, self._commands, self._reads)
         self.streams = StreamTable(config.limits.max_open_streams, config.raft.election_timeout_ms, self.errors)
         self.watches = WatchHub(identity.incarnation, lambda: self.revision, config.watch.max_watchers, self.spools)
@@ -147,26 +143,26 @@ class GatewayCore:
             config.limits.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             self._authentication.permit_watch,
         )
-        self._barriers = Barriers(self, self._calls, self._publish)
         self._grants = LeaseGrants(identity, config.raft)
         self.unix_ns: Callable[[], int] = lambda: 0
         """The time of day in nanoseconds; set by the process."""
-        self._periodic_tasks = PeriodicTasks(identity, config, self._propose, self.answer, lambda: self.unix_ns())
+        self._periodic_tasks = PeriodicTasks(
+            identity.member, config, self._propose, self.answer, lambda: self.unix_ns()
+        )
         self._quota = self._periodic_tasks.quota
         self.service_sessions = ServiceSessions(self._internal_requests.submit, self.watches, lambda: self.now)
         self._multi_step_calls = serve_services(self.streams, self.service_sessions, self._internal_requests.submit)
-        self._snapshots = SnapshotService(identity, self.spools.directory)
-        self._raft_traces = RaftTraceService(self.name)
-        self.client_list = ClientListService(self.watches, identity.gateway)
-        self.v2_get_cache = V2GetCache(self.metrics, is_enabled=len(identity.gateways) == 1)
+        self._snapshots = SnapshotService(identity.incarnation, self.spools.directory)
+        self._raft_traces = RaftTraceService()
+        self.client_list = ClientListService(self.watches)
         self._v2_waits = V2WaitService()
         self.catch_up = CatchUp(self, self._internal_requests, self._reads, self._response_steps)
-        self.handlers = self._make_handlers()
+        self._handlers = self._make_handlers()
         self._serve_streams()
 
     def _serve_streams(self) -> None:
         self.streams.identify = self.access.identify
-        self.streams.serve(WATCH, self._barriers.before_messages(self._watch_service.open))
+        self.streams.serve(WATCH, self._watch_service.open)
         self.streams.serve(KEEP_ALIVE_STREAM, KeepAlives(self._internal_requests.submit).open)
         self.streams.serve(SNAPSHOT, root_only(self._snapshots.open, self._authentication.permit_root))
         self.streams.serve(RAFT_TRACE, root_only(self._raft_traces.open, self._authentication.permit_root))
@@ -196,15 +192,12 @@ class GatewayCore:
             "StoreProgressed": self._on_store_progressed,
             "CallAnswered": reads.on_late_answer,
             "ActorStarted": self._on_actor_started,
-            "BarrierPassed": self._barriers.on_passed,
-            "TokensUsed": self._shared_tokens.on_used,
             "RaftTraced": self._raft_traces.on_traced,
             "AuthChanged": self.access.on_changed,
             "PasswordHashFinished": lambda message, _now: self._authentication.on_password_hash_finished(message),
             "SnapshotExported": lambda message, _now: self._snapshots.on_exported(message),
             "HashComputed": lambda message, now: self._periodic_tasks.on_local(message, now, self.members.views),
             "MemberHashLogged": lambda message, now: self._periodic_tasks.on_local(message, now, self.members.views),
-            "V2ReadsOutdated": lambda _message, _now: self.v2_get_cache.clear(),
             "V2WaitAnswered": lambda message, _now: self._v2_waits.on_answered(message),
             "EventsApplied": partial(self._serve_watchers, self.watches.on_applied),
             "EventsRead": partial(self._serve_watchers, self.watches.on_read),
@@ -258,8 +251,10 @@ class GatewayCore:
                 batcher = self._commands
             elif route is Route.LINEARIZABLE:
                 batcher = self._reads
-            elif route is Route.LOCAL and kind != ReadKind.STATUS:
+            elif route is Route.LOCAL:
                 batcher, timeout_ms = self._local_reads, LONG_TIMEOUTS_MS.get(kind, timeout_ms)
+                if kind == ReadKind.STATUS:
+                    self._response_steps[call_id] = ResponseStep.COMPLETE_STATUS
             elif route is Route.GRANT:
                 batcher, body = self._commands, self._grants.complete(body)
             elif route is Route.AUTHENTICATION and not self._restricted:
@@ -268,8 +263,6 @@ class GatewayCore:
             elif route is Route.MULTI_STEP or route is Route.LARGE_TXN:
                 steps = self._multi_step_calls if route is Route.MULTI_STEP else self._large_txns
                 steps.open(call_id, method, body, now, deadline, credentials)
-                return
-            elif route is not Route.LESSOR and self._barriers.defers(call_id, method, body, now, deadline, credentials):
                 return
             else:
                 if (wanted := self._choose_batcher(call_id, route, kind)) is None:
@@ -318,13 +311,10 @@ class GatewayCore:
         return ErrorCode.OK
 
     def _choose_batcher(self, call_id: int, route: Route, kind: int) -> tuple[RequestBatcher, int] | None:
-        """Return the batcher and kind for Status, a lease or a membership request; None if it is already answered."""
+        """Return the batcher and kind for a lease or membership request; None if it is already answered."""
         if route is Route.LESSOR:
             self._response_steps[call_id] = ResponseStep.ADD_HEADER
             return self._lease_requests, kind
-        if route is Route.LOCAL:
-            self._response_steps[call_id] = ResponseStep.COMPLETE_STATUS
-            return self._local_reads, kind
         answer, batcher = self.members.route(route, kind, self._reads, is_caught_up=self.catch_up.done)
         if answer is not None:
             self.finish(call_id, *answer)
@@ -387,7 +377,6 @@ class GatewayCore:
         due = _earlier(self._calls.deadline, self.streams.deadline)
         due = _earlier(due, _earlier(self._watch_service.deadline, self._periodic_tasks.deadline))
         due = _earlier(due, _earlier(self._serving_clients.deadline, self._large_txns.deadline))
-        due = _earlier(due, _earlier(self._barriers.deadline, self._shared_tokens.deadline))
         due = _earlier(due, Millis(0) if self.watches.tasks else self._forget_closed_at)
         for batcher in self._batchers:
             due = _earlier(due, _earlier(batcher.paused_until, batcher.due))
@@ -403,7 +392,7 @@ class GatewayCore:
         self.now = now
         if isinstance(message, actor_lifecycle.StopActor):
             return self._stop()
-        handler = self.handlers.get(message.kind)
+        handler = self._handlers.get(message.kind)
         if handler is not None:
             handler(message, now)
         return []
@@ -429,9 +418,8 @@ class GatewayCore:
         self._watch_service.wake(now)
         for batcher in self._batchers:
             batcher.wake(now)
-        self._barriers.wake(now)
         is_leader = self.leader == self.identity.member
-        return self._periodic_tasks.wake(now, is_leader=is_leader) + self._shared_tokens.wake(now)
+        return self._periodic_tasks.wake(now, is_leader=is_leader)
 
     def end_turn(self, now: Millis) -> list[Effect]:
         """Return the batches and other messages that this turn has gathered."""
@@ -453,9 +441,7 @@ class GatewayCore:
             self.members.send(now, effects)
         local_reads = self._local_reads
         effects += self._serving_clients.end_turn(
-            now,
-            has_watchers=self.watches.watchers > 0,
-            has_local_reads=self.v2_get_cache.take_hit() or bool(local_reads.waiting),
+            now, has_watchers=self.watches.watchers > 0, has_local_reads=bool(local_reads.waiting)
         )
         if local_reads.waiting and local_reads.resume(now):
             self._send(local_reads, "applier", raft_applier.ServeReads, now, effects)
@@ -475,8 +461,6 @@ class GatewayCore:
             self.answers += self._multi_step_calls.collect()
         if self.errors.logs:
             effects += self.errors.take()
-        if self._barriers.are_needed:
-            return self._barriers.end_turn(effects, is_caught_up=self.catch_up.done)
         return self._early_replies.wait_for_replied_entry(effects) if effects else effects
 
     def check_invariants(self) -> None:
@@ -484,7 +468,7 @@ class GatewayCore:
         self._calls.check()
         self.streams.check()
         self.watches.check()
-        in_steps = *self._authentication.workers.calls(), *self._large_txns.waiting(), *self._barriers.deferred
+        in_steps = *self._authentication.workers.calls(), *self._large_txns.waiting()
         held = *self._quota.waiting, *self._late.calls(reads=True), *self._late.calls(reads=False), *in_steps
         check_no_call_is_lost(self._calls.all(), self._batchers, held)
         unfinished = [*self._calls.all(), *dict(self._calls.evicted)]
@@ -598,7 +582,6 @@ class GatewayCore:
         if applied > self.applied:
             self.applied = applied
             self.revision = revision
-            self.v2_get_cache.clear()
         elif applied == self.applied and revision != self.revision and applied:
             raise InvariantViolation(f"entry {applied} made revision {revision}, clients have seen {self.revision}")
 
@@ -638,12 +621,8 @@ class GatewayCore:
         self.spools.fit_to_disk()
 
     def _on_actor_started(self, message: actor_lifecycle.ActorStarted, now: Millis) -> None:
-        if message.actor in GATEWAY_BY_NAME:
-            return
         self._answer_twice_lost_reads(message.incarnation)
         self.catch_up.restart()
-        self.v2_get_cache.clear()
-        self._barriers.actor_started(message.actor)
         if message.actor == "raft":
             self.leader = NO_MEMBER
             self.streams.require_leader.on_leader_changed(NO_MEMBER, now)

@@ -189,17 +189,13 @@ class GatewayLoop(BaseActorLoop):
         if not self._turn_planned:
             self._plan_turn()
 
-    def perform(self, effects: list[Effect]) -> None:
-        """Carry out effects that arise outside of the core, and plan a turn."""
-        self._perform(effects)
-        self._plan_turn()
-
     def request_metrics(self, number: int) -> frozenset[str]:
         """Request the metrics of the node's other actors, and return their names; `on_metrics` gets the answers."""
         if self._links is None:
             return frozenset()
         request = actor_lifecycle.MetricsRequested(number=number)
-        self.perform([Send(actor, request) for actor in REPORTING_ACTORS])
+        self._perform([Send(actor, request) for actor in REPORTING_ACTORS])
+        self._plan_turn()
         return REPORTING_ACTORS
 
     @property

@@ -1,7 +1,6 @@
 """The entry point of the gateway's process: creates the core, the links, the listeners and the loop."""
 
 import asyncio
-import dataclasses
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -22,8 +21,6 @@ from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.zmq_descriptor_limit import ZmqConnectionLimiter, descriptors_max
 from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS
-from actors.gateway.siblings.merged_metrics_and_clients import SharedNodeView
-from actors.gateway.siblings.shared_limits import share_of_one_gateway
 from actors.gateway.zmq.curve_authentication import open_curve
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.links.socket_poller import SocketPoller
@@ -37,13 +34,6 @@ from protocol.messages import gateway_raft
 from protocol.urls import Address
 
 
-def _node_view(gateway: GatewayLoop, core: GatewayCore, page: MetricsPage) -> NodeView:
-    versions = (ETCD_VERSION, STORAGE_VERSION)
-    if len(core.identity.gateways) > 1:
-        return SharedNodeView(gateway, core, page, versions)
-    return NodeView(gateway, core, core.identity, page, versions)
-
-
 class _Ports:
     """Creates the gateway's ports for gRPC and HTTP."""
 
@@ -51,8 +41,6 @@ class _Ports:
         self._gateway = gateway
         self._limits = context.config.limits
         self._tls = tls
-        self._inherited = ((listener, context.identity.gateway) for listener in context.shared_listeners.listeners)
-        """In the order in which the ports are opened."""
         self.opened: list[ClientPort] = []
 
     def open(self, addresses: Sequence[Address], calls: GrpcServerState, http1: HttpStack) -> None:
@@ -60,32 +48,20 @@ class _Ports:
         secure = [address.secure for address in addresses]
         tls = self._tls if any(secure) else None
         where, tls_is_optional = listen_address_of(addresses[0]), not all(secure)
-        inherited = next(self._inherited, None)
-        port = ClientPort(
-            self._gateway,
-            where,
-            calls,
-            http1,
-            self._limits,
-            tls=tls,
-            tls_is_optional=tls_is_optional,
-            inherited=inherited,
-        )
+        port = ClientPort(self._gateway, where, calls, http1, self._limits, tls=tls, tls_is_optional=tls_is_optional)
         self._gateway.listeners.append(port)
         self.opened.append(port)
 
 
 def run_gateway(context: ProcessContext) -> int:
-    """Run a gateway until it halts; return the process's exit status: 0 after a requested stop, 1 after a failure."""
-    context = dataclasses.replace(context, config=share_of_one_gateway(context.config))
-    has_zmq_port = bool(context.node.zmq) and context.identity.gateway == 0
+    """Run the gateway until it halts; return the process's exit status: 0 after a requested stop, 1 after a failure."""
     loop = uvloop.new_event_loop()
     asyncio.set_event_loop(loop)
     zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     core = GatewayCore(context.identity, context.config, context.disk())
-    curve = open_curve(context.node.curve, zmq_context, core.metrics) if has_zmq_port else None
+    curve = open_curve(context.node.curve, zmq_context, core.metrics)
     sockets = SocketPoller()
-    links = context.open_links(sockets, zmq_context, core.name)
+    links = context.open_links(sockets, zmq_context, "gateway")
     core.members.calls.unix_s = lambda: int(time.time())
     core.unix_ns = time.time_ns
     gateway = GatewayLoop(core, loop, links, context.supervisor_link, lambda report: view.on_metrics(report))
@@ -93,7 +69,6 @@ def run_gateway(context: ProcessContext) -> int:
 
     def on_serving() -> None:
         health.start_serving()
-        context.shared_listeners.set_serving(context.identity.gateway, is_serving=True)
         # The supervisor learns from the member table which addresses clients can use.
         served = gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=core.members.views)
         context.supervisor_link.send(served)
@@ -106,7 +81,8 @@ def run_gateway(context: ProcessContext) -> int:
         yield from view.samples()
         yield from grpc_samples(shared)
 
-    view = _node_view(gateway, core, MetricsPage(core.metrics, samples))
+    page = MetricsPage(core.metrics, samples)
+    view = NodeView(gateway, core, context.identity, page, (ETCD_VERSION, STORAGE_VERSION))
     view.has_peer_source_address = bool(context.node.peer_source_address)
     pages = PortPages(core, view, shared)
     http1 = pages.for_client_ports()
@@ -122,7 +98,7 @@ def run_gateway(context: ProcessContext) -> int:
             ports.open((address,), no_calls, metrics_pages)
     memory.sources += [port.buffering_connections for port in ports.opened]
     core.client_list.sources += [port.client_connections for port in ports.opened]
-    if has_zmq_port:
+    if context.node.zmq:
         zmq_listener = ZmqEndpoint(
             gateway, zmq_context, context.identity, context.config, context.node.zmq, core.metrics, curve
         )

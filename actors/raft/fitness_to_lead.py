@@ -6,14 +6,13 @@ to apply the same entry.
 """
 
 from actors.raft.actor_effects import ActorEffects
-from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.messages.actor_lifecycle import ActorStalled
 from protocol.types import NO_MEMBER, Millis
 from raft.core import Raft
 
 RETRY_ELECTION_TIMEOUTS = 5
 """Election timeouts between transfer attempts: if every node is slow, leadership must not move all the time."""
-WATCHED_ACTORS = (*GATEWAY_NAMES, "applier", "wal")
+WATCHED_ACTORS = ("gateway", "applier", "wal")
 
 
 class NodeHealth:

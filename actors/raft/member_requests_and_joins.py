@@ -13,7 +13,6 @@ from actors.raft.lost_data import empty_directory
 from actors.runtime.effects import DialPeer, Log, Send, SendPeer
 from protocol import codec
 from protocol.errors import ErrorCode
-from protocol.gateway_numbers import sender_of
 from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
@@ -104,7 +103,7 @@ class MembershipRequests:
 
     def _answer(self, batch_number: int, code: int, members: tuple[membership.MemberView, ...]) -> None:
         answered = gateway_raft.MembersAnswered(batch_number=batch_number, code=code, members=members)
-        self._actor.emit(Send(sender_of(batch_number), answered))
+        self._actor.emit(Send("gateway", answered))
 
     def send_answers(self, core: Raft, now: Millis) -> None:
         """Send the answers of the core to the gateway."""

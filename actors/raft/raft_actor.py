@@ -30,12 +30,10 @@ from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
 from protocol import codec
 from protocol.errors import Corruption, EntriesLost, ErrorCode, PeerFault
-from protocol.gateway_numbers import GATEWAY_BY_NAME, gateway_of, sender_of
 from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal
 from protocol.messages.early_replies import BatchCommitted
-from protocol.messages.several_gateways import BarrierPassed, RequestBarrier
 from protocol.node_identity import NodeIdentity
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
@@ -80,8 +78,8 @@ class RaftActor(ActorEffects):
         self.lost_data = LostData(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
         self._trace = RaftTrace(identity)
-        self._tracing_gateways: list[str] = []
-        """The gateways at which a client watches Raft."""
+        self._is_traced = False
+        """Whether a client watches Raft at this member."""
         self._rng = rng
         self._replay = LogReplay(self, started)
         self._leading_term: Term | None = None
@@ -168,7 +166,7 @@ class RaftActor(ActorEffects):
             self._emit_ready(ready)
         if self.addresses.leaving:
             self.admission.tell_leaving_members(core)
-        if self._tracing_gateways:
+        if self._is_traced:
             self._report_trace(core, ready)
         if not self.snapshots.installing:
             self._emit_to_applier(core)
@@ -211,35 +209,29 @@ class RaftActor(ActorEffects):
         elif isinstance(message, gateway_raft.ProposeBatch):
             self.emit(
                 Send(
-                    sender_of(message.batch_number),
-                    gateway_raft.ProposalRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER),
+                    "gateway", gateway_raft.ProposalRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER)
                 )
             )
         elif isinstance(message, gateway_raft.RequestReads):
             self.emit(
-                Send(
-                    sender_of(message.batch_number),
-                    gateway_raft.ReadsRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER),
-                )
+                Send("gateway", gateway_raft.ReadsRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER))
             )
         elif isinstance(message, gateway_raft.SendLeaseRequests):
             self.emit(
                 Send(
-                    sender_of(message.batch_number),
+                    "gateway",
                     gateway_raft.LeaseRequestsRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER),
                 )
             )
         elif isinstance(message, gateway_raft.TransferLeadership):
             self.emit(
                 Send(
-                    sender_of(message.batch_number),
+                    "gateway",
                     gateway_raft.LeadershipTransferEnded(batch_number=message.batch_number, code=ErrorCode.NOT_LEADER),
                 )
             )
         elif isinstance(message, gateway_raft.TraceRaft):
             self._on_trace_raft(message)
-        elif isinstance(message, RequestBarrier):
-            self.emit(Send(sender_of(message.number), BarrierPassed(number=message.number)))
         elif isinstance(message, actor_lifecycle.ActorStalled):
             self.health.on_stalled(None, message, now)
         elif isinstance(message, actor_lifecycle.StopActor):
@@ -327,10 +319,8 @@ class RaftActor(ActorEffects):
         elif isinstance(message, gateway_raft.TraceRaft):
             self._on_trace_raft(message)
         elif isinstance(message, actor_lifecycle.ActorStarted):
-            if message.actor in GATEWAY_BY_NAME:
-                self._on_gateway_started(core, message.actor)
-        elif isinstance(message, RequestBarrier):
-            self.emit(Send(sender_of(message.number), BarrierPassed(number=message.number)))
+            if message.actor == "gateway":
+                self._on_gateway_started(core)
         elif isinstance(message, actor_lifecycle.ActorStalled):
             self.health.on_stalled(core, message, now)
         elif isinstance(message, actor_lifecycle.StopActor):
@@ -338,18 +328,16 @@ class RaftActor(ActorEffects):
         elif not self.members.on_local(core, message, now):
             self.snapshots.on_local(core, message, now)
 
-    def _on_gateway_started(self, core: Raft, name: str) -> None:
-        """Drop the requests of the previous process of a gateway; the new one gets the current leadership."""
-        gateway = GATEWAY_BY_NAME[name]
-        core.reads.forget_gateway(gateway)
-        core.lease_requests.forget_gateway(gateway)
-        core.proposals.forget_gateway(gateway)
-        core.changes.forget_gateway(gateway)
-        if self._transfer_batch_number is not None and gateway_of(self._transfer_batch_number) == gateway:
-            self._transfer_batch_number = None
+    def _on_gateway_started(self, core: Raft) -> None:
+        """Drop the requests of the previous gateway process; the new one gets the current leadership."""
+        core.reads.forget_gateway()
+        core.lease_requests.forget_gateway()
+        core.proposals.forget_gateway()
+        core.changes.forget_gateway()
+        self._transfer_batch_number = None
         self._last_leadership = None
         self._early_reply = None
-        self._tracing_gateways = [other for other in self._tracing_gateways if other != name]
+        self._is_traced = False
 
     def _on_propose(self, core: Raft, message: gateway_raft.ProposeBatch, now: Millis) -> None:
         """Propose the batch; remember it if it has the log position for which the gateway computed the replies."""
@@ -367,8 +355,7 @@ class RaftActor(ActorEffects):
         core.read(number, data, now)
 
     def _on_trace_raft(self, message: gateway_raft.TraceRaft) -> None:
-        others = [other for other in self._tracing_gateways if other != message.gateway]
-        self._tracing_gateways = [*others, message.gateway] if message.enabled else others
+        self._is_traced = message.enabled
         self._trace.start()
 
     def _on_propose_upkeep(self, core: Raft, message: raft_applier.ProposeUpkeep, now: Millis) -> None:
@@ -395,7 +382,7 @@ class RaftActor(ActorEffects):
     def _report_trace(self, core: Raft, ready: Ready) -> None:
         report = self._trace.end_turn(core, ready)
         if report is not None:
-            self._effects += [Send(name, gateway_raft.RaftTraced(report=report)) for name in self._tracing_gateways]
+            self.emit(Send("gateway", gateway_raft.RaftTraced(report=report)))
 
     def _emit_ready(self, ready: Ready) -> None:
         encoded_message: peer.PeerMessage | None = None
@@ -437,7 +424,7 @@ class RaftActor(ActorEffects):
             if data:
                 self._effects.append(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
             else:
-                self._effects.append(Send(sender_of(number), gateway_raft.ReadsConfirmed.make(batch_number=number)))
+                self._effects.append(Send("gateway", gateway_raft.ReadsConfirmed.make(batch_number=number)))
         for call in core.take_lease_requests() if core.reads.released_lease_requests else ():
             _, requester, context, data, confirmed_at = call
             self._effects.append(
@@ -467,15 +454,11 @@ class RaftActor(ActorEffects):
     def _send_to_gateway(self, core: Raft) -> None:
         if core.proposals.refused:
             for batch_number, code in core.proposals.take_refused():
-                self.emit(
-                    Send(sender_of(batch_number), gateway_raft.ProposalRefused(batch_number=batch_number, code=code))
-                )
+                self.emit(Send("gateway", gateway_raft.ProposalRefused(batch_number=batch_number, code=code)))
         if core.reads.refused:
             for batch_number, code in core.reads.take_refused():
                 self.metrics.count("etcd_server_read_indexes_failed_total")
-                self.emit(
-                    Send(sender_of(batch_number), gateway_raft.ReadsRefused(batch_number=batch_number, code=code))
-                )
+                self.emit(Send("gateway", gateway_raft.ReadsRefused(batch_number=batch_number, code=code)))
         if core.lease_requests.answered or core.lease_requests.refused:
             self._send_lease_answers(core)
         if core.changes.answers:
@@ -495,16 +478,9 @@ class RaftActor(ActorEffects):
 
     def _send_lease_answers(self, core: Raft) -> None:
         for batch_number, code in core.lease_requests.take_refused():
-            self.emit(
-                Send(sender_of(batch_number), gateway_raft.LeaseRequestsRefused(batch_number=batch_number, code=code))
-            )
+            self.emit(Send("gateway", gateway_raft.LeaseRequestsRefused(batch_number=batch_number, code=code)))
         for batch_number, results in core.lease_requests.take_answered():
-            self.emit(
-                Send(
-                    sender_of(batch_number),
-                    gateway_raft.LeaseRequestsAnswered(batch_number=batch_number, results=results),
-                )
-            )
+            self.emit(Send("gateway", gateway_raft.LeaseRequestsAnswered(batch_number=batch_number, results=results)))
 
     def _send_leadership(self, core: Raft, configuration: Configuration) -> None:
         self._last_leadership = (core.term, core.leader, configuration)
@@ -512,8 +488,7 @@ class RaftActor(ActorEffects):
             self._previous_leader = core.leader
             self.metrics.count("etcd_server_leader_changes_seen_total")
         members = configuration.views()
-        changed = gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=members)
-        self._effects += [Send(name, changed) for name in self.identity.gateways]
+        self.emit(Send("gateway", gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=members)))
         self.members.publish(core, core.now)
         if core.member in configuration.removed:
             self.removal.stop_after_removal(core, core.now, "its own log has the removal")
@@ -521,5 +496,5 @@ class RaftActor(ActorEffects):
     def _end_transfer(self, code: ErrorCode) -> None:
         if self._transfer_batch_number is not None:
             ended = gateway_raft.LeadershipTransferEnded(batch_number=self._transfer_batch_number, code=code)
-            self.emit(Send(sender_of(ended.batch_number), ended))
+            self.emit(Send("gateway", ended))
             self._transfer_batch_number = None

@@ -49,10 +49,8 @@ class ActorLoop(BaseActorLoop):
         peers: PeerLinks | None,
         peer_listener: PeerListener | None,
         clock: Callable[[], Millis] = now_ms,
-        gateways: tuple[str, ...] = ("gateway",),
     ) -> None:
         super().__init__(actor, links, supervisor_link)
-        self._gateways = gateways
         self._now = clock
         self._incarnation = links.incarnation
         self._peers = peers
@@ -277,7 +275,7 @@ class ActorLoop(BaseActorLoop):
             gauges=state[1],
             histograms={key: (metrics.sums[key], tuple(counts)) for key, counts in metrics.buckets.items()},
         )
-        self._perform([Send(name, report) for name in self._gateways])
+        self._perform([Send("gateway", report)])
 
     def _measure(self) -> None:
         """Update the actor's gauges. After an error the actor continues."""

@@ -1,14 +1,12 @@
-"""Creates the listening sockets of the client port: TCP and socket files, for one gateway or for several.
+"""Creates the listening sockets of the client port: TCP and socket files.
 
 Accepted connections inherit the options of the listening socket, including TCP keepalive.
 """
 
 import contextlib
 import errno
-import mmap
 import socket
 from collections.abc import Iterable
-from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -16,8 +14,6 @@ import structlog
 
 from actors.links.socket_options import bind_tcp, describe_address
 from config.cluster_settings import LimitsConfig
-from config.node_addresses_and_directories import NodeConfig
-from protocol.errors import StartRefused
 from protocol.urls import Address, parse_listen_url
 
 UNIX_PREFIX: Final = "unix:"
@@ -96,52 +92,3 @@ def log_free_port(where: str, listener: socket.socket) -> None:
     if where.endswith(":0") and not where.startswith(UNIX_PREFIX):
         address = describe_address(listener.getsockname())
         structlog.get_logger().info("listening_on_free_port", actor="gateway", address=address)
-
-
-class SharedListener:
-    """A listening socket that the supervisor opens and all gateways inherit, with what they need to share it."""
-
-    def __init__(self, where: str, limits: LimitsConfig, gateways: int) -> None:
-        """Raises `OSError` if the address is not available."""
-        self.where = where
-        self.socket = listen(where, limits)
-        self.socket.listen(BACKLOG_CONNECTIONS)
-        self.socket.setblocking(False)
-        log_free_port(where, self.socket)
-        self.inboxes = [socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(gateways)]
-        """For each gateway: where it receives connections, and where others send them. They outlast its restart."""
-        shared = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("q")
-        self.connections = shared[:gateways]
-        """The number of connections of each gateway. It only guides a choice, so processes write it without a lock."""
-        self.is_serving = shared[gateways : 2 * gateways]
-        """1 for each gateway that runs and has caught up."""
-
-
-class SharedListeners:
-    """The listening sockets of a node with several gateways: those for clients, then those for metrics."""
-
-    def __init__(self) -> None:
-        self.listeners: list[SharedListener] = []
-
-    def open(self, node: NodeConfig, limits: LimitsConfig, gateways: int) -> None:
-        """Listen on all addresses. The names of socket files are relative to the working directory.
-
-        Raises:
-            StartRefused: an address is not available.
-        """
-        for address in (*(group[0] for group in addresses_by_socket(node.client_listeners)), *node.metrics_listeners):
-            try:
-                self.listeners.append(SharedListener(listen_address_of(address), limits, gateways))
-            except OSError as error:
-                raise StartRefused(f"client address {address.text}: {error.strerror or error}") from error
-
-    def set_serving(self, gateway: int, *, is_serving: bool) -> None:
-        """Let the other gateways pass connections to this one, or not."""
-        for listener in self.listeners:
-            listener.is_serving[gateway] = is_serving
-
-    def close(self) -> None:
-        """Close the descriptors of this process. A socket listens until all processes have closed it."""
-        for listener in self.listeners:
-            for end in (listener.socket, *chain.from_iterable(listener.inboxes)):
-                end.close()

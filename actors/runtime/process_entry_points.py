@@ -6,7 +6,7 @@ The gateway's entry point is in `actors.gateway`, which this module does not imp
 import os
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -19,7 +19,6 @@ from actors.links.peer_listener import PeerListener
 from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_interface import Actor
 from actors.runtime.actor_loop import ActorLoop, now_ms
-from actors.runtime.listening_sockets import SharedListeners
 from actors.supervisor.refusal import remember_refusal
 from actors.supervisor.supervisor_link import SupervisorLink
 from actors.tls.peer_tls import PeerTls
@@ -53,8 +52,6 @@ class ProcessContext:
     """For files that other users need. The umask of this process allows access only to its own user."""
     start_directory: Path
     """The working directory in which the node was started. The socket files in peer URLs are relative to it."""
-    shared_listeners: SharedListeners = field(default_factory=SharedListeners)
-    """The listening sockets for clients if the node has several gateways; otherwise it has none."""
 
     def peer_addresses(self) -> dict[MemberId, tuple[str, ...]]:
         """Return the addresses of the initial members, and of the member that a helper sends to."""
@@ -148,8 +145,7 @@ def run_actor_loop(
         )
         for more in listeners[1:]:
             peer_listener.listen(more)
-    gateways = context.identity.gateways
-    halt = ActorLoop(actor, context.supervisor_link, links, peer_links, peer_listener, context.clock(), gateways).run()
+    halt = ActorLoop(actor, context.supervisor_link, links, peer_links, peer_listener, context.clock()).run()
     zmq_context.term()
     sockets.close()
     return 1 if halt.failed else 0

@@ -14,7 +14,6 @@ from setproctitle import setproctitle
 
 from actors.runtime.actor_loop import PEER_HELPERS
 from actors.runtime.base_actor_loop import REASON_CHARS_MAX
-from actors.runtime.listening_sockets import SharedListeners
 from actors.runtime.process_entry_points import ProcessContext, Role
 from actors.supervisor.child_process import EXIT_FAILED, die_with_parent
 from actors.supervisor.data_directory import DataDirectory
@@ -23,7 +22,6 @@ from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
 from config.cluster_settings import ClusterConfig
 from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import PeerFault
-from protocol.gateway_numbers import GATEWAY_BY_NAME, GATEWAY_NAMES
 from protocol.message import Message
 from protocol.messages import actor_lifecycle
 from protocol.node_identity import NodeIdentity
@@ -62,8 +60,6 @@ class ActorProcesses:
         """`launcher` is a link of this process that the actors do not use."""
         self.running: dict[int, ActorProcess] = {}
         """By process id."""
-        self.listeners = SharedListeners()
-        """The listening sockets that gateways inherit."""
         self._config = config
         self._node = node
         self._directory = directory
@@ -98,8 +94,8 @@ class ActorProcesses:
                 ours.close()
                 self._enter_child(role)
                 others = {name: number for name, number in siblings.items() if name != role}
-                context = self._context(role, incarnation, theirs, others, arguments)
-                status = self._roles["gateway" if role in GATEWAY_BY_NAME else role](context)
+                context = self._context(incarnation, theirs, others, arguments)
+                status = self._roles[role](context)
             except BaseException as error:  # noqa: BLE001 - a forked child never returns into the supervisor's frames
                 self._log.exception("actor_failed", actor=role)
                 reason = f"{type(error).__name__}: {error}"[:REASON_CHARS_MAX]
@@ -122,15 +118,12 @@ class ActorProcesses:
             child.supervisor_link.close()
         if self._launcher is not None:
             self._launcher.close()
-        if role not in GATEWAY_BY_NAME:
-            self.listeners.close()
         os.chdir(self._directory.path)
         setproctitle(f"actd: {self._node.name} {role}")
         structlog.contextvars.bind_contextvars(node=self._node.name)
 
     def _context(
         self,
-        role: str,
         incarnation: Incarnation,
         supervisor_link: SupervisorLink,
         siblings: dict[str, Incarnation],
@@ -144,8 +137,6 @@ class ActorProcesses:
             incarnation,
             self._directory.founding.initial_members,
             self._node.client_urls,
-            GATEWAY_NAMES[: self._config.gateways],
-            GATEWAY_BY_NAME.get(role, 0),
             self._node.served_peer_urls,
         )
         directory = self._directory
@@ -160,7 +151,6 @@ class ActorProcesses:
             arguments,
             directory.umask,
             self._start_directory,
-            self.listeners,
         )
 
     # --- end ---------------------------------------------------------------------------------------

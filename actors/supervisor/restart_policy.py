@@ -1,7 +1,5 @@
 """How long a node waits before it restarts dead actors, and when it stops instead."""
 
-from collections import Counter
-
 from config.cluster_settings import SupervisionConfig
 
 RESTART_GROUP: tuple[str, ...] = ("wal", "applier", "raft")
@@ -15,11 +13,11 @@ class RestartPolicy:
         self._supervision = supervision
         self._deaths: list[float] = []
         """The times of deaths within `restart_window_ms`."""
-        self._deaths_in_a_row = Counter[str]()
+        self._deaths_in_a_row = {"gateway": 0, "raft": 0}
         """Deaths since the last successful start."""
 
     def pause_after_death(self, role: str, now: float, *, has_started: bool) -> float | None:
-        """Return how many seconds to wait before the restart of a gateway or of "raft"; None: the node must stop.
+        """Return how many seconds to wait before the restart of "gateway" or "raft"; None: the node must stop.
 
         `has_started`: the start before this death was successful.
         """

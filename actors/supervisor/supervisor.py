@@ -2,7 +2,7 @@
 
 It owns the lock of the data directory and the incarnation numbers. It has no ZeroMQ context, thread, event loop or open
 store, so that forking is safe.
-Invariants: raft, wal and applier are restarted together, after all three are reaped; a gateway is restarted alone; a
+Invariants: raft, wal and applier are restarted together, after all three are reaped; the gateway is restarted alone; a
 fatal failure, or too many restarts in a row, ends the node. An actor is killed only if it hangs
 (`actors/supervisor/hang_detection.py`), not because it works or waits for a long time.
 """
@@ -26,12 +26,11 @@ from actors.runtime.process_tuning import raise_open_files_limit
 from actors.supervisor.actor_processes import HELPER_REQUESTERS, HELPERS, ActorProcess, ActorProcesses
 from actors.supervisor.child_process import EXIT_FAILED, run_in_child_process
 from actors.supervisor.data_directory import DataDirectory
-from actors.supervisor.gateway_processes import GatewayProcesses
 from actors.supervisor.hang_detection import PAUSE_S_MIN, STALLED_S_MIN
 from actors.supervisor.refusal import earlier_refusal, remember_refusal
 from actors.supervisor.restart_policy import RESTART_GROUP, RestartPolicy
 from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
-from actors.tls.auto_tls import is_self_signed, make_client_certificate, make_peer_certificate
+from actors.tls.auto_tls import is_self_signed, make_peer_certificate
 from actors.tls.peer_tls import PeerTls
 from config.cluster_settings import ClusterConfig
 from config.node_addresses_and_directories import NodeConfig
@@ -82,11 +81,13 @@ class Supervisor:
         self._directory = DataDirectory(data_dir, config, node.name, founding, join, self._inquire)
         self._log = structlog.get_logger().bind(node=node.name, actor="supervisor")
         self._children = ActorProcesses(config, node, self._directory, roles, launcher)
-        self._gateways = GatewayProcesses(config, self._children, self._directory)
         self._restarts = RestartPolicy(config.supervision)
         self._group_incarnation = Incarnation(0)
         self._restart_group_at: float | None = None
+        self._restart_gateway_at: float | None = None
         self._checked_at = time.monotonic()
+        self._gateway_reported_stalled = False
+        """Whether raft was notified that the gateway is stalled or not running."""
         self._stopping = False
         self._failure = ""
         self._signal_read, self._signal_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -100,11 +101,8 @@ class Supervisor:
             self._directory.open()
             self._directory.guard_member_path()
             self._make_peer_certificate()
-            self._make_client_certificate()
-            self._gateways.listen(self._node)
             self._start_group()
-            for name in self._gateways.names:
-                self._gateways.start(name, self._group_incarnation)
+            self._start_gateway()
             self._checked_at = time.monotonic()
             while not self._stopping:
                 self._watch()
@@ -169,12 +167,6 @@ class Supervisor:
             node, path = self._node, self._directory.path
             run_in_child_process(lambda: make_peer_certificate(node, path), lambda: self._stopping)
 
-    def _make_client_certificate(self) -> None:
-        """Create the certificate of `auto_tls` if there are several gateways; each would create another one."""
-        if self._config.gateways > 1 and is_self_signed(self._node.client_transport_security):
-            node, path = self._node, self._directory.path
-            run_in_child_process(lambda: make_client_certificate(node, path), lambda: self._stopping)
-
     def _catch_signals(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_stop_signal)
@@ -188,8 +180,9 @@ class Supervisor:
         self._restart_group_at = None
         self._group_incarnation = self._directory.next_incarnation()
         siblings: dict[str, Incarnation] = dict.fromkeys(RESTART_GROUP, self._group_incarnation)
-        for gateway in self._gateways.running:
-            siblings[gateway.role] = gateway.incarnation
+        gateway = self._children.find("gateway")
+        if gateway is not None:
+            siblings["gateway"] = gateway.incarnation
             # Announce an actor before it starts, here and below: its peers must know it before its first message.
             for role in RESTART_GROUP:
                 gateway.supervisor_link.send(
@@ -198,7 +191,20 @@ class Supervisor:
             gateway.stalled = False
         for role in RESTART_GROUP:
             self._children.fork(role, self._group_incarnation, siblings, {})
-        self._gateways.on_group_started()
+        if self._gateway_reported_stalled:
+            self._send_to_raft(actor_lifecycle.ActorStalled(actor="gateway", stalled=True))
+
+    def _start_gateway(self) -> None:
+        self._restart_gateway_at = None
+        incarnation = self._directory.next_incarnation()
+        siblings = dict.fromkeys(RESTART_GROUP, self._group_incarnation)
+        for child in self._children.running.values():
+            if child.role in RESTART_GROUP:
+                child.supervisor_link.send(actor_lifecycle.ActorStarted(actor="gateway", incarnation=incarnation))
+        if self._gateway_reported_stalled:
+            self._gateway_reported_stalled = False
+            self._send_to_raft(actor_lifecycle.ActorStalled(actor="gateway", stalled=False))
+        self._children.fork("gateway", incarnation, siblings, {})
 
     def _start_helper(self, role: str, arguments: dict[str, object]) -> None:
         old = self._children.find(role)
@@ -232,12 +238,11 @@ class Supervisor:
         now = time.monotonic()
         if self._restart_group_at is not None and now >= self._restart_group_at and not self._stopping:
             self._start_group()
-        for name, restart_at in list(self._gateways.restart_at.items()):
-            if now >= restart_at and not self._stopping:
-                self._gateways.start(name, self._group_incarnation)
+        if self._restart_gateway_at is not None and now >= self._restart_gateway_at and not self._stopping:
+            self._start_gateway()
 
     def _timeout_ms(self) -> int:
-        due = [at for at in (self._restart_group_at, *self._gateways.restart_at.values()) if at is not None]
+        due = [at for at in (self._restart_group_at, self._restart_gateway_at) if at is not None]
         wait = min(due, default=time.monotonic() + WATCH_INTERVAL_S) - time.monotonic()
         return max(0, int(min(wait, WATCH_INTERVAL_S) * 1000) + 1)
 
@@ -260,7 +265,7 @@ class Supervisor:
                 child.halted = message
             elif isinstance(message, actor_lifecycle.SpawnRequested) and message.helper in HELPERS:
                 self._start_helper(message.helper, message.arguments)
-            elif isinstance(message, gateway_raft.LeadershipChanged) and self._gateways.on_ready(child.role):
+            elif isinstance(message, gateway_raft.LeadershipChanged):
                 self._send_to_launcher(message)
 
     def _read_launcher(self) -> None:
@@ -336,8 +341,7 @@ class Supervisor:
             return
         # raft reports that the group has started when the whole log is applied, including the entry that may have
         # caused the previous death.
-        is_gateway = child.role in self._gateways.names
-        role = child.role if is_gateway else "raft"
+        role = "gateway" if child.role == "gateway" else "raft"
         starter = child if child.role == role else self._children.find(role)
         has_started = starter is not None and starter.supervisor_link.progress.has_started
         wait = self._restarts.pause_after_death(role, time.monotonic(), has_started=has_started)
@@ -347,10 +351,13 @@ class Supervisor:
                 f"{child.role} died {self._config.supervision.max_restarts + 1} times in a row, last: {reason}{when}"
             )
             return
-        if is_gateway:
-            self._gateways.on_death(child, wait, self._stalled_after_s)
+        if child.role == "gateway":
+            self._restart_gateway_at = time.monotonic() + wait
+            self._gateway_reported_stalled = child.stalled or wait > self._stalled_after_s
+            if self._gateway_reported_stalled and not child.stalled:
+                self._send_to_raft(actor_lifecycle.ActorStalled(actor="gateway", stalled=True))
             return
-        for other in [other for other in self._children.running.values() if other.role not in self._gateways.names]:
+        for other in [other for other in self._children.running.values() if other.role != "gateway"]:
             self._children.kill(other)
             if other.halted is not None and other.halted.fatal:
                 self._give_up(f"{other.role}: {other.halted.reason}")
@@ -364,10 +371,9 @@ class Supervisor:
     # --- stopping ----------------------------------------------------------------------------------
 
     def _stop_all(self) -> None:
-        """Stop the gateways first, then raft, then wal and applier; kill actors that do not stop in time."""
+        """Stop the gateway first, then raft, then wal and applier; kill actors that do not stop in time."""
         self._stopping = True
-        self._gateways.stop_listening()
-        for roles in ((*self._gateways.names, *HELPERS), ("raft",), ("wal", "applier")):
+        for roles in (("gateway", *HELPERS), ("raft",), ("wal", "applier")):
             for role in roles:
                 child = self._children.find(role)
                 if child is not None:

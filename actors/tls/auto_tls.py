@@ -24,16 +24,6 @@ def client_port_certificate(node: NodeConfig, data_dir: Path) -> tuple[Path, Pat
     return self_signed(data_dir / CLIENT_SELF_SIGNED_DIR, _hosts(node.client_listeners), node.client_transport_security)
 
 
-def make_client_certificate(node: NodeConfig, data_dir: Path) -> bytes:
-    """Create the self-signed certificate of the client port; return nothing.
-
-    Raises:
-        ConfigError: the existing files cannot be used.
-    """
-    client_port_certificate(node, data_dir)
-    return b""
-
-
 def make_peer_certificate(node: NodeConfig, data_dir: Path) -> bytes:
     """Create the self-signed certificate for connections between members; return nothing.
 

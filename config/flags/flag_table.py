@@ -114,7 +114,6 @@ MEMBER_FLAGS: Final = (
         "Default: http://localhost:2381, or 'none' if another --listen-... flag is given",
         is_actd_only=True,
     ),
-    Flag("gateways", Kind.COUNT, "1", _S, "processes that serve clients; each can use one core", is_actd_only=True),
 )
 
 CLUSTER_FLAGS: Final = (

@@ -57,6 +57,14 @@ OLD_FLAGS: Final = (
         _S,
         "separates the keys of the API of etcd 2 from v3's, by this prefix",
     ),
+    Flag(
+        "gateways",
+        Kind.COUNT,
+        "1",
+        _R,
+        "a node has one gateway, so remove the flag; for more readers and watchers add learners (docs/scaling.md)",
+        is_actd_only=True,
+    ),
     Flag("next-cluster-version-compatible", Kind.BOOLEAN, "false", _I, "the data format has a version number"),
     Flag(
         "proxy",

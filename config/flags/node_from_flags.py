@@ -62,7 +62,6 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
     table: dict[str, Any] = {
         "token": settings.text("initial-cluster-token"),
         "initial_cluster_state": settings.text("initial-cluster-state"),
-        "gateways": settings.number("gateways"),
         "nodes": [node_table(settings) | gates],
         "raft": raft_table(settings),
         "compaction": compaction_table(settings),

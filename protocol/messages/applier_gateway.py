@@ -70,10 +70,6 @@ class ReadsServed(LocalMessage):
     revision: Revision
 
 
-class V2ReadsOutdated(LocalMessage):
-    """The store has changed since it has served a v2 read. Sent before all other messages about this change."""
-
-
 class StoreProgressed(LocalMessage):
     """State of the store: sent after it opened, after an installation, and at most once a second while entries are
     applied.

@@ -67,7 +67,6 @@ class TraceRaft(LocalMessage):
     """Report what Raft does (`RaftTraced`), or stop. A repeated request returns the recent events again."""
 
     enabled: bool
-    gateway: str = "gateway"
 
 
 class RaftTraced(LocalMessage):

@@ -12,7 +12,6 @@ does no harm. But a large reply is sent only once, because on a slow link the re
 from dataclasses import dataclass
 
 from protocol.errors import ErrorCode
-from protocol.gateway_numbers import gateway_of
 from protocol.messages.peer import ForwardLeaseRequests, ForwardLeaseRequestsReply, PeerMessage
 from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.client_requests.read_index import GIVE_UP_ELECTION_TIMEOUTS, ReadIndexQueue
@@ -127,11 +126,9 @@ class LeaseRequestQueue:
         self.pending = {}
         self.forwarded = set()
 
-    def forget_gateway(self, gateway: int) -> None:
-        """Drop the batches of the previous process of a gateway."""
-        self.pending = {key: each for key, each in self.pending.items() if gateway_of(each.batch_number) != gateway}
-        self.answered = [answer for answer in self.answered if gateway_of(answer[0]) != gateway]
-        self.refused = [refusal for refusal in self.refused if gateway_of(refusal[0]) != gateway]
+    def forget_gateway(self) -> None:
+        """Drop the batches of the previous gateway process."""
+        self.pending, self.answered, self.refused = {}, [], []
 
     # --- requests at the leader -------------------------------------------------------------------
 

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from protocol.errors import ErrorCode
-from protocol.gateway_numbers import gateway_of
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply, PeerMessage, ProbeProposal, ProposalMissing
 from protocol.types import NO_MEMBER, MemberId, Millis, Term
@@ -98,12 +97,10 @@ class ProposalQueue:
         for entry in entries:
             self.awaiting_append.pop(entry.data[:ORIGIN_BYTES], None)
 
-    def forget_gateway(self, gateway: int) -> None:
-        """Drop everything that belongs to the previous process of a gateway."""
-        kept = {context: number for context, number in self._forwarded.items() if gateway_of(number) != gateway}
-        self._forwarded = kept
-        self.awaiting_append = {key: batch for key, batch in self.awaiting_append.items() if batch.context in kept}
-        self.refused = [refusal for refusal in self.refused if gateway_of(refusal[0]) != gateway]
+    def forget_gateway(self) -> None:
+        """Drop everything that belongs to the previous gateway process."""
+        self._forwarded, self.awaiting_append = {}, {}
+        self.refused = []
 
     def take_refused(self) -> list[tuple[int, ErrorCode]]:
         """Return the refusals since the last call."""

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from protocol.errors import ErrorCode
-from protocol.gateway_numbers import gateway_of
 from protocol.messages.peer import ForwardLeaseRequestsReply, PeerMessage, ReadIndexReply, RequestReadIndex
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from raft.leader_state import LeaderState
@@ -191,19 +190,10 @@ class ReadIndexQueue:
         self.unsent = []
         self.released_lease_requests = []
 
-    def forget_gateway(self, gateway: int) -> None:
-        """Drop the reads of the previous process of a gateway."""
-        self.unsent = [read for read in self.unsent if gateway_of(read[0]) != gateway]
-        for request in self.awaiting_index.values():
-            request.reads = [read for read in request.reads if gateway_of(read[0]) != gateway]
-        self.awaiting_index = {context: request for context, request in self.awaiting_index.items() if request.reads}
-        self.released = [read for read in self.released if gateway_of(read.batch_number) != gateway]
-        self.refused = [refusal for refusal in self.refused if gateway_of(refusal[0]) != gateway]
-        self._unconfirmed = [
-            waiting
-            for waiting in self._unconfirmed
-            if waiting.requester != NO_MEMBER or waiting.is_lease_request or gateway_of(waiting.batch_number) != gateway
-        ]
+    def forget_gateway(self) -> None:
+        """Drop the reads of the previous gateway process."""
+        self.unsent, self.awaiting_index, self.released, self.refused = [], {}, [], []
+        self._unconfirmed = [waiting for waiting in self._unconfirmed if waiting.requester != NO_MEMBER]
 
     # --- confirmation by the leader ---------------------------------------------------------------
 

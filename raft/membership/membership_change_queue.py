@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from protocol.errors import ErrorCode, PeerFault
-from protocol.gateway_numbers import gateway_of
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ForwardMemberChange, ForwardMemberChangeReply, PeerMessage
 from protocol.types import NO_MEMBER, MemberId, Millis, Term
@@ -97,10 +96,9 @@ class MembershipChangeQueue:
         self.in_flight = None
         self.decided.clear()
 
-    def forget_gateway(self, gateway: int) -> None:
-        """Drop the requests of the previous process of a gateway."""
-        self.pending = {key: each for key, each in self.pending.items() if gateway_of(each.batch_number) != gateway}
-        self.answers = [answer for answer in self.answers if gateway_of(answer.batch_number) != gateway]
+    def forget_gateway(self) -> None:
+        """Drop the requests of the previous gateway process."""
+        self.pending, self.answers = {}, []
 
     # --- requests of this node's gateway ----------------------------------------------------------
 

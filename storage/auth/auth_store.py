@@ -52,7 +52,7 @@ class AuthStore:
         self.enabled = False
         self.revision = FIRST_AUTH_REVISION
         self.changed = False
-        """Whether something changed since `take_token_changes` that gateways must know."""
+        """Whether something changed since `take_token_changes` that the gateway must know."""
         self._token_changes: list[TokenChanges] = []
         self._grants: dict[str, Grants] = {}
         """Cache by user; cleared with every change. Requests without a user have the name ""."""

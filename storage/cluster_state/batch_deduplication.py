@@ -1,4 +1,4 @@
-"""Recognises batches that were already applied, with a bounded, replicated window per proposing gateway.
+"""Recognises batches that were already applied, with a bounded, replicated window per proposing member.
 
 A forwarded proposal can be duplicated by the network or by a retry. Its (member, incarnation, batch number) identifies
 it, and a duplicate has no effect.
@@ -9,7 +9,6 @@ from struct import Struct
 from typing import Final
 
 from protocol.errors import Corruption
-from protocol.gateway_numbers import gateway_of
 from protocol.log_entries.command_batch import Origin
 from protocol.types import MemberId
 from storage.mvcc.record_format import WINDOW_PREFIX
@@ -23,7 +22,7 @@ _MASK: Final = (1 << WINDOW_BITS) - 1
 
 
 class BatchWindow:
-    """The applied batches of one gateway. Bit n of `bitmap` is batch number `highest - n`."""
+    """The applied batches of one member's gateway. Bit n of `bitmap` is batch number `highest - n`."""
 
     __slots__ = ("bitmap", "highest", "incarnation")
 
@@ -69,7 +68,7 @@ class BatchWindow:
 
 
 class AppliedBatches:
-    """The windows of all gateways of all members."""
+    """The windows of all members."""
 
     def __init__(self) -> None:
         self._windows: dict[bytes, BatchWindow] = {}
@@ -81,7 +80,7 @@ class AppliedBatches:
 
     def admit(self, origin: Origin, changes: dict[bytes, bytes | None]) -> bool:
         """Record the batch in `changes` and return True, or return False if it must not be applied."""
-        key = window_key(origin.member, gateway_of(origin.batch_number))
+        key = window_key(origin.member, origin.batch_number)
         window = self._windows.get(key)
         if window is None:
             window = self._windows[key] = BatchWindow()
@@ -91,7 +90,11 @@ class AppliedBatches:
         return True
 
 
-def window_key(member: MemberId, gateway: int = 0) -> bytes:
-    """Return the key of the window of a member's gateway."""
-    key = WINDOW_PREFIX + member.to_bytes(8, "big")
-    return key + bytes((gateway,)) if gateway else key
+def window_key(member: MemberId, batch_number: int = 0) -> bytes:
+    """Return the key of the window for a member's batch.
+
+    Old logs can have several interleaved series of one member, which the bits 48 to 53 of the number tell apart
+    (decision 0033). In one window, their replay would skip acknowledged writes as those of an earlier incarnation.
+    """
+    key, series = WINDOW_PREFIX + member.to_bytes(8, "big"), batch_number >> 48 & 63
+    return key + bytes((series,)) if series else key

@@ -90,8 +90,6 @@ class V2Commands:
         self._v2_writer = V2Writer(writer)
         self.counters: dict[str, int] = {}
         """The requests since the start, by metric of etcd."""
-        self.was_read = False
-        """Whether a read has ended since the applier has cleared this."""
         self._indexed_revision = -1
         self._newest_index = 0
 
@@ -103,7 +101,6 @@ class V2Commands:
 
     def count_read(self, *, recursive: bool, failed: bool) -> None:
         """Count a read that has ended."""
-        self.was_read = True
         self._count(read_metric(recursive=recursive, failed=failed))
 
     def _count(self, metric: str) -> None:

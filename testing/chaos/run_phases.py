@@ -51,9 +51,7 @@ def run(settings: Settings, directory: Path, print_line: Callable[[str], None] =
     """
     with cluster_slot(), HostPauseMonitor() as watch:
         scenario = settings.scenario
-        target = make_target(
-            settings.target, directory, scenario.nodes, settings.seed, scenario.settings, scenario.gateways
-        )
+        target = make_target(settings.target, directory, scenario.nodes, settings.seed, scenario.settings)
         try:
             if scenario.small_disks:
                 target.mount_small_disks()

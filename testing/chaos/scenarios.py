@@ -28,8 +28,6 @@ class Scenario:
     """Leases need a history without compaction: their ends are read from it."""
     concurrent_faults: int = 1
     nodes: int = 3
-    gateways: int = 1
-    """Gateway processes of each node; clients use different ones, and a fault of a gateway hits any of them."""
     fault_duration_s: tuple[float, float] = (2.5, 4.0)
     pause_between_s: tuple[float, float] = (0.5, 1.5)
     small_disks: bool = False
@@ -109,13 +107,6 @@ SCENARIOS: Final[dict[str, Scenario]] = {
             concurrent_faults=2,
             has_compaction=False,
             pause_between_s=(1.5, 4.0),
-        ),
-        Scenario(
-            "several-gateways",
-            ("kill-gateway", "pause-gateway", "kill-gateway", "kill-applier", "leader-alone"),
-            concurrent_faults=2,
-            gateways=3,
-            fault_duration_s=(1.5, 3.0),
         ),
         Scenario("broken-transfer", ("broken-transfer",), fault_duration_s=(3.0, 5.0)),
         Scenario("kill-in-partition", ("leader-alone", "kill-node", "kill-raft", "halves"), concurrent_faults=2),

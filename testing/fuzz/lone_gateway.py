@@ -66,7 +66,6 @@ class AnsweringCore(GatewayCore):
             self._store = MvccStore(SimEngine(disk, "store"), CLUSTER, IDENTITY.member)
             self.applied, self.revision = Index(0), Revision(0)
             self._applier_waits = V2Waits(self.errors)
-            self.v2_get_cache.clear()
 
     def _answer(self, message: Message, now: Millis) -> None:
         store = self._store

@@ -87,7 +87,7 @@ def test_followers_commit_entry_before_fsync_of_leader() -> None:
 
 
 def test_followers_get_commit_index_before_next_heartbeat() -> None:
-    """Without `commit_update_delay_ms` followers get a commit index before the next heartbeat (section 3.5)."""
+    """Without a lazy delay, followers get a commit index before the next heartbeat (section 3.5)."""
     cluster = CoreCluster()
     cluster.elect(1)
     before = cluster.now
@@ -100,24 +100,22 @@ def test_followers_get_commit_index_before_next_heartbeat() -> None:
 
 def test_commit_index_waits_for_append_unless_client_waits() -> None:
     """A commit index waits for the next append or the delay, unless a client at the follower waits (section 3.5)."""
-    cluster = CoreCluster(config=RaftConfig(commit_update_delay_ms=5, lazy_replication_delay_ms=0))
+    cluster = CoreCluster(config=RaftConfig(lazy_replication_delay_ms=5))
     cluster.elect(1)
     cluster.advance(10)
     cluster.propose(1, b"a")
     cluster.settle()
-    assert [cluster.commands(number) for number in (1, 2, 3)] == [[b"a"], [], []]
+    assert [cluster.commands(number) for number in (1, 2)] == [[b"a"], []]
 
     cluster.propose(1, b"b")
     cluster.settle()
-    assert [cluster.commands(number) for number in (1, 2, 3)] == [[b"a", b"b"], [b"a"], [b"a"]]
+    assert [cluster.commands(number) for number in (1, 2)] == [[b"a", b"b"], [b"a"]]
+    cluster.advance(5)
+    assert cluster.commands(2) == [b"a", b"b"]
 
     cluster.propose(2, b"c")
     cluster.settle()
     assert [cluster.commands(number) for number in (1, 2)] == [[b"a", b"b", b"c"]] * 2, "a client at member 2 waits"
-    assert cluster.commands(3) == [b"a", b"b"]
-
-    cluster.advance(5)
-    assert cluster.commands(3) == [b"a", b"b", b"c"]
 
 
 def test_follower_acknowledges_append_after_fsync() -> None:
@@ -293,9 +291,7 @@ def test_follower_commits_only_matched_entries() -> None:
 
 def test_leader_limits_appends_in_flight() -> None:
     """The leader sends appends without a wait for replies, up to `max_inflight_appends` (section 10.2.1)."""
-    config = RaftConfig(
-        commit_update_delay_ms=0, lazy_replication_delay_ms=0, max_append_entries=1, max_inflight_appends=3
-    )
+    config = RaftConfig(lazy_replication_delay_ms=0, max_append_entries=1, max_inflight_appends=3)
     cluster = CoreCluster(config=config)
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -486,11 +482,7 @@ def test_reads_of_a_turn_share_heartbeat_round() -> None:
 
 def test_follower_that_needs_cut_entries_gets_snapshot() -> None:
     """A follower that needs entries before the cut gets a snapshot, and then the entries after it (chapter 5)."""
-    cluster = CoreCluster(
-        config=RaftConfig(
-            commit_update_delay_ms=0, lazy_replication_delay_ms=0, snapshot_count=5, snapshot_catchup_entries=0
-        )
-    )
+    cluster = CoreCluster(config=RaftConfig(lazy_replication_delay_ms=0, snapshot_count=5, snapshot_catchup_entries=0))
     leader = cluster.elect(1)
     cluster.isolate(3)
     for number in range(20):

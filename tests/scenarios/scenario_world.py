@@ -27,7 +27,7 @@ class World:
     """The cluster that commands act on. `lines` is the output of the current command."""
 
     def __init__(self) -> None:
-        self.config = RaftConfig(commit_update_delay_ms=0, lazy_replication_delay_ms=0)
+        self.config = RaftConfig(lazy_replication_delay_ms=0)
         self.now = Millis(0)
         self.initial_members: tuple[InitialMember, ...] = ()
         self.nodes: dict[MemberId, Node] = {}

@@ -13,7 +13,6 @@ def cluster(world: World, words: list[str]) -> None:
     """`cluster SIZE [OPTION=NUMBER ...]`: start a cluster; options are those of [raft] in cluster.toml."""
     options = dict(word.split("=") for word in words[1:])
     settings = {
-        "commit_update_delay_ms": 0,
         "lazy_replication_delay_ms": 0,
         **{key: int(value) for key, value in options.items()},
     }

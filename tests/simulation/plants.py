@@ -12,7 +12,7 @@ import pytest
 
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
-from testing.simulator.cluster.size_and_settings import draw_config, draw_extreme_settings
+from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
 from testing.simulator.raft_core.core_run import run_core_seed
 from testing.simulator.raft_core.random_schedule import RandomSchedule
@@ -24,13 +24,6 @@ from testing.simulator.runs.watch_run import run_watch_seed
 TICKS = 60
 Make = Callable[[pytest.MonkeyPatch], type[ProductionActorFactory] | None]
 """Plants a bug with patches, or returns an actor factory that has it."""
-
-
-def with_one_gateway(seed: int, options: Options) -> Options:
-    """Return options for the run of a seed without its further gateways, which have their own tests."""
-    return replace(
-        options, extreme_settings=frozenset(draw_extreme_settings(seed, options.extreme_settings)) - {"gateways"}
-    )
 
 
 class Setting(Protocol):
@@ -61,7 +54,7 @@ class Nodes:
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         """Run the simulator."""
-        options = with_one_gateway(seed, self.options or self._options())
+        options = self.options or self._options()
         config = options.config or draw_config(seed, options.nodes or self.size, options.extreme_settings)
         return run_seed(
             seed, replace(options, config=config), actor_factory=(actor_factory or ProductionActorFactory)(config)
@@ -83,7 +76,7 @@ class Watchers:
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         """Run the simulator with watch clients."""
         assert actor_factory is None, "watch runs have their own actor factory"
-        return run_watch_seed(seed, with_one_gateway(seed, Options(nodes=3, ticks=TICKS)))
+        return run_watch_seed(seed, Options(nodes=3, ticks=TICKS))
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from lease_model import LEASES, TTLS_S, LeaseModel
 from lease_world import LeaseWorld
-from plants import planted, with_one_gateway
+from plants import planted
 
 from actors.applier.lease_expiry_and_checkpoints import Lessor
 from protocol.log_entries.entry_and_hard_state import Entry
@@ -98,7 +98,7 @@ class LeaseNodes:
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         """Run the simulator."""
         assert actor_factory is None, "lease runs have their own actor factory"
-        return run_lease_seed(seed, with_one_gateway(seed, Options(nodes=3, faults=self.faults)))
+        return run_lease_seed(seed, Options(nodes=3, faults=self.faults))
 
 
 LEASE_NODES = LeaseNodes()

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from plants import planted, with_one_gateway
+from plants import planted
 
 from actors.gateway.rpc_table import Route
 from actors.gateway.services.cluster_service import MembershipCalls
@@ -30,7 +30,7 @@ class Members:
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         """Run the simulator."""
         assert actor_factory is None, "membership runs have their own actor factory"
-        return run_member_seed(seed, with_one_gateway(seed, self.options or Options()))
+        return run_member_seed(seed, self.options)
 
 
 MEMBERS = Members()

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 import pytest
-from plants import TICKS, planted, with_one_gateway
+from plants import TICKS, planted
 
 from actors.applier import v2_wait_matching
 from actors.applier.v2_wait_matching import V2Waits
@@ -28,7 +28,7 @@ class V2Clients:
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         """Run the simulator with clients of both APIs."""
         assert actor_factory is None, "these runs have their own actor factory"
-        return run_v2_seed(seed, with_one_gateway(seed, Options(nodes=3, ticks=TICKS)))
+        return run_v2_seed(seed, Options(nodes=3, ticks=TICKS))
 
 
 V2_CLIENTS = V2Clients()

@@ -4,7 +4,6 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from plants import with_one_gateway
 
 from actors.applier.applier_actor import ApplierActor
 from actors.gateway.early_replies import EarlyReplies
@@ -13,7 +12,6 @@ from actors.runtime.effects import Effect
 from protocol.messages.early_replies import BatchCommitted
 from protocol.messages.raft_applier import ApplyEntries
 from protocol.types import Millis
-from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_phases import run_seed
 
 SEEDS = range(1, 9)
@@ -42,7 +40,7 @@ def test_seeds_include_early_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EarlyReplies, "on_committed", count_early)
     monkeypatch.setattr(ApplierActor, "_on_apply_entries", count_suppressed)
     for seed in SEEDS:
-        report = run_seed(seed, with_one_gateway(seed, Options()))
+        report = run_seed(seed)
         assert report.failure is None, str(report.failure)
     assert seen["early"] >= 20
     assert seen["suppressed"] >= seen["early"]

@@ -24,8 +24,6 @@ from tools.bench.clients.grpc_load import BenchFailed
 from tools.command import Command
 
 PATH: Final = "/v2/keys/bench/fixed-key"
-EXPIRING_PATH: Final = "/v2/keys/bench/key-with-ttl"
-"""The gateway of actd caches no response with a time to live."""
 FORM: Final = b"value=" + b"v" * 256
 
 
@@ -43,8 +41,6 @@ LOADS: Final = (
     V2Load("put", 64, 6400),
     V2Load("get", 1, 3000),
     V2Load("get", 64, 19_200),
-    V2Load("get uncached", 1, 1500),
-    V2Load("get uncached", 64, 9600),
     V2Load("get quorum", 1, 400),
     V2Load("get quorum", 64, 6400),
 )
@@ -67,9 +63,9 @@ class EtcdWithV2(Etcd):
 app = Command("bench.v2_api", __doc__)
 
 
-def put_key(target: Target, path: str = PATH) -> int:
-    """Put a key, and return the number of changes in the store."""
-    request = urllib.request.Request(f"http://{target.leader()}{path}", FORM, method="PUT")
+def put_key(target: Target) -> int:
+    """Put the key of the loads, and return the number of changes in the store."""
+    request = urllib.request.Request(f"http://{target.leader()}{PATH}", FORM, method="PUT")
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
         index: int = json.load(response)["node"]["modifiedIndex"]
     return index // INDEXES_PER_REVISION if isinstance(target, Actd) else index
@@ -86,10 +82,7 @@ def run_turn(target: Target, load: V2Load) -> Turn:
         form = target.directory / "form"
         form.write_bytes(FORM)
         command += ["-d", str(form), "-H", ":method: PUT", "-H", "content-type: application/x-www-form-urlencoded"]
-    path = {"get quorum": f"{PATH}?quorum=true", "get uncached": EXPIRING_PATH}.get(load.name, PATH)
-    command.append(f"http://{target.leader()}{path}")
-    if path == EXPIRING_PATH:
-        put_key(target, f"{path}?ttl=3600")
+    command.append(f"http://{target.leader()}{PATH}" + ("?quorum=true" if load.name == "get quorum" else ""))
     changes, pids = put_key(target), target.pids()
     cpu = cpu_seconds(pids)
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout

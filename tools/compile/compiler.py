@@ -30,7 +30,7 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors/applier": (
-        "applier_actor event_publisher events_per_gateway keep_alive_and_ttl_requests "
+        "applier_actor event_publisher keep_alive_and_ttl_requests "
         "lease_expiry_and_checkpoints hash_check_steps read_queue reports_to_raft_and_gateways"
     ),
     "actors/gateway": (
@@ -39,7 +39,7 @@ COMPILED_MODULES: Final = {
     ),
     "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",
-    "actors/gateway/http/v2": "v2_get_cache v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
+    "actors/gateway/http/v2": "v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
     "actors/gateway/http2": (
         "request_frames control_frames size_and_flood_limits frames header_validation hpack responses_and_goaway "
@@ -49,7 +49,6 @@ COMPILED_MODULES: Final = {
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service lease_keep_alives",
     "actors/gateway/sharing": "holder limit queue",
-    "actors/gateway/siblings": "read_order_barriers shared_tokens",
     "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
     "actors/gateway/watch": (
         "delivery delivery_and_catch_up periodic_progress_notifications watch_responses watch_service"
@@ -67,7 +66,7 @@ COMPILED_MODULES: Final = {
     ),
     "actors/supervisor": "progress_counters",
     "actors/wal": "wal_actor",
-    "protocol": "codec gateway_numbers msgpack_packer unchecked_messages varint",
+    "protocol": "codec msgpack_packer unchecked_messages varint",
     "protocol/log_entries": "command_batch plain_put_parser",
     "protocol/v2": "v2_command v2_path_rules",
     "raft": (

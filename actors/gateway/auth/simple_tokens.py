@@ -57,12 +57,6 @@ class SimpleTokens:
         self._tokens[token] = (user, Millis(now + self._ttl_ms))
         return Identity(user, auth_revision)
 
-    def extend(self, token: str, now: Millis) -> None:
-        """Restart the time to live of a token that is still known."""
-        known = self._tokens.pop(token, None)
-        if known is not None:
-            self._tokens[token] = (known[0], Millis(now + self._ttl_ms))
-
     def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
         """See `Tokens`."""
         for user, token in changes:

@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from actors.gateway.http.health_checks import CheckFailed, probe_response
+from actors.gateway.http.health_checks import probe_response
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
@@ -88,10 +88,7 @@ def build_app(view: NodeView, json_gateway: JsonGateway, v2_routes: list[Route])
         return _json(body, 200 if result.healthy else 503, "text/plain; charset=utf-8")
 
     async def metrics(_request: Request) -> Response:
-        try:
-            return Response(await shared_metrics.get(), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
-        except CheckFailed as failed:
-            return PlainTextResponse(f"{failed}\n", 503, headers=_PLAIN)
+        return Response(await shared_metrics.get(), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
     async def variables(_request: Request) -> Response:
         return _json(await shared_variables.get(), content_type="application/json; charset=utf-8")

@@ -15,10 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 from actors.gateway.http.metrics_table import DESCRIPTIONS
 from actors.runtime.actor_metrics import ActorMetrics
-from protocol.gateway_numbers import GATEWAY_BY_NAME
 from protocol.histogram_bounds import HISTOGRAM_BOUNDS
 from protocol.messages.actor_lifecycle import MetricsReported
-from protocol.types import Incarnation
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -36,14 +34,6 @@ _G: Final = "gauge"
 _H: Final = "histogram"
 
 _COMPACTED: Final = "etcd_debugging_mvcc_compact_revision"
-_SUMMED_GAUGES: Final = (
-    "etcd_server_proposals_pending",
-    "etcd_debugging_mvcc_watch_stream_total",
-    "etcd_debugging_mvcc_watcher_total",
-    "etcd_debugging_mvcc_slow_watcher_total",
-    "etcd_debugging_store_watchers",
-)
-"""The gauges of a gateway that count its own clients. Its other gauges are the same in all gateways."""
 _KEY: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{(.*)\})?", re.DOTALL)
 _LABEL: Final = re.compile(r'([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\]|\\.)*)",?')
 
@@ -57,13 +47,6 @@ def parse_key(key: str) -> tuple[str, dict[str, str]]:
     for name, value in _LABEL.findall(match[2] or ""):
         labels[name] = value.replace('\\"', '"').replace("\\n", "\n").replace("\\\\", "\\")
     return match[1], labels
-
-
-def _key(name: str, labels: Mapping[str, str]) -> str:
-    """Return the key that `parse_key` reads."""
-    escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n"})
-    pairs = ",".join(f'{label}="{value.translate(escapes)}"' for label, value in labels.items())
-    return f"{name}{{{pairs}}}" if labels else name
 
 
 class _Series:
@@ -132,21 +115,6 @@ class MetricsPage:
         series.sums = {key: total for key, (total, _) in message.histograms.items()}
         series.buckets = {key: counts for key, (_, counts) in message.histograms.items() if _known(key, counts)}
 
-    def own_report(self, name: str, incarnation: Incarnation) -> MetricsReported:
-        """Return what this gateway adds to the page of the node's first gateway."""
-        own = self._own
-        counters = dict(own.counters)
-        histograms = {key: (own.sums[key], tuple(counts)) for key, counts in own.buckets.items()}
-        for metric, labels, measured in self._collect_own() if self._collect_own is not None else ():
-            if isinstance(measured, tuple):
-                histograms[_key(metric, labels)] = (measured[0], tuple(measured[1]))
-            elif measured and metric in DESCRIPTIONS and DESCRIPTIONS[metric].kind == _C:
-                counters[_key(metric, labels)] = measured
-        gauges = {key: own.gauges[key] for key in _SUMMED_GAUGES}
-        return MetricsReported(
-            actor=name, incarnation=incarnation, counters=counters, gauges=gauges, histograms=histograms
-        )
-
     # --- sums -------------------------------------------------------------------------------------
 
     def counters(self) -> dict[str, float]:
@@ -161,9 +129,8 @@ class MetricsPage:
     def gauges(self) -> dict[str, float]:
         """Return the newest gauges, as `counters`."""
         latest = self._own.gauges | {"etcd_debugging_mvcc_db_compaction_last": self._compacted_at}
-        for actor, series in sorted(self._actors.items()):
-            for key, value in series.gauges.items():
-                latest[key] = value + (latest.get(key, 0) if actor in GATEWAY_BY_NAME else 0)
+        for _, series in sorted(self._actors.items()):
+            latest.update(series.gauges)
         return latest
 
     def histograms(self) -> dict[str, Distribution]:
@@ -255,12 +222,8 @@ def _family(name: str, kind: str, samples: list[_Number]) -> "Metric":
     if kind == _C and not name.endswith("_total"):
         kind = "unknown"  # for a counter the library would append _total to etcd's name
     metric = Metric(name.removesuffix("_total") if kind == _C else name, _help(name), kind)
-    sums: dict[tuple[tuple[str, str], ...], float] = {}
-    for _, labels, value in samples:  # several gateways have the same series
-        series = tuple(labels.items())
-        sums[series] = sums.get(series, 0) + value
-    for series, value in sums.items():
-        metric.add_sample(name, dict(series), value)
+    for sample_name, labels, value in samples:
+        metric.add_sample(sample_name, labels, value)
     return metric
 
 
@@ -269,13 +232,8 @@ def _histogram(name: str, parts: list[tuple[dict[str, str], Distribution]]) -> "
     from prometheus_client.utils import floatToGoString
 
     metric = Metric(name, _help(name), _H)
-    sums: dict[tuple[tuple[str, str], ...], Distribution] = {}
     for labels, (total, counts) in parts:
-        series = tuple(labels.items())
-        total_before, counts_before = sums.get(series) or (0.0, None)
-        sums[series] = (total_before + total, _added(counts_before, counts))
-    for series, (total, counts) in sums.items():
-        labels, running = dict(series), 0
+        running = 0
         for bound, count in zip((*HISTOGRAM_BOUNDS[name], float("inf")), counts, strict=True):
             running += count
             le = str(floatToGoString(bound))  # type: ignore[no-untyped-call]

@@ -38,7 +38,7 @@ class PortPages:
         """Return all pages, with the JSON gateway and the v2 API if they are configured."""
         core, http = self._core, self._http
         rules = AccessRules(http.allowed_origins, http.allowed_hosts)
-        direct = V2DirectApi(self._v2_calls, core.identity.cluster, rules, core.v2_get_cache) if http.v2_api else None
+        direct = V2DirectApi(self._v2_calls, core.identity.cluster, rules) if http.v2_api else None
         return HttpStack(self._shared.calls.loop, lambda: self._app(only_metrics=False), direct)
 
     def for_metrics_ports(self) -> tuple[GrpcServerState, HttpStack]:

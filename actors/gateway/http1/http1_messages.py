@@ -25,8 +25,6 @@ class Http1Request:
         """Whether the connection stays open after the response."""
         self.body = b""
         """The part of the body that is received, but not read by the application."""
-        self.received = b""
-        """All its bytes, if they have arrived together and without those of another request."""
         self.is_complete = False
         self.is_answered = False
         self.is_websocket = False
@@ -47,7 +45,7 @@ class Http1Request:
     @property
     def memory_bytes(self) -> int:
         """About how much memory it uses."""
-        return 5 * OBJECT_BYTES + len(self.target) + len(self.body) + len(self.received) + fields_bytes(self.fields)
+        return 5 * OBJECT_BYTES + len(self.target) + len(self.body) + fields_bytes(self.fields)
 
     def head(self, without_field: bytes = b"") -> bytes:
         """Return the request line and the header fields as they are sent."""

@@ -38,10 +38,6 @@ Respond = Callable[[int, Fields, Body], None]
 class DirectApi(Protocol):
     """Serves frequent requests with callbacks, which cost much less than a task of the ASGI application."""
 
-    def cached_response(self, received: bytes) -> bytes | None:
-        """Return the response to an earlier request with this `Http1Request.received`, if it is still valid."""
-        ...
-
     def wants(self, request: Http1Request) -> bool:
         """Return whether `begin` is to get the request when its body is complete."""
         ...
@@ -91,7 +87,6 @@ class Http1Protocol:
         self._target = b""
         self._fields: Fields = []
         self._bytes_without_progress = 0
-        self._is_between_requests = True
         self._receiving: Http1Request | None = None
         """The request whose body is incomplete."""
         self._requests: list[Http1Request] = []
@@ -109,22 +104,7 @@ class Http1Protocol:
     # --- from the socket --------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Parse a piece of the input, and start the next request. A repeated request can have a cached response."""
-        is_idle = self._is_between_requests and not (self._requests or self._ignores_input or self._writing_paused)
-        direct = self._server.direct
-        response = direct.cached_response(data) if is_idle and direct is not None else None
-        if response is not None:
-            self.has_request = self._was_active = True
-            self.transport.write(response)
-            return
-        self._parse(data)
-        if is_idle and self._is_between_requests and len(self._requests) == 1 and not self._ignores_input:
-            self._requests[0].received = data
-        if self._exchange is not None:
-            self._exchange.changed.set()
-        self._advance()
-
-    def _parse(self, data: bytes) -> None:
+        """Parse a piece of the input, and start the next request."""
         self._bytes_without_progress += len(data)
         while data and not self._ignores_input:
             if self._parser is _NO_PARSER:
@@ -142,6 +122,9 @@ class Http1Protocol:
                 self._refuse_input()
         if self._bytes_without_progress > HEAD_BYTES_MAX and not self._ignores_input:
             self._refuse_input()
+        if self._exchange is not None:
+            self._exchange.changed.set()
+        self._advance()
 
     def eof_received(self) -> None:
         """Let the transport close."""
@@ -178,10 +161,6 @@ class Http1Protocol:
 
     # --- from the parser --------------------------------------------------------------------------
 
-    def on_message_begin(self) -> None:
-        """Note the first byte of a request."""
-        self._is_between_requests = False
-
     def on_url(self, url: bytes) -> None:
         """Collect a part of the target."""
         self._target += url
@@ -216,7 +195,6 @@ class Http1Protocol:
         """Note the end of the body."""
         request = self._receiving
         self._receiving = None
-        self._is_between_requests = True
         if request is not None:
             request.is_complete = True
 

@@ -24,18 +24,11 @@ from actors.gateway.listener.http2_buffers_and_stalls import (
     Http2Protocol,
 )
 from actors.gateway.listener.protocol_detection import ProtocolDetector
-from actors.gateway.listener.shared_port import SharedPort
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.gateway.sharing.holder import Holder, address_of
 from actors.links.socket_options import describe_address
 from actors.runtime.connection_errors import run_for
-from actors.runtime.listening_sockets import (
-    BACKLOG_CONNECTIONS,
-    SharedListener,
-    listen,
-    log_free_port,
-    remove_socket_file,
-)
+from actors.runtime.listening_sockets import BACKLOG_CONNECTIONS, listen, log_free_port, remove_socket_file
 from actors.tls.client_port_handshake import Handshakes, TlsConnection
 from actors.tls.ssl_contexts import ServerTls
 from config.cluster_settings import LimitsConfig
@@ -86,37 +79,28 @@ class ClientPort:
         undetected_connections_max: int = UNDETECTED_CONNECTIONS_MAX,
         *,
         tls_is_optional: bool = False,
-        inherited: tuple[SharedListener, int] | None = None,
     ) -> None:
-        """With `tls`, plain-text connections are refused, unless `tls_is_optional`.
-
-        `inherited` is the socket that several gateways share, and the number of this one. None: the port opens its own.
-        """
+        """With `tls`, plain-text connections are refused, unless `tls_is_optional`."""
         self.loop = loop
         self.shared = shared
         self.http1 = http1
         self.http2_limits = http2_limits or Http2Limits(max_concurrent_streams=limits.max_concurrent_streams)
         self.table: ConnectionTable[Connection] = ConnectionTable(
-            loop, limits.max_connections, undetected_connections_max, self._on_count_changed
+            loop, limits.max_connections, undetected_connections_max
         )
         self.connections = self.table.connections
         self._handshakes = None if tls is None else Handshakes(loop.loop, tls, loop.core.metrics)
         self._tls_is_optional = tls_is_optional
         self._address = address
         self._limits = limits
-        self._server: asyncio.Server | SharedPort | None = None
-        self._inherited = inherited
+        self._server: asyncio.Server | None = None
         self._draining = False
         self._sweeper: asyncio.TimerHandle | None = None
         self.port = 0
-        """The port in use after `start`; 0 for a socket file or an inherited socket."""
+        """The port in use after `start`; 0 for a socket file."""
 
     def start(self) -> None:
         """Start to listen."""
-        self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
-        if self._inherited is not None:
-            self._server = SharedPort(self.loop.loop, *self._inherited, self._protocol_factory, self.connections)
-            return
         listener = listen(self._address, self._limits)
         name = listener.getsockname()
         self.port = name[1] if isinstance(name, tuple) else 0
@@ -126,6 +110,7 @@ class ClientPort:
         )
         server = create(self._protocol_factory, sock=listener, backlog=BACKLOG_CONNECTIONS)
         self._server = self.loop.loop.run_until_complete(server)
+        self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
 
     def drain(self) -> None:
         """Stop listening; close each connection after its last response."""
@@ -151,8 +136,7 @@ class ClientPort:
             self._sweeper.cancel()
         if self._server is not None:
             self._server.close()
-            if self._inherited is None:
-                remove_socket_file(self._address)
+            remove_socket_file(self._address)
         for connection in list(self.connections):
             connection.close()
         self.http1.stop()
@@ -192,10 +176,6 @@ class ClientPort:
 
     def _new_holder(self, transport: asyncio.BaseTransport, common_name: str) -> Holder:
         return Holder(address_of(transport.get_extra_info("peername")), self.loop.now_ms(), common_name)
-
-    def _on_count_changed(self) -> None:
-        if isinstance(self._server, SharedPort):
-            self._server.update_count()
 
     def serve_http2(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
         """Serve a connection that has begun with `data` as HTTP/2."""

@@ -3,7 +3,6 @@
 Invariant: there are at most `max_connections` connections.
 """
 
-from collections.abc import Callable
 from typing import Final, Generic, Protocol, TypeVar
 
 from actors.gateway.gateway_loop import GatewayLoop
@@ -30,9 +29,7 @@ C = TypeVar("C", bound=Evictable)
 class ConnectionTable(Generic[C]):
     """The connections of one port."""
 
-    def __init__(
-        self, loop: GatewayLoop, connections_max: int, undetected_max: int, on_count_changed: Callable[[], None]
-    ) -> None:
+    def __init__(self, loop: GatewayLoop, connections_max: int, undetected_max: int) -> None:
         self.connections: dict[C, Millis] = {}
         """The connections, with the time at which they were registered."""
         self.undetected: dict[C, None] = {}
@@ -40,7 +37,6 @@ class ConnectionTable(Generic[C]):
         self._loop = loop
         self._limit: SharedLimit[C] = SharedLimit(min(connections_max, descriptors_max() // 2), self._evict)
         self._undetected_max = undetected_max
-        self._on_count_changed = on_count_changed
 
     def admit(self, connection: C, holder: Holder) -> bool:
         """Register a connection whose protocol is not known; return False if there is no place for it."""
@@ -61,7 +57,6 @@ class ConnectionTable(Generic[C]):
         if not self._limit.take(holder, connection):
             return False
         self.connections[connection] = self._loop.now_ms()
-        self._on_count_changed()
         return True
 
     def remove(self, connection: C) -> None:
@@ -69,7 +64,6 @@ class ConnectionTable(Generic[C]):
         self.connections.pop(connection, None)
         self.undetected.pop(connection, None)
         self._limit.release(connection)
-        self._on_count_changed()
 
     def by_holder(self) -> dict[Holder, C]:
         """Return all connections."""

@@ -1,12 +1,12 @@
-"""Periodic tasks of a gateway: it compacts history, starts hash checks of the stores, and removes expired v2 nodes.
+"""Periodic tasks of the gateway: it compacts history, starts hash checks of the stores, and removes expired v2 nodes.
 
-All are commands that are proposed like those of clients. Only the first gateway of a node runs them.
+All are commands that are proposed like those of clients.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from actors.gateway.maintenance.auto_compaction import NoCompaction, auto_compaction
+from actors.gateway.maintenance.auto_compaction import auto_compaction
 from actors.gateway.maintenance.corrupt_member_detection import HashChecks
 from actors.gateway.maintenance.quota_alarm import Propose, QuotaAlarm
 from actors.gateway.maintenance.v2_expiry import V2Expiry
@@ -16,32 +16,29 @@ from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind
 from protocol.messages.applier_gateway import StoreProgressed
 from protocol.messages.membership import MemberView
-from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Millis
+from protocol.types import MemberId, Millis
 
 _COMPACTED: Final = (int(ErrorCode.OK), int(ErrorCode.COMPACTED))
 
 
 class PeriodicTasks:
-    """The periodic tasks of one gateway."""
+    """The periodic tasks of the gateway."""
 
     def __init__(
         self,
-        identity: NodeIdentity,
+        member: MemberId,
         config: ClusterConfig,
         propose: Propose,
         answer: Callable[[int, int, bytes], None],
         unix_ns: Callable[[], int],
     ) -> None:
-        self._is_first_gateway = identity.gateway == 0
         self._propose = propose
         self._now = Millis(0)
         self._revision = 0
-        self.quota = QuotaAlarm(identity.member, config.storage.quota_bytes, propose, answer)
-        self._compaction = auto_compaction(config.compaction) if self._is_first_gateway else NoCompaction()
-        check_interval_ms = config.storage.hash_check_interval_ms if self._is_first_gateway else 0
-        self._hash_checks = HashChecks(identity.member, check_interval_ms, propose)
+        self.quota = QuotaAlarm(member, config.storage.quota_bytes, propose, answer)
+        self._compaction = auto_compaction(config.compaction)
+        self._hash_checks = HashChecks(member, config.storage.hash_check_interval_ms, propose)
         self._v2_expiry = V2Expiry(propose, unix_ns)
         self._logs: list[Effect] = []
         self.deadline: Millis | None = None
@@ -60,8 +57,7 @@ class PeriodicTasks:
         self._hash_checks.alarms = message.alarms
         self.quota.progressed(message)
         self._revision = message.revision
-        if self._is_first_gateway:
-            self._v2_expiry.progressed(message.v2_expiry_ns)
+        self._v2_expiry.progressed(message.v2_expiry_ns)
         self._update_deadline()
 
     def start(self, now: Millis) -> None:

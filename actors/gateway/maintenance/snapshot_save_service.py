@@ -12,12 +12,10 @@ from actors.gateway.open_streams import Stream, StreamHandler
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ClientError, ErrorCode
 from protocol.etcd_version import STORAGE_VERSION
-from protocol.gateway_numbers import number_base
 from protocol.message import LocalMessage
 from protocol.messages import maintenance
-from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Millis
+from protocol.types import Incarnation, Millis
 from storage.spool import SpoolDirectory, Spooled, SpoolUnreadable
 
 STREAMS_MAX: Final = 4
@@ -30,22 +28,21 @@ BLOB_BYTES: Final = 32 * 1024
 class SnapshotService:
     """The snapshot streams of one gateway."""
 
-    def __init__(self, identity: NodeIdentity, spools: SpoolDirectory) -> None:
+    def __init__(self, incarnation: Incarnation, spools: SpoolDirectory) -> None:
         self._spools = spools
         self.effects: list[Effect] = []
         """Messages to the applier, which the core sends at the end of the turn."""
-        self._incarnation = identity.incarnation
-        self._streams_max = max(1, STREAMS_MAX // len(identity.gateways))
+        self._incarnation = incarnation
         self._streams: dict[int, _SnapshotStream] = {}
-        self._last = number_base(identity.gateway)
+        self._last = 0
 
     def open(self, stream: Stream, _now: Millis) -> StreamHandler:
         """Serve one stream."""
         return _SnapshotStream(self, stream)
 
     def begin(self, stream: "_SnapshotStream") -> int:
-        """Request an export; return its number, or 0 if this gateway has its share of `STREAMS_MAX`."""
-        if len(self._streams) >= self._streams_max:
+        """Request an export; return its number, or 0 if there are `STREAMS_MAX` already."""
+        if len(self._streams) >= STREAMS_MAX:
             return 0
         self._last += 1
         self._streams[self._last] = stream

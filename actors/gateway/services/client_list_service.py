@@ -6,19 +6,18 @@ Each message has a part of one list: `{"connections": [...]}` or `{"watchers": [
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from actors.gateway.open_streams import Stream, StreamHandler
 from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
-from protocol.gateway_numbers import number_base
 from protocol.types import Millis
 
 T = TypeVar("T")
 ROWS_PER_MESSAGE: Final = 200
 """The rows of one turn, which take less than a millisecond."""
 ROWS_MAX: Final = 10_000
-"""Limit of each list of one gateway."""
+"""Limit of each list."""
 
 
 class ClientConnection(NamedTuple):
@@ -48,28 +47,17 @@ def _parts(rows: list[T]) -> Iterator[list[T]]:
 class ClientListService:
     """Lists the clients of one gateway."""
 
-    def __init__(self, hub: WatchHub, gateway: int = 0) -> None:
+    def __init__(self, hub: WatchHub) -> None:
         self.sources: list[Callable[[], Iterable[ClientConnection]]] = []
         """Functions that return the connections of one port each; set by the process."""
-        self.ask_other_gateways: Callable[[Callable[[Iterable[bytes]], None]], None] = lambda on_parts: on_parts(())
-        """Passes the `messages` of the node's other gateways to its argument, now or later; set by the process."""
         self._hub = hub
-        self._stream_base = number_base(gateway)
-        """Added to the ids of streams, which each gateway counts from 1."""
 
     def open(self, stream: Stream, _now: Millis) -> StreamHandler:
         """Serve one stream."""
-        listing = _ListStream(stream)
-        self.ask_other_gateways(lambda parts: stream.run(listing.begin, chain(self.messages(), parts)))
-        return listing
+        return _ListStream(stream, self._messages())
 
-    def messages(self) -> Iterator[bytes]:
-        """Yield the messages about the clients of this gateway."""
-        connections = [
-            connection._asdict() | {"streams": [self._stream_base + call_id for call_id in connection.streams]}
-            for source in self.sources
-            for connection in islice(source(), ROWS_MAX)
-        ]
+    def _messages(self) -> Iterator[bytes]:
+        connections = [connection._asdict() for source in self.sources for connection in islice(source(), ROWS_MAX)]
         for rows in _parts(connections):
             yield json.dumps({"connections": rows}).encode()
         watchers = list(islice(self._hub.all_watchers(), ROWS_MAX))
@@ -78,7 +66,7 @@ class ClientListService:
 
     def _described(self, watcher: Watcher) -> dict[str, Any]:
         return {
-            "stream": self._stream_base + watcher.owner.stream.call_id,
+            "stream": watcher.owner.stream.call_id,
             "key": watcher.key.hex(),
             "range_end": "00" if watcher.end is None else watcher.end.hex(),
             "state": watcher.state.value,
@@ -89,12 +77,8 @@ class ClientListService:
 class _ListStream:
     """One `List` call: a message for each turn of the loop."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: Stream, messages: Iterator[bytes]) -> None:
         self._stream = stream
-        self._messages: Iterator[bytes] = iter(())
-
-    def begin(self, messages: Iterator[bytes]) -> None:
-        """Send the first message."""
         self._messages = messages
         self._send_next()
 

@@ -16,7 +16,6 @@ from actors.gateway.validation.learner_restrictions import restrict_streams
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from protocol.errors import WIRE_ERRORS, ErrorCode
-from protocol.gateway_numbers import number_base
 from protocol.messages import gateway_raft
 from protocol.messages.membership import MemberView
 from protocol.node_identity import NodeIdentity
@@ -56,7 +55,7 @@ class MembershipCalls:
         self.views: tuple[MemberView, ...] = ()
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
         self.is_learner = False
-        self._last_batch_number = FIRST_BATCH_NUMBER + number_base(core.identity.gateway)
+        self._last_batch_number = FIRST_BATCH_NUMBER
 
     def update_members(self, views: tuple[MemberView, ...], *, is_caught_up: bool) -> bool:
         """Use a new member table; return whether this member is a learner, which refuses streams.

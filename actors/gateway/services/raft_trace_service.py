@@ -20,8 +20,7 @@ UNSENT_BYTES_MAX: Final = 256 * 1024
 class RaftTraceService:
     """The trace streams of one gateway."""
 
-    def __init__(self, gateway: str = "gateway") -> None:
-        self._gateway = gateway
+    def __init__(self) -> None:
         self.effects: list[Effect] = []
         """Messages to raft, which the core sends at the end of the turn."""
         self._streams: dict[int, Stream] = {}
@@ -57,7 +56,7 @@ class RaftTraceService:
             self._enable(enabled=True)
 
     def _enable(self, *, enabled: bool) -> None:
-        self.effects.append(Send("raft", TraceRaft(enabled=enabled, gateway=self._gateway)))
+        self.effects.append(Send("raft", TraceRaft(enabled=enabled)))
 
 
 class _TraceStream:

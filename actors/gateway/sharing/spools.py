@@ -39,11 +39,11 @@ class ClientSpools:
     @staticmethod
     def of(gateway: NodeIdentity, disk: Disk, bytes_max: int) -> "ClientSpools":
         """Return the spools of a gateway whose data directory is `disk`."""
-        return ClientSpools(SpoolDirectory(disk, f"gateway-{gateway.gateway}-{gateway.incarnation}"), bytes_max)
+        return ClientSpools(SpoolDirectory(disk, f"gateway-{gateway.incarnation}"), bytes_max)
 
     def new_spool(self) -> Spool:
         """Return a spool for a response that the gateway makes itself; `admit` must follow when it is complete."""
-        return Spool(self.directory, None, self._bytes_max)
+        return Spool(self.directory, self._bytes_max)
 
     def admit(self, holder: Holder, body: Body) -> None:
         """Count the file of a response, if it has one. At the limit, files of larger holders become unreadable.

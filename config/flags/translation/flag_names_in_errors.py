@@ -44,7 +44,6 @@ FLAG_OF_KEY: Final = {
     "nodes.0.advertise_client_urls": "advertise-client-urls",
     "nodes.0.advertise_peer_urls": "initial-advertise-peer-urls",
     "token": "initial-cluster-token",
-    "gateways": "gateways",
 }
 """The flag that sets each key of the configuration."""
 

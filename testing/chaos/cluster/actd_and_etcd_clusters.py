@@ -277,9 +277,7 @@ class ActdTarget(Target):
     transports = ("grpc", "zmq")
     actors = ("raft", "wal", "applier", "gateway")
 
-    def __init__(
-        self, directory: Path, nodes: int, seed: int, settings: Mapping[str, Mapping[str, object]], gateways: int = 1
-    ) -> None:
+    def __init__(self, directory: Path, nodes: int, seed: int, settings: Mapping[str, Mapping[str, object]]) -> None:
         super().__init__(directory, nodes, seed)
         ports = free_ports(3 * nodes + nodes * (nodes - 1))
         self._ports = {name: ports[3 * at : 3 * at + 3] for at, name in enumerate(self.names)}
@@ -288,11 +286,11 @@ class ActdTarget(Target):
         self.file = self.directory / "cluster.toml"
         self._joined: dict[str, Path] = {}
         """Cluster files of the nodes that joined later: their member ids come from the cluster, not from `file`."""
-        self._write(settings, gateways)
+        self._write(settings)
         self.config: ClusterConfig = load_config(self.file)
         self._switches = {name: FaultSwitches(self._switches_path(name)) for name in self.names}
 
-    def _write(self, settings: Mapping[str, Mapping[str, object]], gateways: int) -> None:
+    def _write(self, settings: Mapping[str, Mapping[str, object]]) -> None:
         everything: dict[str, dict[str, object]] = {
             "raft": {
                 "heartbeat_interval_ms": HEARTBEAT_MS,
@@ -305,7 +303,7 @@ class ActdTarget(Target):
         }
         for section, values in settings.items():
             everything.setdefault(section, {}).update(values)
-        lines = [f'token = "{self.directory.name}"', f"gateways = {gateways}"]
+        lines = [f'token = "{self.directory.name}"']
         for section, values in everything.items():
             lines += [f"[{section}]", *(f"{key} = {value}" for key, value in values.items())]
         for name, (client, peer, zmq) in self._ports.items():
@@ -421,11 +419,11 @@ class EtcdTarget(Target):
 
 
 def make_target(
-    kind: str, directory: Path, nodes: int, seed: int, settings: Mapping[str, Mapping[str, object]], gateways: int = 1
+    kind: str, directory: Path, nodes: int, seed: int, settings: Mapping[str, Mapping[str, object]]
 ) -> Target:
     """Return a cluster of this kind; no process runs yet."""
     if kind == "actd":
-        return ActdTarget(directory, nodes, seed, settings, gateways)
+        return ActdTarget(directory, nodes, seed, settings)
     return EtcdTarget(directory, nodes, seed)
 
 

@@ -15,12 +15,6 @@ TRANSFER_WAIT_S: Final = 4.0
 """Time to wait for a snapshot transfer to begin."""
 
 
-def _choose_process(target: Target, node: str, role: str, rng: random.Random) -> str:
-    """Return the name of a node's actor with this role; a node can have several gateways."""
-    names = sorted(name for name in target.processes(node) if name.rstrip("0123456789") == role)
-    return rng.choice(names) if names else role
-
-
 class KillActor:
     """SIGKILL one actor; the supervisor restarts it and the actors that depend on it."""
 
@@ -31,9 +25,8 @@ class KillActor:
     def begin(self, target: Target, rng: random.Random) -> str:
         """Kill the actor."""
         self._node = choose_node(target, rng)
-        name = _choose_process(target, self._node, self._role, rng)
-        hit = target.signal(self._node, name, signal.SIGKILL)
-        return f"kill -9 {self._node} {name}" + ("" if hit else ", which does not run")
+        hit = target.signal(self._node, self._role, signal.SIGKILL)
+        return f"kill -9 {self._node} {self._role}" + ("" if hit else ", which does not run")
 
     def end(self, target: Target) -> None:
         """Start the node again if it ended with the actor."""
@@ -51,10 +44,9 @@ class PauseActor:
     def begin(self, target: Target, rng: random.Random) -> str:
         """Stop the actor."""
         self._node = choose_node(target, rng)
-        name = _choose_process(target, self._node, self._role, rng)
-        self._process = target.processes(self._node).get(name)
+        self._process = target.processes(self._node).get(self._role)
         _send([self._process], signal.SIGSTOP)
-        return f"SIGSTOP {self._node} {name}"
+        return f"SIGSTOP {self._node} {self._role}"
 
     def end(self, target: Target) -> None:
         """Continue the actor."""

@@ -72,8 +72,7 @@ class _Port:
         self._keys = V2KeysApi(calls, CLUSTER, lambda: NOW_NS)
         self._errors: list[Exception] = []
         app = with_allowed_origins_and_hosts(with_clean_paths(self._app), ORIGINS, HOSTS)
-        rules, cache = AccessRules(ORIGINS, HOSTS), gateway.core.v2_get_cache
-        direct_api = V2DirectApi(calls, CLUSTER, rules, cache, lambda: NOW_NS) if direct else None
+        direct_api = V2DirectApi(calls, CLUSTER, AccessRules(ORIGINS, HOSTS), lambda: NOW_NS) if direct else None
         self._stack = HttpStack(gateway.loop, lambda: app, direct_api)
         gateway.loop.run_until_complete(self._stack.app())
 

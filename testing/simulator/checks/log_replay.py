@@ -10,7 +10,6 @@ from typing import Any, Final
 from google.protobuf.message import Message as ProtoMessage
 
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
-from protocol.gateway_numbers import gateway_of
 from protocol.log_entries.command_batch import Command, CommandKind, decode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.log_entries.lease_upkeep import decode_upkeep
@@ -89,7 +88,7 @@ class Replay:
     """Leases that ended because they expired."""
     no_space_members: set[int] = field(default_factory=set)
     """Members with a NOSPACE alarm. While there are any, puts are refused."""
-    _windows: dict[tuple[int, int], tuple[int, set[int]]] = field(default_factory=dict)
+    _windows: dict[int, tuple[int, set[int]]] = field(default_factory=dict)
 
     def add(self, entry: Entry) -> None:
         """Apply one committed entry to the model."""
@@ -103,15 +102,14 @@ class Replay:
         if entry.kind != EntryKind.COMMANDS:
             return []
         origin, commands = decode_batch(entry.data)
-        gateway = (origin.member, gateway_of(origin.batch_number))
-        incarnation, batch_numbers = self._windows.get(gateway, (0, set()))
+        incarnation, batch_numbers = self._windows.get(origin.member, (0, set()))
         if origin.incarnation > incarnation:
             incarnation, batch_numbers = origin.incarnation, set()
         if origin.incarnation < incarnation or origin.batch_number in batch_numbers:
             self.batches_repeated += 1
             return []
         batch_numbers.add(origin.batch_number)
-        self._windows[gateway] = (incarnation, batch_numbers)
+        self._windows[origin.member] = (incarnation, batch_numbers)
         return commands
 
     def _expire(self, entry: Entry) -> None:

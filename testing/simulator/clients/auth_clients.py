@@ -142,7 +142,7 @@ class AuthClient:
         if self.stopped or self.open is not None:
             return
         node = self._rng.choice(self._world.nodes)
-        process = node.processes.get(self._world.random_gateway())
+        process = node.processes.get("gateway")
         if process is None or not process.alive:
             self.later(self._rng.randrange(20_000, 200_000))
             return

@@ -133,8 +133,6 @@ class SimClient:
             if call.request.method not in METHODS_WITHOUT_REVISION:
                 where = f"to call {call.id} ({call.request.method})"
                 self.world.shown.on_shown(call.node, self.revision_in(call, body), call.revision_min, where)
-            while self.world.on_next_answer:
-                self.world.on_next_answer.pop()(self._node)
             self._remember_answer(call, body)
             self.probe_answers += self.probing
             self.stopped = self.stopped or self.probe_answers >= PROBES
@@ -147,9 +145,9 @@ class SimClient:
             self.world.counts[f"answer_{ErrorCode(code).name.lower()}"] += 1
             self._try_another_node()
 
-    def on_gateway_lost(self, node: str, incarnation: int | None) -> None:
+    def on_gateway_lost(self, node: str) -> None:
         """Abandon the open call: its gateway died and the connection is reset."""
-        if self._open is not None and self._open.gateway[0] == node and incarnation in (None, self._open.gateway[1]):
+        if self._open is not None and self._open.gateway[0] == node:
             self._give_up(self._open)
 
     def on_answer_sent(self, call_id: int, code: int, body: bytes) -> None:
@@ -183,7 +181,7 @@ class SimClient:
 
     def _arrive(self, call: Call, node: "SimNode") -> None:
         """Handle a call that reaches the node's client port."""
-        process = node.processes.get(self.world.random_gateway())
+        process = node.processes.get("gateway")
         if process is None or not process.alive:
             self._note("refused", b"%d" % call.id)
             self.world.counts["call_refused"] += 1

@@ -6,7 +6,6 @@ They are created by the actor factory, so that runs without them do not change.
 import random
 from abc import ABC, abstractmethod
 from collections import deque
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from actors.gateway.gateway_core import GatewayCore
@@ -85,7 +84,6 @@ class StreamClient(ABC):
         self._read_us_max = rng.choice(self.read_us_choices)
         """Maximum time to read one message. Clients with a long time fall behind."""
         self._opened = 0
-        self._reopened_after = 0
 
     @abstractmethod
     def first_message(self, node: "SimNode") -> bytes:
@@ -128,10 +126,10 @@ class StreamClient(ABC):
     def _run_after(self, delay_us: int, run: Any, *arguments: Any) -> None:
         self._world.at(self._world.now_us + 1 + delay_us, run, *arguments)
 
-    def _open(self, node: "SimNode | None" = None) -> None:
-        """Open a stream at `node`, or at a random member."""
-        node = node or self._rng.choice(self._world.nodes)
-        process = node.processes.get(self._world.random_gateway())
+    def _open(self) -> None:
+        """Open a stream at a random member."""
+        node = self._rng.choice(self._world.nodes)
+        process = node.processes.get("gateway")
         if process is None or not process.alive:
             self._run_after(self._rng.randrange(20_000, 200_000), self._open)
             return
@@ -172,18 +170,7 @@ class StreamClient(ABC):
         self._stream_clients.forget(self._call_id)
         self._call_id = 0
         self._process = None
-        if len(self._world.gateways) == 1 or not self._world.faults_active:
-            self._run_after(self._rng.randrange(1_000, 100_000), self._open)
-            return
-        # Directly after a response of one gateway, another one is most likely to be behind.
-        self._world.on_next_answer.append(partial(self._open_once, self._opened))
-        self._run_after(self._rng.randrange(1_000, 1_000_000), self._open_once, self._opened, None)
-
-    def _open_once(self, opened: int, node: "SimNode | None") -> None:
-        """Open the stream after the stream number `opened`, unless that was tried before."""
-        if opened > self._reopened_after:
-            self._reopened_after = opened
-            self._open(node)
+        self._run_after(self._rng.randrange(1_000, 100_000), self._open)
 
     # --- responses ---------------------------------------------------------------------------------
 

@@ -189,13 +189,10 @@ class Process:
         now = node.clock.now_ms()
         effects: list[Effect] = []
         has_read_bug = node.read_bug.reads_left is not None and self.name == "applier"
-        if len(world.gateways) > 1 and self.name in world.gateways and self._rng.random() < 0.5:
-            # A loop can read its clients before its links, so a call overtakes what another gateway has already shown.
-            mailbox = self._mailbox = deque(sorted(mailbox, key=lambda item: item.call is None))
         for _ in range(len(mailbox)):
             item = mailbox.popleft()
             if item.call is not None:
-                world.actor_factory.submit(actor, item.call, now)
+                node.submit(item.call, now)
                 continue
             source = item.source
             message = self._decode(item)
@@ -277,7 +274,7 @@ class Process:
             self._perform(effects, self._busy_until_us)
             if not self.alive:
                 return
-        if self.name in self.world.gateways:
+        if self.name == "gateway":
             node.drain_answers(self, self._busy_until_us)
         self.schedule_wake()
 

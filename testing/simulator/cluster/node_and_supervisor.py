@@ -7,7 +7,6 @@ member stops. Invariants: no incarnation is used twice; a machine without power 
 
 import random
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from actors.runtime.actor_interface import Actor, Source
@@ -15,10 +14,9 @@ from actors.runtime.effects import Halt, SpawnHelper
 from actors.runtime.joining_node import JoinedCluster
 from actors.supervisor.actor_processes import HELPER_REQUESTERS
 from protocol.codec import decode, encode
-from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.messages.actor_lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
 from protocol.node_identity import InitialMember, NodeIdentity
-from protocol.types import NO_MEMBER, Incarnation, MemberId, StoreId
+from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis, StoreId
 from protocol.urls import connect_urls
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 from testing.simulator.cluster.joining_node import InquiringNode, JoiningNode
@@ -31,11 +29,12 @@ from testing.simulator.storage.faulty_disk import FaultyDisk, sync_duration_us
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 if TYPE_CHECKING:
+    from testing.simulator.clients.calls_and_history import Call
     from testing.simulator.cluster.world_and_virtual_time import World
 
 RESTART_GROUP: Final = ("wal", "applier", "raft")
 """The actors that start and end together, in start order: raft is last because it sends to both others."""
-STOP_ORDER: Final = ((*GATEWAY_NAMES, *HELPERS), ("raft",), ("wal", "applier"))
+STOP_ORDER: Final = (("gateway", *HELPERS), ("raft",), ("wal", "applier"))
 """The gateway stops first because it accepts requests; wal and applier stop last because raft writes to them."""
 BACKOFF_US_MAX: Final = 200_000
 """The longest delay before a supervisor restarts the group."""
@@ -190,9 +189,8 @@ class SimNode:
 
     def _start_all(self) -> None:
         self.start_group()
-        for name in self.world.gateways:
-            if self.powered:
-                self.start_gateway(name)
+        if self.powered:
+            self.start_gateway()
 
     def lose_power(self, why: str) -> None:
         """Switch the machine off: all actors end, and unsynced bytes of the disk may be lost."""
@@ -278,22 +276,23 @@ class SimNode:
                 process.start()
         if not self.powered:
             return
-        for gateway in [self.processes[name] for name in self.world.gateways if name in self.processes]:
+        gateway = self.processes.get("gateway")
+        if gateway is not None:
             for name in RESTART_GROUP:
                 self._announce(name, incarnation, gateway)
         self.watchdog.group_started()
 
-    def start_gateway(self, name: str) -> None:
+    def start_gateway(self) -> None:
         """Start a gateway with a new incarnation."""
         self._incarnation += 1
         incarnation = Incarnation(self._incarnation)
-        self.world.note(self.name, "supervisor", f"start_{name}:{incarnation}")
-        identity = self._identity(incarnation)._replace(gateway=self.world.gateways.index(name))
-        self._spawn(self.world.actor_factory.make_gateway(self, identity), incarnation).start()
-        for other in (*RESTART_GROUP, *self.world.gateways):
-            if other in self.processes and other != name:
-                self._announce(name, incarnation, self.processes[other])
-        self.watchdog.gateway_started(name)
+        self.world.note(self.name, "supervisor", f"start_gateway:{incarnation}")
+        process = self._spawn(self.world.actor_factory.make_gateway(self, self._identity(incarnation)), incarnation)
+        process.start()
+        for name in RESTART_GROUP:
+            if name in self.processes:
+                self._announce("gateway", incarnation, self.processes[name])
+        self.watchdog.gateway_started()
 
     def kill_group(self, why: str) -> None:
         """Kill wal, applier, raft and their helpers, and restart the group after a delay."""
@@ -305,7 +304,7 @@ class SimNode:
             return
         self.world.note(self.name, "supervisor", f"kill_group:{why}")
         for name in list(self.processes):
-            if name not in self.world.gateways:
+            if name != "gateway":
                 self.processes.pop(name).die()
         self._start_after_backoff(self.start_group)
 
@@ -322,15 +321,14 @@ class SimNode:
         if self.processes.get(process.name) is process:
             self.kill_group(why)
 
-    def kill_gateway(self, name: str, why: str) -> None:
-        """Kill a gateway, and start another one after a delay."""
-        if name not in self.processes or self._stopping:
+    def kill_gateway(self, why: str) -> None:
+        """Kill the gateway, and start another one after a delay."""
+        if "gateway" not in self.processes or self._stopping:
             return
-        self.world.note(self.name, "supervisor", f"kill_{name}:{why}")
-        process = self.processes.pop(name)
-        process.die()
-        self.world.on_gateway_down(self, process.incarnation)
-        self._start_after_backoff(partial(self.start_gateway, name))
+        self.world.note(self.name, "supervisor", f"kill_gateway:{why}")
+        self.processes.pop("gateway").die()
+        self.world.on_gateway_down(self)
+        self._start_after_backoff(self.start_gateway)
 
     def kill_helpers(self) -> None:
         """Kill all snapshot helpers that run."""
@@ -359,12 +357,12 @@ class SimNode:
         if self._stopping and not halt.failed:
             process.die(clean=True)
             del self.processes[process.name]
-            if process.name in self.world.gateways:
-                self.world.on_gateway_down(self, process.incarnation)
+            if process.name == "gateway":
+                self.world.on_gateway_down(self)
             if not any(name in self.processes for name in self._stopping[0]):
                 self._stop_next()
             return
-        if process.name not in (*RESTART_GROUP, *self.world.gateways):
+        if process.name not in (*RESTART_GROUP, "gateway"):
             self._end_helper(process, halt.reason if halt.failed else "")
             return
         if halt.failed and not self.is_failure_expected(process):
@@ -377,8 +375,8 @@ class SimNode:
             self.stop()
         elif halt.fatal:
             self.lose_power("halted")
-        elif process.name in self.world.gateways:
-            self.kill_gateway(process.name, "halted")
+        elif process.name == "gateway":
+            self.kill_gateway("halted")
         else:
             self.kill_group("halted")
 
@@ -415,6 +413,11 @@ class SimNode:
 
     # --- clients ---------------------------------------------------------------------------------
 
+    def submit(self, call: "Call", now: Millis) -> None:
+        """Pass a client's call to the gateway within its turn."""
+        gateway = self.processes["gateway"]
+        self.world.actor_factory.submit(gateway.actor, call, now)
+
     def drain_answers(self, process: Process, leave_us: int) -> None:
         """Take the responses that the gateway made in this turn, and send them to the clients at `leave_us`."""
         for call_id, code, body in self.world.actor_factory.drain_answers(process.actor):
@@ -440,7 +443,6 @@ class SimNode:
             incarnation,
             self.initial_members,
             self.advertised_client_urls,
-            world.gateways,
             peer_urls=self.reachable_peer_urls[:1],
         )
 

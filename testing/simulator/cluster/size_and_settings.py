@@ -22,7 +22,6 @@ _LIMITS: Final = LimitsConfig()
 SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "raft.heartbeat_interval_ms": (100, (10, 30, 500)),
     "raft.election_timeout_ms": (10, (5, 7)),
-    "raft.commit_update_delay_ms": (0, (5, 100)),
     "raft.lazy_replication_delay_ms": (20, (0, 200)),
     "raft.snapshot_count": (20, (1, 5, 50, 10_000)),
     "raft.snapshot_catchup_entries": (5, (0, 1, 20, 5_000)),
@@ -36,7 +35,6 @@ SETTING_VALUES: Final[dict[str, tuple[int, tuple[int, ...]]]] = {
     "limits.max_pending_requests": (_LIMITS.max_pending_requests, (1, 3)),
     "limits.max_txn_ops": (_LIMITS.max_txn_ops, (3,)),
     "storage.wal_segment_bytes": (65_536, (4096, 8192)),
-    "gateways": (1, (2, 3)),
 }
 """By name: the default value and the extreme values. The election timeout is in heartbeat intervals."""
 NODE_COUNTS: Final = (1, 3, 3, 3, 3, 3, 3, 5, 5, 7)
@@ -54,7 +52,6 @@ def draw_config(seed: int, node_count: int, extreme_settings: Collection[str] | 
         return {key.partition(".")[2]: value for key, value in drawn.items() if key.startswith(f"{name}.")}
 
     return ClusterConfig(
-        gateways=drawn["gateways"],
         nodes=_nodes(node_count),
         raft=RaftConfig(**section("raft")),
         limits=LimitsConfig(max_request_bytes=REQUEST_BYTES_MAX, **section("limits")),
@@ -101,8 +98,7 @@ def describe_config(config: ClusterConfig) -> dict[str, Any]:
     """Return the values of a configuration that are not the defaults, by dotted name."""
     plain: dict[str, BaseModel] = {"raft": RaftConfig(), "limits": LimitsConfig(), "storage": StorageConfig()}
     drawn: dict[str, BaseModel] = {"raft": config.raft, "limits": config.limits, "storage": config.storage}
-    several_gateways = {"gateways": config.gateways} if config.gateways > 1 else {}
-    return several_gateways | {
+    return {
         f"{section}.{key}": value
         for section, model in drawn.items()
         for key, value in model.model_dump().items()

@@ -111,16 +111,16 @@ class Watchdog:
             text = f"{self._node.name} transfers leadership because of {actor}, which makes progress"
             raise SimulationFailed("leadership transfer has a cause", text)
 
-    def gateway_started(self, name: str) -> None:
-        """Report to raft that a new gateway is not stalled."""
-        self._send_to_raft(name, stalled=False)
+    def gateway_started(self) -> None:
+        """Report to raft that the new gateway is not stalled."""
+        self._send_to_raft("gateway", stalled=False)
 
     def group_started(self) -> None:
-        """Report stalled gateways to the new raft actor."""
-        stalled_gateways = [name for name in self._node.world.gateways if name in self._stalled]
+        """Report a stalled gateway to the new raft actor."""
+        gateway_stalled = "gateway" in self._stalled
         self._stalled.clear()
-        for name in stalled_gateways:
-            self._send_to_raft(name, stalled=True)
+        if gateway_stalled:
+            self._send_to_raft("gateway", stalled=True)
 
     def _report_stall(self, process: Process) -> None:
         if process.alive:
@@ -141,8 +141,8 @@ class Watchdog:
         if not killed:
             return
         node.world.counts["killed_by_watchdog"] += 1
-        if process.name in node.world.gateways:
-            node.kill_gateway(process.name, "hangs")
+        if process.name == "gateway":
+            node.kill_gateway("hangs")
         else:
             node.kill_group("hangs")
 

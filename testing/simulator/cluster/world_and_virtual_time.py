@@ -14,7 +14,6 @@ from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Log
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode
-from protocol.gateway_numbers import GATEWAY_NAMES
 from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
@@ -59,9 +58,6 @@ class World:
     ) -> None:
         self.seed = seed
         self.config = config
-        self.gateways = GATEWAY_NAMES[: config.gateways]
-        """The names of the gateways of each node."""
-        self._gateway_rng = self.rng("gateways")
         self.fault_plan = fault_plan
         self.actor_factory = actor_factory
         self.now_us = 0
@@ -95,8 +91,6 @@ class World:
         self.logs = Checkers({node.name: node.member for node in self.nodes}, founding)
         self.states = SameState()
         self.shown = ShownRevisions()
-        self.on_next_answer: list[Callable[[SimNode], None]] = []
-        """Called once, with the node whose response next reaches a client."""
         self.listeners: list[Callable[[Process, Message], None]] = []
         """Called with each local message that is sent."""
         self.peers = PeerTraffic(self, self.rng("peers"))
@@ -143,10 +137,6 @@ class World:
         """The nodes that clients send requests to."""
         return self.known_nodes or self.nodes
 
-    def random_gateway(self) -> str:
-        """Return the name of a gateway. Clients use another connection for each call, so they move between gateways."""
-        return self._gateway_rng.choice(self.gateways)
-
     def next_link(self) -> int:
         """Return a new number for a machine's end of the network links."""
         self._links += 1
@@ -181,7 +171,7 @@ class World:
 
     def on_node_down(self, node: SimNode) -> None:
         """Record that a machine has lost power or has stopped."""
-        self.on_gateway_down(node, None)
+        self.on_gateway_down(node)
         if not node.ended:
             self.faults.on_node_down(node)
         elif node not in self.ended:
@@ -189,10 +179,10 @@ class World:
             self.nodes = [each for each in self.nodes if each is not node]
             self.ended.append(node)
 
-    def on_gateway_down(self, node: SimNode, incarnation: int | None) -> None:
-        """Reset the connections of a gateway that has ended; None: those of all gateways of the node."""
+    def on_gateway_down(self, node: SimNode) -> None:
+        """Reset the connections of a gateway that has ended."""
         for client in list(self.calls_open.values()):
-            client.on_gateway_lost(node.name, incarnation)
+            client.on_gateway_lost(node.name)
 
     def on_answer(self, process: Process, call_id: int, code: int, body: bytes) -> None:
         """Deliver a response of a gateway to its client."""

@@ -18,8 +18,7 @@ if TYPE_CHECKING:
     from testing.simulator.cluster.node_and_supervisor import SimNode
     from testing.simulator.cluster.world_and_virtual_time import World
 
-ACTORS: Final = ("raft", "wal", "applier")
-"""The actors of a node besides its gateways."""
+ACTORS: Final = ("raft", "wal", "applier", "gateway")
 ENDLESS_US: Final = 1 << 62
 
 
@@ -28,7 +27,6 @@ class FaultInjector:
 
     def __init__(self, world: "World") -> None:
         self.world = world
-        self._actors = (*ACTORS, *world.gateways)
         self._rng = world.rng("faults")
         """The random source of the kind that is being injected."""
         self._boot_rng = world.rng("fault:recovery_cut")
@@ -43,16 +41,16 @@ class FaultInjector:
             "kill_raft": lambda: self._random_node().kill_actor("raft", "fault"),
             "kill_wal": lambda: self._random_node().kill_actor("wal", "fault"),
             "kill_applier": lambda: self._random_node().kill_actor("applier", "fault"),
-            "kill_gateway": lambda: self._random_node().kill_gateway(world.random_gateway(), "fault"),
+            "kill_gateway": lambda: self._random_node().kill_gateway("fault"),
             "kill_group": lambda: self._random_node().kill_group("fault"),
             "kill_helpers": self._kill_helpers,
             "kill_everything": self._kill_everything,
             "stop": lambda: self._random_node().stop(),
-            "pause": lambda: self._pause(self._random_node(), [self._rng.choice(self._actors)]),
-            "pause_node": lambda: self._pause(self._random_node(), self._actors),
+            "pause": lambda: self._pause(self._random_node(), [self._rng.choice(ACTORS)]),
+            "pause_node": lambda: self._pause(self._random_node(), ACTORS),
             "pause_everything": self._pause_everything,
             "little_cpu": self._little_cpu,
-            "hang": lambda: self._random_node().pause(self._rng.choice(self._actors), ENDLESS_US, StallReason.HUNG),
+            "hang": lambda: self._random_node().pause(self._rng.choice(ACTORS), ENDLESS_US, StallReason.HUNG),
             "slow_entry": self._slow_entry,
             "power_cut": lambda: self._cut_power(self._random_node()),
             "mid_write_cut": self._mid_write_cut,
@@ -155,8 +153,7 @@ class FaultInjector:
     def _kill_everything(self) -> None:
         for node in self.world.nodes:
             node.kill_group("fault")
-            for name in self.world.gateways:
-                node.kill_gateway(name, "fault")
+            node.kill_gateway("fault")
 
     def _pause(self, node: "SimNode", names: Sequence[str]) -> None:
         duration_us = self._duration(3.0)
@@ -165,12 +162,12 @@ class FaultInjector:
 
     def _pause_everything(self) -> None:
         for node in self.world.nodes:
-            self._pause(node, self._actors)
+            self._pause(node, ACTORS)
 
     def _little_cpu(self) -> None:
         """Other programs use the processor: the actors of a node run slowly, or not at all."""
         node = self._random_node()
-        names = self._actors if self._rng.random() < 0.3 else (self._rng.choice(self._actors),)
+        names = ACTORS if self._rng.random() < 0.3 else (self._rng.choice(ACTORS),)
         duration_us = self._duration(8.0)
         slowdown_factor = self._rng.choice((10, 30, 100, None))
         if slowdown_factor is None:

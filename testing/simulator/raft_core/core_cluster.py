@@ -158,7 +158,7 @@ class CoreCluster:
         self, size: int = 3, *, seed: int = 0, config: RaftConfig | None = None, learners: Sequence[int] = ()
     ) -> None:
         self.seed = seed
-        self.config = config or RaftConfig(commit_update_delay_ms=0, lazy_replication_delay_ms=0)
+        self.config = config or RaftConfig(lazy_replication_delay_ms=0)
         self.now = Millis(1000)
         self.wire: list[WireMessage] = []
         self.on_send: Callable[[WireMessage], object] = lambda _wire: None

@@ -26,7 +26,6 @@ def draw_core_config(rng: random.Random) -> RaftConfig:
     return RaftConfig(
         heartbeat_interval_ms=10,
         election_timeout_ms=100,
-        commit_update_delay_ms=rng.choice((0, 5, 50)),
         lazy_replication_delay_ms=rng.choice((0, 10, 100)),
         snapshot_count=rng.choice((3, 20, 1000)),
         snapshot_catchup_entries=rng.choice((0, 2, 10)),

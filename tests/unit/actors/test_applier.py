@@ -23,7 +23,6 @@ from protocol.messages.applier_gateway import (
     CommandsApplied,
     ReadsServed,
     StoreProgressed,
-    V2ReadsOutdated,
 )
 from protocol.messages.authentication import AuthChanged
 from protocol.messages.raft_applier import (
@@ -57,7 +56,6 @@ from protocol.protobuf.rpc_pb2 import (
     StatusResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from protocol.v2.v2_command import V2Read, encode_v2_read
 from storage.engine.duration_metrics import APPLY, COMMIT, RANGE, RANGE_REFUSED
 from storage.engine.posix_disk import PosixDisk
 from storage.engine.rocksdb_engine import RocksEngine
@@ -437,17 +435,6 @@ def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path
     assert not (node.root / "stage" / "t9").exists()
     (served,) = sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed)
     assert RangeResponse.FromString(served.results[0][1]).count == 5
-
-
-def test_first_change_after_a_v2_read_is_reported_first(node: Node, tmp_path: Path) -> None:
-    """The gateway caches the response until then. Further entries cost no message."""
-    read = encode_v2_read(V2Read(b"/a", False, 0))
-    node.read(ReadKind.V2, read)
-    assert sent(node.apply(node.puts(b"/a"))[:1], V2ReadsOutdated)
-    assert not sent(node.apply(node.puts(b"/a")), V2ReadsOutdated)
-    node.read(ReadKind.V2, read)
-    install = InstallSnapshot(stage="t9", index=stage_snapshot(node, tmp_path, "t9"), term=Term(2))
-    assert sent(node.turn(install)[:1], V2ReadsOutdated)
 
 
 def test_install_waits_for_a_running_flush(node: Node, tmp_path: Path) -> None:

@@ -216,7 +216,7 @@ def test_dropped_calls_leave_no_job_no_file_and_no_hold_on_a_compaction(reader: 
     while not reader.spools.disk.list(SPOOL_DIR):
         reader.step()
     assert reader.queue.oldest_needed(reader.store) < reader.store.compacted
-    reader.queue.gateway_started("gateway")
+    reader.queue.gateway_started()
     assert not reader.queue.has_work(reader.store)
     assert reader.queue.oldest_needed(reader.store) == reader.store.compacted
     assert (reader.answers, reader.spools.disk.list(SPOOL_DIR)) == ({}, [])

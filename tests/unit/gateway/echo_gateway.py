@@ -24,7 +24,6 @@ from actors.gateway.http.cors_and_allowed_hosts import AccessRules
 from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView, grpc_samples
 from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
-from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
 from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
@@ -169,9 +168,7 @@ class EchoGateway:
         self.page = MetricsPage(self.core.metrics, lambda: [*self.view.samples(), *grpc_samples(self.shared)])
         self.view = NodeView(self.loop, self.core, IDENTITY, self.page, ("3.7.1", "3.7.0"))
         self._v2_calls = V2Calls(self.shared, lambda: False)
-        direct = V2DirectApi(
-            self._v2_calls, ClusterId(1), AccessRules((), ()), V2GetCache(self.core.metrics, is_enabled=False)
-        )
+        direct = V2DirectApi(self._v2_calls, ClusterId(1), AccessRules((), ()))
         stack = HttpStack(self.asyncio_loop, self._make_app, direct)
         secured = tls and ServerTls(tls, Path(tls.cert_file), Path(tls.key_file), self.core.metrics)
         self.client_port = ClientPort(

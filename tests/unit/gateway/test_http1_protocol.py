@@ -48,8 +48,6 @@ class Connection(asyncio.Transport):
         self.is_read = True
         self.closed = False
         self.calls: list[Respond] = []
-        self.cache: dict[bytes, bytes] = {}
-        self.received: list[bytes] = []
         self.cancelled: list[int] = []
         self.fields: list[tuple[bytes, bytes]] = []
         self.websockets: list[bytes] = []
@@ -85,10 +83,6 @@ class Connection(asyncio.Transport):
         for _ in range(10):
             self.loop.run_until_complete(asyncio.sleep(0))
 
-    def cached_response(self, received: bytes) -> bytes | None:
-        """Return what the test has put into `cache`."""
-        return self.cache.get(received)
-
     def wants(self, request: Http1Request) -> bool:
         """Take the requests for `/direct`."""
         return request.target == b"/direct"
@@ -96,7 +90,6 @@ class Connection(asyncio.Transport):
     def begin(self, request: Http1Request, secure: bool, holder: Holder, respond: Respond) -> int:
         """Record the call."""
         self.calls.append(respond)
-        self.received.append(request.received)
         return len(self.calls)
 
     def cancel(self, call_id: int) -> None:
@@ -277,33 +270,3 @@ def test_stopping_gateway_sends_the_current_response(connection: Connection) -> 
     connection.calls[0](200, [], b"1")
     assert (connection.send(b""), connection.closed) == (OK + b"connection: close\r\n\r\n1", True)
     assert len(connection.calls) == 1
-
-
-def test_cached_response_needs_a_whole_request_on_an_idle_connection(connection: Connection) -> None:
-    """The same bytes can be a body, the rest of a head, or a request behind another one."""
-    connection.cache[DIRECT] = b"cached"
-    assert connection.send(DIRECT) == b"cached"
-    assert connection.send(b"PUT /" + HOST + b"content-length: %d\r\n\r\n" % len(DIRECT)) == b""
-    assert connection.send(DIRECT) == echoed(DIRECT)
-    assert connection.send(b"GET /" + HOST + b"\r\nGET /" + HOST + b"a: ") == echoed(b"")
-    assert connection.send(DIRECT) == BAD_REQUEST  # it has a second host
-
-
-def test_cached_response_does_not_overtake_an_open_request(connection: Connection) -> None:
-    """Responses have the order of the requests."""
-    connection.send(DIRECT)
-    connection.cache[DIRECT] = b"cached"
-    assert connection.send(DIRECT) == b""
-
-
-@pytest.mark.parametrize(
-    ("pieces", "received"),
-    [([DIRECT], DIRECT), ([DIRECT[:9], DIRECT[9:]], b""), ([DIRECT + b"G"], b""), ([DIRECT * 2], b"")],
-)
-def test_request_has_its_bytes_only_if_they_arrive_alone(
-    connection: Connection, pieces: list[bytes], received: bytes
-) -> None:
-    """Otherwise a cached response would answer other bytes than one request."""
-    for piece in pieces:
-        connection.send(piece)
-    assert connection.received == [received]

@@ -48,7 +48,6 @@ SHARED = (
     "ZmqEndpoint._schedule_receive_if_readable",
     "Handshakes._begin_waiting",
     "JsonGateway._start_next_turn",
-    "V2GetCache.clear",
 )
 """These serve many clients at once, and get nothing from any of them."""
 CATCHING = ("AsgiExchange.run",)

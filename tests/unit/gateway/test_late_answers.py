@@ -61,7 +61,7 @@ def answer(gateway: GatewayCore, ticket: Ticket, body: bytes = b"late", *, in_sp
     """Answer a call as the applier does."""
     spool = None
     if in_spool:
-        spool = gateway.spools.directory.new_path("gateway")
+        spool = gateway.spools.directory.new_path()
         gateway.spools.directory.disk.open(spool, create=True).write_at(0, body)
     fields = {"code": 0, "body": b"" if in_spool else body, "applied": Index(9), "revision": Revision(9)}
     tell(gateway, "applier", CallAnswered(ticket=ticket, spool=spool, **fields))

@@ -61,7 +61,7 @@ class Saver:
         if not self.file:
             return None
         directory = self.gateway.spools.directory
-        path = directory.new_path("gateway")
+        path = directory.new_path()
         directory.disk.open(path, create=True).write_at(0, self.file)
         return path
 

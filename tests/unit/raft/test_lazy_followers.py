@@ -13,7 +13,7 @@ from raft.log.pending_writes import PersistBatch
 from raft.membership import configuration_changes
 from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
 
-CONFIG = RaftConfig(commit_update_delay_ms=5, lazy_replication_delay_ms=20)
+CONFIG = RaftConfig(lazy_replication_delay_ms=20)
 
 
 def new_cluster(size: int = 3, *, config: RaftConfig = CONFIG, learners: tuple[int, ...] = ()) -> CoreCluster:
@@ -137,7 +137,6 @@ def test_lazy_follower_with_clients_gets_entries_immediately() -> None:
     # The reply to the next heartbeat tells the leader that this follower serves clients.
     cluster.advance(CONFIG.heartbeat_interval_ms)
     assert lazy in propose_now(cluster, b"other")
-    cluster.advance(CONFIG.commit_update_delay_ms)
     assert cluster.commands(lazy) == [b"own", b"other"]
 
     cluster.advance(2 * CONFIG.election_timeout_ms)
@@ -159,9 +158,7 @@ def test_note_clients_lasts_for_an_election_timeout() -> None:
 
 def test_large_entries_are_not_delayed() -> None:
     """Entries of half of `max_append_bytes` are sent immediately."""
-    cluster = new_cluster(
-        config=RaftConfig(commit_update_delay_ms=5, lazy_replication_delay_ms=20, max_append_bytes=100)
-    )
+    cluster = new_cluster(config=RaftConfig(lazy_replication_delay_ms=20, max_append_bytes=100))
     (lazy,) = lazy_members(cluster)
     assert lazy not in propose_now(cluster, b"small")
     assert lazy in propose_now(cluster, b"x" * 60)

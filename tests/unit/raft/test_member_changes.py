@@ -19,7 +19,7 @@ class Members:
     """A cluster of consensus cores, and requests to change its membership."""
 
     def __init__(self, size: int = 3, **config: object) -> None:
-        self.cluster = CoreCluster(size, config=RaftConfig.model_validate({"commit_update_delay_ms": 0, **config}))
+        self.cluster = CoreCluster(size, config=RaftConfig.model_validate(config))
         self.cluster.elect(1)
         self.cluster.advance(500)
         self.batch_number = 0

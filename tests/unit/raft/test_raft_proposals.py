@@ -4,7 +4,6 @@ import pytest
 
 from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
-from protocol.gateway_numbers import number_base
 from protocol.log_entries.command_batch import Origin, encode_batch
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply
 from protocol.types import Incarnation, Index, MemberId, Term
@@ -157,26 +156,10 @@ def test_refusal_for_previous_gateway_is_dropped() -> None:
     cluster.elect(1)
     cluster.propose(2, b"x", 7)
     (message,) = forwards(cluster)
-    cluster.core(2).proposals.forget_gateway(0)
+    cluster.core(2).proposals.forget_gateway()
     reply = ForwardProposalReply(term=Term(1), context=message.context, code=ErrorCode.TOO_MANY_REQUESTS)
     cluster.step(cluster[2], N1, reply)
     assert not cluster[2].refused
-
-
-def test_restart_of_one_gateway_keeps_the_requests_of_another() -> None:
-    """Forwarded batches, reads and lease requests of the first gateway remain."""
-    cluster = CoreCluster()
-    cluster.elect(1)
-    core = cluster.core(2)
-    for number in (7, number_base(1) + 7):
-        core.submit(number, b"%d" % number, core.now)
-        core.read(number, b"", core.now)
-        core.submit_lease_requests(number, b"", core.now)
-    for queue in (core.proposals, core.reads, core.lease_requests):
-        queue.forget_gateway(1)
-    assert [batch.data for batch in core.proposals.awaiting_append.values()] == [b"7"]
-    assert core.reads.held == 1
-    assert [pending.batch_number for pending in core.lease_requests.pending.values()] == [7]
 
 
 def test_leader_limits_uncommitted_bytes() -> None:

@@ -17,9 +17,7 @@ def held_bytes(member: CoreMember) -> int:
 
 def test_follower_with_slow_applier_keeps_bounded_log_and_catches_up() -> None:
     """The leader sends the refused entries again, and the follower needs no snapshot."""
-    cluster = CoreCluster(
-        config=RaftConfig(max_unapplied_bytes=BOUND, commit_update_delay_ms=0, lazy_replication_delay_ms=0)
-    )
+    cluster = CoreCluster(config=RaftConfig(max_unapplied_bytes=BOUND, lazy_replication_delay_ms=0))
     cluster.elect(1)
     slow = cluster[3]
     slow.apply = lambda: False  # type: ignore[method-assign]

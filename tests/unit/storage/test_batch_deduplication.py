@@ -78,3 +78,11 @@ def test_distance_of_batch_numbers_costs_no_memory() -> None:
     """A member can forward any numbers, in any order."""
     window = BatchWindow()
     assert [window.admit(1, number) for number in (1, 2**64 - 1, 2)] == [True, True, False]
+
+
+def test_interleaved_series_of_an_old_log_are_each_applied_once() -> None:
+    """The second series has the later incarnation, which must not end the first."""
+    member = MemberId(1)
+    origins = [Origin(member, Incarnation(3), (1 << 48) + 1), Origin(member, Incarnation(2), 1)]
+    windows = AppliedBatches()
+    assert [windows.admit(origin, {}) for origin in origins * 2] == [True, True, False, False]

@@ -10,10 +10,8 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.http.asgi_bodies_and_calls import BODY_PIECE_BYTES
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules
 from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls
-from actors.gateway.http.v2.v2_get_cache import V2GetCache
 from actors.gateway.http.v2.v2_keys_calls_and_responses import (
     is_write_of_guest,
     refusal_response,
@@ -22,17 +20,14 @@ from actors.gateway.http.v2.v2_keys_calls_and_responses import (
     store_response,
 )
 from actors.gateway.http.v2.v2_keys_parameters import METHODS, V2_KEYS, V2Wait, clean_path, form_of, parse_v2_request
-from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_response
+from actors.gateway.http1.http1_messages import Fields, Http1Request
 from actors.gateway.http1.http1_parser_and_keep_alive import Respond
 from actors.gateway.sharing.holder import Holder
 from protocol.types import ClusterId
-from protocol.v2.v2_command import V2Read
 from protocol.v2.v2_errors import V2Error
 from storage.spool import Body
-from storage.v2.v2_dispatch import read_metric
 
 _PREFIX: Final = V2_KEYS.encode() + b"/"
-_EXPIRES: Final = b'"expiration":'
 _METHOD_NAMES: Final = {method.encode(): method for method in METHODS}
 
 
@@ -40,23 +35,13 @@ class V2DirectApi:
     """The `DirectApi` of the client port."""
 
     def __init__(
-        self,
-        calls: V2Calls,
-        cluster: ClusterId,
-        rules: AccessRules,
-        cache: V2GetCache,
-        unix_ns: Callable[[], int] = time.time_ns,
+        self, calls: V2Calls, cluster: ClusterId, rules: AccessRules, unix_ns: Callable[[], int] = time.time_ns
     ) -> None:
-        self._cache = cache
         self._calls = calls
         self._loop = calls.shared.calls
         self._cluster_id = b"%x" % cluster
         self._rules = rules
         self._unix_ns = unix_ns
-
-    def cached_response(self, received: bytes) -> bytes | None:
-        """Return the response to a repeated GET, or None."""
-        return self._cache.get(received)
 
     def wants(self, request: Http1Request) -> bool:
         """Return whether the head is that of a plain request for a key."""
@@ -88,20 +73,8 @@ class V2DirectApi:
         if isinstance(parsed.content, V2Wait) or (is_write_of_guest(parsed, credentials) and calls.must_authorize()):
             return 0
         call = _Call(respond, self._cluster_id, self._rules.cors_fields(named.get(b"origin", b"")), parsed.omit_nodes)
-        if isinstance(parsed.content, V2Read) and not parsed.linearizable and self._can_cache(request):
-            call.cache_as(self._cache, request.received, recursive=parsed.content.recursive)
         store_method, message = store_call(parsed)
         return self._loop.submit(store_method, message, None, call.on_answer, credentials)
-
-    def _can_cache(self, request: Http1Request) -> bool:
-        """Whether every client would get the same response, whatever its certificate, and also without TLS."""
-        return (
-            bool(request.received)
-            and request.method == b"GET"
-            and request.keep_alive
-            and not self._calls.must_authorize()
-            and self._rules.allows_host(request.named.get(b"host", b""))
-        )
 
     def cancel(self, call_id: int) -> None:
         """Forget a call."""
@@ -116,15 +89,6 @@ class _Call:
         self._cluster_id = cluster_id
         self._cors_fields = cors_fields
         self._omit_nodes = omit_nodes
-        self._cache: V2GetCache | None = None
-        self._received = b""
-        self._generation = 0
-        self._recursive = False
-
-    def cache_as(self, cache: V2GetCache, received: bytes, *, recursive: bool) -> None:
-        """Keep the response for requests with the bytes `received`."""
-        self._cache, self._generation = cache, cache.generation
-        self._received, self._recursive = received, recursive
 
     def on_answer(self, code: int, body: Body) -> None:
         """Send the response."""
@@ -132,18 +96,4 @@ class _Call:
         fields = response_fields(self._cluster_id, response)
         fields.append((b"content-length", b"%d" % len(response.text)))
         fields.extend(self._cors_fields)
-        if (
-            self._cache is not None
-            and not code
-            and isinstance(response.text, bytes)
-            and _can_be_repeated(response.text)
-        ):
-            counter = read_metric(recursive=self._recursive, failed=response.http_status != 200)
-            encoded = encode_response(response.http_status, fields, response.text, keep_alive=True)
-            self._cache.add(self._received, encoded, counter, self._generation)
         self._respond(response.http_status, fields, response.text)
-
-
-def _can_be_repeated(text: bytes) -> bool:
-    """Whether a response is sent in one piece, and has no time to live, which changes without an entry."""
-    return len(text) <= BODY_PIECE_BYTES and _EXPIRES not in text
