@@ -200,7 +200,9 @@ class KeyCount:
     def _save_section(self, index: int, revision: int, rows: dict[bytes, bytes | None]) -> None:
         """Add the row of a section to `rows`. A large section is replaced by several."""
         first, end = self._blocks_of(index)
+        assert self._boundaries[first] == self._section_starts[index], "a section starts at a boundary"
         boundaries, counts = _joined(self._boundaries[first:end], self._counts[first:end])
+        assert sum(counts) == self._sections[index].total, "a wrong count, once saved, would outlive every restart"
         self._boundaries[first:end], self._counts[first:end] = boundaries, counts
         size = len(counts) if len(counts) <= self._section_blocks_max else self._section_blocks_max // 2
         sections = []

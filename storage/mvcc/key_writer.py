@@ -99,6 +99,8 @@ class KeyWriter:
 
     def begin(self, main: Revision | int) -> None:
         """Start main revision `main`. It exists only if something changes."""
+        # Fails if a command was refused after its first write: the next one would overwrite that version.
+        assert main > self.main or (main == self.main and not self.sub), f"revision {main} is used again"
         self.main = main
         self.mod = varint(main)
         self._mod_field = mod_revision_field(self.mod)
@@ -120,6 +122,7 @@ class KeyWriter:
             self.keys.add(key)
         else:
             create, version, previous_main, previous_sub, old_lease = known
+            assert previous_main < main or (previous_main == main and previous_sub < sub), "it replaces an older one"
             version += 1
             packed_trailer = pack_trailer(PUT, main, sub, previous_main, previous_sub)
             changes[old_key(key, previous_main, previous_sub)] = pack_old_version(PUT, main)
@@ -139,6 +142,7 @@ class KeyWriter:
         """Delete `key`, whose live version is `record`."""
         changes = self.unwritten.changes
         version = trailer(record)
+        assert version.kind == PUT, "only a live version is deleted"
         lease = lease_of(record)
         tombstone = tombstone_frame(key, self.mod) + pack_trailer(
             TOMBSTONE, self.main, self.sub, version.main, version.sub
@@ -150,7 +154,7 @@ class KeyWriter:
         if lease:
             changes[attachment_key(lease, key)] = None
         self._recent_versions.pop(key, None)
-        self._older_versions.pop(key, None)
+        self._older_versions.pop(key, None)  # a key can be in both, and the older one would bring it back
         self.keys.discard(key)
         self.size_in_use += len(tombstone) + LOG_KEY_BYTES
         self.sub += 1

@@ -99,6 +99,7 @@ class MvccStore(CommandHandlers):
         """
         if entry.index <= self.applied:
             return None
+        assert not self._writer.unwritten.changes, "a store is not used again after an entry has failed"
         began = self.clock()
         if entry.index != self.applied + 1:
             raise Corruption(f"entry {entry.index} follows entry {self.applied}: the log has a gap")
@@ -136,13 +137,14 @@ class MvccStore(CommandHandlers):
         encode = origin.member == self._member
         results = self._run(origin, kinds_and_bodies, encode=encode)
         postponed = tuple(self._postponed)
+        assert encode or not postponed, "only the proposer makes responses"
         self._postponed.clear()
         return BatchResults(origin, tuple(results), postponed) if encode else None
 
     def defragmented(self) -> None:
         """Record that the engine was rewritten, so `size` falls to `size_in_use`."""
         self._writer.defragmented()
-        self.engine.write([(STATE_KEY, pack_state(self.state()))])
+        self._write_between_entries({})
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:
         """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a
@@ -160,6 +162,7 @@ class MvccStore(CommandHandlers):
         """Write all changes of an entry with the store's state. `began`: when apply started, on the engine's clock."""
         writer = self._writer
         unwritten = writer.unwritten
+        assert writer.main <= self.revision or not writer.sub, "an opening would undo versions above the revision"
         unwritten.changes[STATE_KEY] = pack_state(self.state())
         if self.revision - self._counts_revision >= COUNTS_SAVED_EVERY_REVISIONS:
             unwritten.changes.update(self._rows_of_counts())
@@ -176,6 +179,11 @@ class MvccStore(CommandHandlers):
         unwritten.clear()
         writer.trim_cache()
         writer.keys.split_large_blocks(self.engine)
+
+    def _write_between_entries(self, changes: dict[bytes, bytes | None]) -> None:
+        assert not self._writer.unwritten.changes, "the state would count changes that are not written with it"
+        changes[STATE_KEY] = pack_state(self.state())
+        self.engine.write(changes.items())
 
     def _write_early(self) -> None:
         """Write the versions and directories made so far, which limits the memory that one entry needs."""
@@ -206,24 +214,24 @@ class MvccStore(CommandHandlers):
         The state at revision `needed` and all later ones stay readable.
         """
         assert self.compacting, "nothing is left to compact"
-        assert not self._writer.unwritten.changes, "a slice runs between entries"
         began = self.clock()
         if self._compaction_began < 0:
             self._compaction_began = began
         step = compaction_slice(
             self.engine, self.cursor, self.compacted, rows, self.compacted if needed is None else needed
         )
+        assert self.cursor <= step.cursor <= self.compacted + 1, "the walk goes forward, and ends at its target"
         self.cursor = step.cursor
         self._writer.count_freed(step.freed_bytes)
         self.counters["compacted_revisions"] += step.freed_revisions
         if step.cursor > self.compacted:
             self.finished = self.compacted
+            # Not the revision after it: the next walk must still delete the tombstones of this one.
             self.cursor = max(self.compacted, 0)
         if self._counts_revision < self.compacted:
             # The log now has gaps up to here, so older counts could not be updated from it.
             step.changes.update(self._rows_of_counts())
-        step.changes[STATE_KEY] = pack_state(self.state())
-        self.engine.write(step.changes.items())
+        self._write_between_entries(step.changes)
         ended_at = self.clock()
         self._timings.note(COMPACTION_PAUSE_MS, (ended_at - began) * 1000)
         if not self.compacting:
@@ -240,7 +248,7 @@ class MvccStore(CommandHandlers):
     def save_counts(self) -> None:
         """Write the key counts, so that the store opens faster."""
         if self._counts_revision != self.revision:
-            self.engine.write([*self._rows_of_counts().items(), (STATE_KEY, pack_state(self.state()))])
+            self._write_between_entries(self._rows_of_counts())
 
     def _rows_of_counts(self) -> dict[bytes, bytes | None]:
         self._counts_revision = self.revision

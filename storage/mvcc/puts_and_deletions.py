@@ -74,6 +74,7 @@ def do_delete(request: DeleteRangeRequest, writer: KeyWriter, room: Room) -> Enc
 
 def _replaced_pairs(writer: KeyWriter, tag: bytes, first: int) -> Postponed:
     """Return the pairs that the open revision has replaced from sub-revision `first` on, as fields with `tag`."""
+    assert 0 <= first < writer.sub, "they are changes that the revision has made"
     bounds = log_key(writer.main, first), log_key(writer.main, writer.sub)
     return Postponed(partial(_replaced_pair_slices, writer.unwritten.engine, tag, bounds))
 

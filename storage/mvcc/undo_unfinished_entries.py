@@ -73,6 +73,7 @@ class EarlyWrites:
 
 
 def _replaced_row_key(applied: int) -> bytes:
+    # With the index, because a crash after an entry's last write leaves its rows, and those must not be restored.
     return REPLACED_ROW + applied.to_bytes(8, "big")
 
 

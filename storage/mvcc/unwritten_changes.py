@@ -90,7 +90,7 @@ class UnwrittenChanges:
         return taken
 
     def clear(self) -> None:
-        """Remove all changes after they were written."""
+        """Remove all changes after they were written. A loop that holds `changes` must fetch it again."""
         self.changes = {}
         self._order = []
         self._ordered = 0
@@ -98,6 +98,7 @@ class UnwrittenChanges:
     def _pending(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes | None]]:
         if not self.changes:
             return []
+        assert self._ordered <= len(self.changes), "a deletion sets a key to None, and never removes it"
         if self._ordered != len(self.changes):
             # A dict keeps insertion order and no key is removed, so only the new keys have to be added.
             new = list(islice(reversed(self.changes), len(self.changes) - self._ordered))

@@ -131,6 +131,7 @@ def pack_frame(frame: Frame, chain: int, head_crc: int, offset: int) -> tuple[by
         head_crc: CRC of the segment's head.
         offset: offset of the frame in the segment; a multiple of 8.
     """
+    assert offset % 8 == 0, f"`find_frame` would miss a frame at offset {offset}"
     payload = pack(frame)
     length = len(payload)
     assert length <= FRAME_BYTES_MAX, f"a frame of {length} bytes could not be read back"

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from protocol.errors import Corruption, StartRefused
 from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
-from protocol.types import Index
+from protocol.types import NO_MEMBER, Index
 from storage.engine.disk_interface import Disk, DiskFile
 from storage.engine.progress_reports import ProgressCallback, no_report
 from storage.snapshots.snapshot_directories import STORE_DIR
@@ -97,20 +97,26 @@ class Wal:
 
     def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> int:
         """Write and sync one frame; return its size in bytes."""
-        if entries:
-            first = entries[0].index
-            assert first <= self.last_index + 1, f"a gap between {self.last_index} and {first}"
+        if hard_state is not None:
+            term, voted_for, _ = self.hard_state
+            assert hard_state.term >= term, f"the term would fall from {term} to {hard_state.term}"
+            assert hard_state.term > term or voted_for in (NO_MEMBER, hard_state.voted_for), "one vote a term"
+        # The last entry need not be the highest: `entries` can combine several writes of raft, and a conflict makes a
+        # later one start at a lower index.
+        last, highest = self.last_index, Index(0)
+        for entry in entries:
+            # The next start would take a gap for deleted segments, and drop an entry that the mark covers.
+            assert entry.index <= last + 1, f"a gap between {last} and {entry.index}"
+            assert entry.index > self.mark.index, f"entry {entry.index} is not after the mark at {self.mark.index}"
+            last = entry.index
+            highest = max(highest, last)
         # Update the state after the write, because a new segment begins with the state that is already durable.
         size = self._write(Frame(False, hard_state, None, entries))
         if hard_state is not None:
             self.hard_state = hard_state
-        if entries:
-            last = entries[-1].index
-            current = self._segments[-1]
-            # `entries` can combine several writes of raft, and a conflict makes a later one start at a lower index.
-            highest = last if len(entries) == 1 else max(entry.index for entry in entries)
-            current.last_index = max(current.last_index, highest)
-            self.last_index = last
+        current = self._segments[-1]
+        current.last_index = max(current.last_index, highest)
+        self.last_index = last
         return size
 
     def set_mark(self, mark: LogMark) -> int:
@@ -118,6 +124,7 @@ class Wal:
 
         With `mark.stage` the log restarts empty after the mark.
         """
+        assert mark.index >= self.mark.index, f"the entries up to the mark at {self.mark.index} may be deleted"
         restart = bool(mark.stage)
         size = self._write(Frame(restart, self.hard_state, mark, ()))
         self.mark = mark
@@ -154,7 +161,10 @@ class Wal:
         return size
 
     def _next_segment(self) -> None:
-        """Start a new segment, then seal the old one."""
+        """Start a new segment, then seal the old one.
+
+        In the other order, a crash in between would leave a seal without a next segment, which means a lost file.
+        """
         old, old_offset, old_chain, old_head_crc = self._file, self._offset, self._chain, self._head_crc
         assert old is not None, "a segment is open"
         self._begin_segment(WAL_DIR, self._segments[-1].segment_number + 1)
@@ -240,6 +250,7 @@ class Wal:
             if not scan.sealed:
                 self._seal_again(scan)
         newest = reader.segments[-1]
+        assert newest.later_at is None, "a torn tail is erased, but never a valid frame behind damage"
         file = self._disk.open(newest.path)
         self._erase(file, newest)
         self._write_again(file, newest)

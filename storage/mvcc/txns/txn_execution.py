@@ -136,6 +136,7 @@ class TxnRun:
         return joined(responses)
 
     def _changed(self, response: Encoded) -> Encoded:
+        assert self._writer.main == self._store.revision + 1, "all changes of a txn have the next revision"
         self._changes_made = self._writer.sub
         return joined([inner_header_bytes(self._revision()), response]) if self._encode else b""
 
