@@ -10,11 +10,10 @@ import zmq
 
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import all_methods
+from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.metrics_page import MetricsPage, Sample
-from actors.gateway.http.node_metrics_and_debug_vars import NodeView, grpc_samples
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http.pages_of_each_port import PortPages
 from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.listener.client_memory import ClientMemory
@@ -79,7 +78,7 @@ def run_gateway(context: ProcessContext) -> int:
 
     def samples() -> Iterator[Sample]:
         yield from view.samples()
-        yield from grpc_samples(shared)
+        yield from shared.samples()
 
     page = MetricsPage(core.metrics, samples)
     view = NodeView(gateway, core, context.identity, page, (ETCD_VERSION, STORAGE_VERSION))

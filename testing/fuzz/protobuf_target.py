@@ -16,7 +16,8 @@ from actd.streams.range_stream_resume import RangeQueue
 from actd.streams.received_queue import ReceiveQueue
 from actd.streams.snapshot_download import SnapshotQueue
 from actd.streams.watch_events_and_resume import WatchQueue
-from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, decompress_message
+from actors.gateway.grpc.grpc_headers_and_framing import decompress_message
+from actors.gateway.grpc.method_metrics import GrpcError
 from actors.gateway.http.json_encoding import json_codec, read_message
 from actors.gateway.rpc_table import METHODS_BY_NUMBER, RoutingDecision
 from protocol.errors import Corruption

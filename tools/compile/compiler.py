@@ -38,13 +38,10 @@ COMPILED_MODULES: Final = {
         "open_streams proposed_batches request_batcher read_answers_and_slow_reads reads_after_restart"
     ),
     "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
-    "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing grpc_streams method_metrics",
+    "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing method_metrics",
     "actors/gateway/http/v2": "v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
-    "actors/gateway/http2": (
-        "request_frames control_frames size_and_flood_limits frames header_validation hpack responses_and_goaway "
-        "send_flow_control"
-    ),
+    "actors/gateway/http2": "connection frames header_validation hpack size_and_flood_limits",
     "actors/gateway/listener": "http2_buffers_and_stalls",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
     "actors/gateway/services": "cluster_service lease_keep_alives",

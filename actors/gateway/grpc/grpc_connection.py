@@ -4,47 +4,42 @@
 
 Invariants:
 * every request gets exactly one response, or its stream is gone;
-* a call whose stream is gone is cancelled.
+* a call whose stream is gone is cancelled;
+* small messages of one turn are joined, large ones are queued without a copy.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.client_version_metrics import (
-    STREAM,
-    UNARY,
-    ClientVersionCounts,
-)
 from actors.gateway.grpc.grpc_headers_and_framing import (
     MESSAGE_PREFIX,
     MESSAGE_PREFIX_BYTES,
     OK_TRAILERS,
-    RECEIVE_OVERHEAD_BYTES,
     RESPONSE_BLOCK,
-    GrpcError,
     GrpcRequestHead,
     MessageReader,
     decompress_message,
     error_block,
     frame_message,
     read_head,
-    too_large,
     trailers_block,
     trailers_only_block,
     truncated,
 )
-from actors.gateway.grpc.grpc_streams import GrpcStream, GrpcStreams
-from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import GrpcMethod
+from actors.gateway.grpc.method_metrics import (
+    GrpcError,
+    GrpcMethod,
+    GrpcServerState,
+    fault_of,
+    too_large,
+)
+from actors.gateway.http2.connection import Http2Connection, Http2Handler
 from actors.gateway.http2.header_validation import RequestHead
-from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.open_streams import HIGH_WATER_BYTES, Pieces, StreamHead
 from actors.gateway.sharing.holder import Holder
-from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
 from storage.spool import Body
@@ -53,70 +48,62 @@ OPEN_REQUEST_BYTES: Final = 1500
 """The approximate memory of a request of which only the head has arrived."""
 MESSAGES_PER_STEP_MAX: Final = 64
 """Messages of a stream that are processed before the loop checks the time; one frame can contain thousands."""
+SHARED_PIECE_BYTES: Final = 16 * 1024
+"""Larger pieces of a message are queued without a copy, because several streams may share their bytes."""
+NOTIFY_BELOW_BYTES: Final = HIGH_WATER_BYTES // 4
+"""The service may continue to send on a stream when fewer bytes wait for the client."""
 _CODE_OF: Final = {int(code): int(error.grpc_code) for code, error in WIRE_ERRORS.items()}
 
 
-class GrpcServerState:
-    """What all connections of one port share: methods, limits, counters, health."""
+class _Stream:
+    """One streaming call."""
 
-    def __init__(
-        self, calls: GatewayLoop, methods: Mapping[bytes, GrpcMethod], limits: LimitsConfig, health: HealthService
-    ) -> None:
-        self.calls = calls
-        self.methods = methods
-        self.health = health
-        self.client_version_counts = ClientVersionCounts()
-        self.message_bytes_max = limits.max_request_bytes + RECEIVE_OVERHEAD_BYTES
-        self.received_bytes = 0
-        self.sent_bytes = 0
+    def __init__(self, entry: GrpcMethod, reader: MessageReader, call_id: int) -> None:
+        self.entry = entry
+        self.reader = reader
+        self.call_id = call_id
+        self.head_sent = False
+        self.message_received = False
+        self.ended = False
+        """Whether the client has ended its side; its last messages may not be processed yet."""
 
 
 class GrpcConnection:
     """The `Http2Handler` of one connection."""
 
-    __slots__ = (
-        "_calls",
-        "_http",
-        "_on_output",
-        "_open_calls",
-        "_partial_requests",
-        "_shared",
-        "_streams",
-        "holder",
-        "responses",
-        "unprocessed_streams",
-    )
-
     def __init__(
-        self, shared: GrpcServerState, http: RequestPartsHandler, on_output: Callable[[], None], holder: Holder
+        self,
+        shared: GrpcServerState,
+        http2: Http2Connection,
+        pages: Http2Handler,
+        on_output: Callable[[], None],
+        holder: Holder,
     ) -> None:
-        """`on_output` is called when there is output outside of `Http2Connection.receive`."""
+        """`pages` gets the requests that are not gRPC. `on_output` is called after output outside of `receive`."""
         self.holder = holder
-        self.responses: Http2Responses
-        """Set by the creator of the connection, because each of the two objects needs the other."""
+        self._http2 = http2
         self._shared = shared
         self._calls = shared.calls
-        self._http = http
+        self._pages = pages
         self._on_output = on_output
         self._open_calls: dict[int, tuple[int, GrpcMethod, Millis]] = {}
         """Id, method and start of each unary call, by stream id."""
         self._partial_requests: dict[int, tuple[GrpcRequestHead, MessageReader]] = {}
         self.unprocessed_streams: dict[int, None] = {}
         """Streams with received messages that are not processed: call `process_more` before reading more."""
-        self._streams = GrpcStreams(self._calls, lambda: self.responses, on_output, shared)
+        self._streams: dict[int, _Stream] = {}
 
     @property
     def buffered_bytes(self) -> int:
         """The bytes of incomplete requests and messages."""
-        readers = [reader for _, reader in self._partial_requests.values()] + [
-            each.reader for each in self._streams.open.values()
-        ]
+        readers = [reader for _, reader in self._partial_requests.values()]
+        readers += [stream.reader for stream in self._streams.values()]
         return len(self._partial_requests) * OPEN_REQUEST_BYTES + sum([reader.buffered_bytes for reader in readers])
 
     @property
     def open_streams(self) -> tuple[int, ...]:
         """The call ids of the open streaming calls."""
-        return tuple([stream.call_id for stream in self._streams.open.values()])
+        return tuple([stream.call_id for stream in self._streams.values()])
 
     # --- from Http2Connection ---------------------------------------------------------------------
 
@@ -124,12 +111,11 @@ class GrpcConnection:
         """Process a complete request, as nearly every call is."""
         grpc_head = head.grpc_head or self._parse_head(head)
         assert type(grpc_head) is GrpcRequestHead, "only this module sets grpc_head"
-        if grpc_head.refusal:
-            self._refuse(stream_id, grpc_head)
+        if grpc_head.refusal is not None:
+            self._refuse(stream_id, grpc_head, grpc_head.refusal)
             return
         if not grpc_head.is_grpc:
-            self._http.on_headers(stream_id, head)
-            self._http.on_data(stream_id, body, ended=True)
+            self._pages.on_request(stream_id, head, body)
             return
         if grpc_head.method is not None and grpc_head.method.stream is not None:
             self._receive_stream_data(stream_id, self._start_stream(stream_id, grpc_head), body, ended=True)
@@ -148,25 +134,22 @@ class GrpcConnection:
             if flag:
                 message = decompress_message(flag, message, grpc_head.encoding, bytes_max)
         except GrpcError as fault:
-            self._send_error(stream_id, grpc_head, fault)
+            self._refuse(stream_id, grpc_head, fault)
             return
         self._call(stream_id, grpc_head, message)
 
     def _parse_head(self, head: RequestHead) -> GrpcRequestHead:
         """Interpret a header block, and cache the result in `head`."""
-        grpc_head = read_head(head, self._shared.methods, self.holder)
-        grpc_head.call_counts = self._shared.client_version_counts.counts_of(grpc_head.version)
-        head.grpc_head = grpc_head
+        head.grpc_head = grpc_head = read_head(head, self._shared, self.holder)
         return grpc_head
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
-        """Process the head of a request whose body follows."""
         grpc_head = head.grpc_head or self._parse_head(head)
         assert isinstance(grpc_head, GrpcRequestHead), "only this module sets grpc_head"
         if not grpc_head.is_grpc:
-            self._http.on_headers(stream_id, head)
-        elif grpc_head.refusal:
-            self._refuse(stream_id, grpc_head)
+            self._pages.on_headers(stream_id, head)
+        elif grpc_head.refusal is not None:
+            self._refuse(stream_id, grpc_head, grpc_head.refusal)
         elif grpc_head.method is not None and grpc_head.method.stream is not None:
             self._start_stream(stream_id, grpc_head)
         else:
@@ -176,15 +159,14 @@ class GrpcConnection:
             )
 
     def on_data(self, stream_id: int, data: bytes, *, ended: bool) -> None:
-        """Process a part of a body."""
         waiting = self._partial_requests.get(stream_id)
         if waiting is None:
-            grpc_stream = self._streams.open.get(stream_id)
-            if grpc_stream is not None:
-                self._receive_stream_data(stream_id, grpc_stream, data, ended=ended)
+            stream = self._streams.get(stream_id)
+            if stream is not None:
+                self._receive_stream_data(stream_id, stream, data, ended=ended)
                 return
-            # Not gRPC, or data after the only message of a unary call: `_http` ignores streams that it does not know.
-            self._http.on_data(stream_id, data, ended=ended)
+            # Not gRPC, or data after the only message of a unary call: `_pages` ignores streams that it does not know.
+            self._pages.on_data(stream_id, data, ended=ended)
             return
         grpc_head, reader = waiting
         try:
@@ -193,85 +175,134 @@ class GrpcConnection:
                 raise truncated(reader.buffered_bytes)
         except GrpcError as fault:
             self._partial_requests.pop(stream_id, None)
-            self._send_error(stream_id, grpc_head, fault)
+            self._refuse(stream_id, grpc_head, fault)
             return
         if message is not None:
             self._partial_requests.pop(stream_id, None)
             self._call(stream_id, grpc_head, message)
 
     def on_reset(self, stream_id: int) -> None:
-        """Cancel the call of a stream that the client has reset."""
         if stream_id in self._open_calls:
             self._cancel(stream_id)
         self._partial_requests.pop(stream_id, None)
-        self._streams.cancel(stream_id, GrpcCode.CANCELED)
-        self._http.on_reset(stream_id)
+        self._cancel_stream(stream_id, GrpcCode.CANCELED)
+        self._pages.on_reset(stream_id)
 
     def on_drained(self, stream_id: int) -> None:
-        """Notify the owner of the stream that its queue is short again."""
-        self._streams.drained(stream_id)
-        self._http.on_drained(stream_id)
+        if stream_id in self._streams:
+            self._calls.stream_held(self._streams[stream_id].call_id, 0)
+        self._pages.on_drained(stream_id)
 
     def on_closed(self) -> None:
-        """Cancel all calls: the connection is gone."""
         for stream_id in list(self._open_calls):
             self._cancel(stream_id)
         self._partial_requests.clear()
-        for stream_id in list(self._streams.open):
-            self._streams.cancel(stream_id, GrpcCode.CANCELED)
+        for stream_id in list(self._streams):
+            self._cancel_stream(stream_id, GrpcCode.CANCELED)
         self.unprocessed_streams.clear()
-        self._http.on_closed()
+        self._pages.on_closed()
 
     # --- streaming calls --------------------------------------------------------------------------
 
-    def _start_stream(self, stream_id: int, grpc_head: GrpcRequestHead) -> GrpcStream:
+    def _start_stream(self, stream_id: int, grpc_head: GrpcRequestHead) -> _Stream:
         entry = grpc_head.method
         assert entry is not None, "without a method the head was refused"
-        grpc_head.call_counts[STREAM] += 1
-        deadline = Millis(self._calls.now_ms() + grpc_head.timeout_ms) if grpc_head.timeout_ms >= 0 else None
+        assert entry.stream is not None, "not a streaming method"
+        entry.started += 1
+        grpc_head.call_counts.streams += 1
+        self._http2.allow_stall(stream_id)
         reader = MessageReader(grpc_head.encoding, self._shared.message_bytes_max)
-        return self._streams.start(
-            stream_id, entry, StreamHead(grpc_head.require_leader, deadline, grpc_head.credentials), reader
-        )
+        head = StreamHead(grpc_head.require_leader, grpc_head.deadline(self._calls.now_ms()), grpc_head.credentials)
+        call_id = self._calls.open_stream(entry.stream, head, partial(self._on_stream, stream_id))
+        stream = self._streams[stream_id] = _Stream(entry, reader, call_id)
+        return stream
 
-    def _receive_stream_data(self, stream_id: int, grpc_stream: GrpcStream, data: bytes, *, ended: bool) -> None:
-        """Process data that the client sends on a stream."""
-        streams = self._streams
-        grpc_stream.ended = grpc_stream.ended or ended
+    def _receive_stream_data(self, stream_id: int, stream: _Stream, data: bytes, *, ended: bool) -> None:
+        stream.ended = stream.ended or ended
         if stream_id in self.unprocessed_streams:
-            grpc_stream.reader.append(data)
+            stream.reader.append(data)
             return
         try:
-            message = grpc_stream.reader.feed(data)
+            message = stream.reader.feed(data)
             messages_left = MESSAGES_PER_STEP_MAX
             while message is not None:
                 self._shared.received_bytes += len(message)
-                streams.message(grpc_stream, message)
+                stream.message_received = True
+                stream.entry.received += 1
+                self._calls.stream_message(stream.call_id, message)
                 messages_left -= 1
                 if not messages_left:
                     self.unprocessed_streams[stream_id] = None
                     return
-                message = grpc_stream.reader.feed(b"")
-            if grpc_stream.ended:
-                if grpc_stream.reader.buffered_bytes or (
-                    not grpc_stream.message_received and grpc_stream.entry.kind == "server_stream"
+                message = stream.reader.feed(b"")
+            if stream.ended:
+                if stream.reader.buffered_bytes or (
+                    not stream.message_received and stream.entry.kind == "server_stream"
                 ):
-                    raise truncated(grpc_stream.reader.buffered_bytes)
-                streams.half_close(grpc_stream)
+                    raise truncated(stream.reader.buffered_bytes)
+                self._calls.stream_half_closed(stream.call_id)
         except GrpcError as fault:
-            streams.cancel(stream_id, fault.code)
-            if grpc_stream.head_sent:
-                self.responses.send_trailers(stream_id, trailers_block(fault.code, fault.text))
-            else:
-                self.responses.send_headers(stream_id, trailers_only_block(fault.code, fault.text), end_stream=True)
+            self._cancel_stream(stream_id, fault.code)
+            self._send_status(stream_id, stream, fault)
 
     def process_more(self) -> None:
         """Process more messages of one of `unprocessed_streams`."""
         stream_id = next(iter(self.unprocessed_streams))
         del self.unprocessed_streams[stream_id]
-        grpc_stream = self._streams.open.get(stream_id)
-        if grpc_stream is not None:
-            self._receive_stream_data(stream_id, grpc_stream, b"", ended=False)
+        stream = self._streams.get(stream_id)
+        if stream is not None:
+            self._receive_stream_data(stream_id, stream, b"", ended=False)
+
+    def _on_stream(self, stream_id: int, messages: list[Pieces], outcome: ErrorCode | None) -> int:
+        """Send messages of the service; return the bytes that wait for the client, or 0 if they are few."""
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            return 0
+        if not stream.head_sent and (messages or outcome == ErrorCode.OK):
+            stream.head_sent = True
+            self._http2.send_headers(stream_id, RESPONSE_BLOCK)
+        stream.entry.sent += len(messages)
+        self._send_messages(stream_id, messages)
+        if outcome is not None:
+            status = fault_of(outcome) if outcome else GrpcError(GrpcCode.OK, "")
+            stream.entry.handled[status.code] += 1
+            self._send_status(stream_id, stream, status)
+            del self._streams[stream_id]
+        self._on_output()
+        queued = self._http2.queued_bytes(stream_id, NOTIFY_BELOW_BYTES)
+        return queued if outcome is None and queued >= NOTIFY_BELOW_BYTES else 0
+
+    def _send_messages(self, stream_id: int, messages: list[Pieces]) -> None:
+        small: list[bytes] = []
+        total = small_bytes = 0
+        for pieces in messages:
+            size = sum(map(len, pieces))
+            total += size
+            small.append(MESSAGE_PREFIX.pack(0, size))
+            small_bytes += size
+            for piece in pieces:
+                if not isinstance(piece, bytes) or len(piece) > SHARED_PIECE_BYTES or small_bytes > SHARED_PIECE_BYTES:
+                    self._http2.send_data(stream_id, b"".join(small))
+                    small, small_bytes = [], 0
+                if not isinstance(piece, bytes) or len(piece) > SHARED_PIECE_BYTES:
+                    self._http2.send_data(stream_id, piece)
+                else:
+                    small.append(piece)
+        self._http2.send_data(stream_id, b"".join(small))
+        self._shared.sent_bytes += total
+
+    def _send_status(self, stream_id: int, stream: _Stream, status: GrpcError) -> None:
+        if stream.head_sent:
+            self._http2.end_stream(stream_id, trailers_block(status.code, status.text))
+        else:
+            self._http2.send_headers(stream_id, trailers_only_block(status.code, status.text), end_stream=True)
+
+    def _cancel_stream(self, stream_id: int, code: GrpcCode) -> None:
+        """Cancel the call of a stream that is gone or has an error; count it as `code`."""
+        stream = self._streams.pop(stream_id, None)
+        if stream is not None:
+            stream.entry.handled[code] += 1
+            self._calls.cancel(stream.call_id)
 
     # --- calls ------------------------------------------------------------------------------------
 
@@ -284,15 +315,14 @@ class GrpcConnection:
         if entry.method is None:
             self._check_health(stream_id, entry, message)
             return
-        grpc_head.call_counts[UNARY] += 1
+        grpc_head.call_counts.unary += 1
         if grpc_head.require_leader and self._calls.core.streams.require_leader.refuses_calls:
             entry.handled[GrpcCode.UNAVAILABLE] += 1
-            self.responses.send_headers(stream_id, error_block(ErrorCode.NO_LEADER), end_stream=True)
+            self._http2.send_headers(stream_id, error_block(ErrorCode.NO_LEADER), end_stream=True)
             return
         now = self._calls.now_ms()
-        deadline = Millis(now + grpc_head.timeout_ms) if grpc_head.timeout_ms >= 0 else None
         answer = partial(self._answer, stream_id, entry, now)
-        call_id = self._calls.submit(entry.method, message, deadline, answer, grpc_head.credentials)
+        call_id = self._calls.submit(entry.method, message, grpc_head.deadline(now), answer, grpc_head.credentials)
         self._open_calls[stream_id] = (call_id, entry, now)
 
     def _cancel(self, stream_id: int) -> None:
@@ -303,40 +333,29 @@ class GrpcConnection:
     def _answer(self, stream_id: int, entry: GrpcMethod, began: Millis, code: int, body: Body) -> None:
         if self._open_calls.pop(stream_id, None) is not None:  # after an exception here, `INTERNAL` follows
             entry.ended(_CODE_OF[code] if code else 0, self._calls.now_ms() - began)
-        if unread_bytes := self.responses.sender.unsent_bytes:
+        if unread_bytes := self._http2.unsent_bytes:
             body = self._calls.core.spools.spill(self.holder, body, unread_bytes)
         if code:
-            self.responses.send_headers(stream_id, error_block(code), end_stream=True)
-        elif isinstance(body, bytes):
-            size = len(body)
-            entry.sent += 1
-            self._shared.sent_bytes += size
-            self.responses.respond(stream_id, RESPONSE_BLOCK, MESSAGE_PREFIX.pack(0, size) + body, OK_TRAILERS)
+            self._http2.send_headers(stream_id, error_block(code), end_stream=True)
         else:
-            self._answer_from_spool(stream_id, entry, body)
+            entry.sent += 1
+            self._shared.sent_bytes += len(body)
+            prefix = MESSAGE_PREFIX.pack(0, len(body))
+            if isinstance(body, bytes):
+                self._http2.respond(stream_id, RESPONSE_BLOCK, prefix + body, OK_TRAILERS)
+            else:
+                self._http2.send_headers(stream_id, RESPONSE_BLOCK)
+                self._http2.send_data(stream_id, prefix)
+                self._http2.send_data(stream_id, body)
+                self._http2.end_stream(stream_id, OK_TRAILERS)
         self._on_output()
 
-    def _answer_from_spool(self, stream_id: int, entry: GrpcMethod, body: Body) -> None:
-        size = len(body)
-        entry.sent += 1
-        self._shared.sent_bytes += size
-        responses = self.responses
-        responses.send_headers(stream_id, RESPONSE_BLOCK)
-        responses.send_data(stream_id, MESSAGE_PREFIX.pack(0, size))
-        responses.send_data(stream_id, body)
-        responses.send_trailers(stream_id, OK_TRAILERS)
-
-    def _refuse(self, stream_id: int, grpc_head: GrpcRequestHead) -> None:
-        if grpc_head.method is not None:
-            grpc_head.method.started += 1
-            grpc_head.method.handled[grpc_head.status] += 1
-        self.responses.send_headers(stream_id, grpc_head.refusal, end_stream=True)
-
-    def _send_error(self, stream_id: int, grpc_head: GrpcRequestHead, fault: GrpcError) -> None:
+    def _refuse(self, stream_id: int, grpc_head: GrpcRequestHead, fault: GrpcError) -> None:
         if grpc_head.method is not None:
             grpc_head.method.started += 1
             grpc_head.method.handled[fault.code] += 1
-        self.responses.send_headers(stream_id, trailers_only_block(fault.code, fault.text), end_stream=True)
+        block = trailers_only_block(fault.code, fault.text, fault.http_status)
+        self._http2.send_headers(stream_id, block, end_stream=True)
 
     # --- health -----------------------------------------------------------------------------------
 
@@ -351,8 +370,8 @@ class GrpcConnection:
             return
         entry.sent += 1
         entry.handled[0] += 1
-        self.responses.respond(stream_id, RESPONSE_BLOCK, frame_message(answer), OK_TRAILERS)
+        self._http2.respond(stream_id, RESPONSE_BLOCK, frame_message(answer), OK_TRAILERS)
 
     def _end_health(self, stream_id: int, entry: GrpcMethod, code: GrpcCode, text: str) -> None:
         entry.handled[code] += 1
-        self.responses.send_headers(stream_id, trailers_only_block(code, text), end_stream=True)
+        self._http2.send_headers(stream_id, trailers_only_block(code, text), end_stream=True)

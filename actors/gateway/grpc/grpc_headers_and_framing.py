@@ -12,23 +12,24 @@ from struct import Struct
 from typing import Final
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, read_credentials
-from actors.gateway.grpc.client_version_metrics import (
-    INVALID_VERSION,
-    UNKNOWN_VERSION,
-    VERSION_FIELD,
+from actors.gateway.grpc.method_metrics import (
+    HEALTH_SERVICE,
+    SERVICES,
     CallCounts,
+    GrpcError,
+    GrpcMethod,
+    GrpcServerState,
+    parse_timeout,
+    too_large,
 )
-from actors.gateway.grpc.method_metrics import HEALTH_SERVICE, SERVICES, GrpcMethod
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.hpack import encode_fields
-from actors.gateway.sharing.holder import NODE, Holder
+from actors.gateway.sharing.holder import Holder
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
+from protocol.types import Millis
 
 MESSAGE_PREFIX_BYTES: Final = 5
 MESSAGE_PREFIX: Final = Struct(">BI")
-RECEIVE_OVERHEAD_BYTES: Final = 512 * 1024
-"""etcd's transport accepts messages that exceed max-request-bytes by up to this size."""
-
 ENCODINGS: Final = (b"", b"identity", b"gzip")
 """The values of `grpc-encoding` that `decompress_message` knows."""
 CONTENT_TYPE: Final = b"application/grpc"
@@ -37,80 +38,35 @@ RESPONSE_BLOCK: Final = encode_fields([(b":status", b"200"), (b"content-type", C
 OK_TRAILERS: Final = encode_fields([(b"grpc-status", b"0"), (b"grpc-message", b"")])
 """grpc-go also sends an empty grpc-message, and some clients require the field."""
 
-_UNIT_MS: Final[dict[int, float]] = {
-    ord("H"): 3_600_000.0,
-    ord("M"): 60_000.0,
-    ord("S"): 1_000.0,
-    ord("m"): 1.0,
-    ord("u"): 0.001,
-    ord("n"): 0.000_001,
-}
 _PLAIN: Final = re.compile(rb"[ -$&-~]*")
 _NOT_PLAIN: Final = re.compile(rb"[^ -$&-~]")
-
-
-class GrpcError(Exception):
-    """A request that gets this status instead of being processed."""
-
-    def __init__(self, code: GrpcCode, text: str, http_status: int = 200) -> None:
-        super().__init__(text)
-        self.code = code
-        self.text = text
-        self.http_status = http_status
-
-
-def parse_timeout(value: bytes) -> int:
-    """Return a `grpc-timeout` in whole milliseconds, rounded up so that the deadline is never early.
-
-    Raises:
-        GrpcError: the value is not one to eight digits and a unit.
-    """
-    digits, unit = value[:-1], _UNIT_MS.get(value[-1]) if value else None
-    if unit is None or not 1 <= len(digits) <= 8 or not digits.isdigit():
-        text = f"malformed grpc-timeout: {value.decode('latin-1')!r}"
-        raise GrpcError(GrpcCode.INTERNAL, text, 400)
-    return -int(-int(digits) * unit // 1)
 
 
 class GrpcRequestHead:
     """What a header block means to gRPC; cached with the block and shared by all calls that repeat it."""
 
-    __slots__ = (
-        "call_counts",
-        "credentials",
-        "encoding",
-        "is_grpc",
-        "method",
-        "refusal",
-        "require_leader",
-        "status",
-        "timeout_ms",
-        "version",
-    )
-
     def __init__(self) -> None:
         self.is_grpc = False
         self.method: GrpcMethod | None = None
-        self.refusal = b""
-        """The header block of the response, if the head already decides it."""
-        self.status = int(GrpcCode.UNIMPLEMENTED)
-        """The status in `refusal`, for the counters."""
-        self.timeout_ms = -1
+        self.refusal: GrpcError | None = None
+        """The response, if the head already decides it."""
+        self.timeout_ms: int | None = None
         self.encoding = b""
         self.credentials = NO_CREDENTIALS
         self.require_leader = False
         """Whether the client wants an error instead of a wait when this member knows no leader."""
-        self.version = UNKNOWN_VERSION
-        """The version of the client library, from its `client-api-version`."""
-        self.call_counts: CallCounts = [0, 0]
-        """The counters of this client version."""
+        self.call_counts = CallCounts()
+        """The counters of the client library's version."""
+
+    def deadline(self, now: Millis) -> Millis | None:
+        return None if self.timeout_ms is None else Millis(now + self.timeout_ms)
 
 
-def read_head(head: RequestHead, methods: Mapping[bytes, GrpcMethod], holder: Holder = NODE) -> GrpcRequestHead:
+def read_head(head: RequestHead, shared: GrpcServerState, holder: Holder) -> GrpcRequestHead:
     """Return what `head` means to gRPC; never raises."""
     result = GrpcRequestHead()
     content_type = head.field(b"content-type") or b""
-    known = methods.get(head.path)
+    known = shared.methods.get(head.path)
     announced = content_type.startswith(CONTENT_TYPE)
     if not announced and (known is None or head.method != b"POST"):
         return result
@@ -119,25 +75,23 @@ def read_head(head: RequestHead, methods: Mapping[bytes, GrpcMethod], holder: Ho
     result.encoding = head.field(b"grpc-encoding") or b""
     result.require_leader = head.field(b"hasleader") == b"true"
     result.credentials = read_credentials(head.field, holder.common_name, holder)
-    version = head.field(VERSION_FIELD)
     try:
-        if version is not None:
-            result.version = _text_of(version)
-        _check_head(head, content_type, known, result.encoding, methods)
+        result.call_counts = shared.call_counts(_version_of(head))
+        _check_head(head, content_type, known, result.encoding, shared.methods)
         timeout = head.field(b"grpc-timeout")
         if timeout is not None:
             result.timeout_ms = parse_timeout(timeout)
     except GrpcError as fault:
-        result.refusal = trailers_only_block(fault.code, fault.text, fault.http_status)
-        result.status = int(fault.code)
+        result.refusal = fault.with_traceback(None)
     return result
 
 
-def _text_of(version: bytes) -> str:
+def _version_of(head: RequestHead) -> str:
+    version = head.field(b"client-api-version")
     try:
-        return version.decode()
+        return "unknown" if version is None else version.decode()
     except UnicodeDecodeError:
-        raise GrpcError(*INVALID_VERSION) from None
+        raise GrpcError(GrpcCode.INVALID_ARGUMENT, "etcdserver: invalid client api version") from None
 
 
 def _check_head(
@@ -229,12 +183,6 @@ def _inflate(data: bytes, bytes_max: int) -> bytes:
     if not inflater.eof:
         raise GrpcError(GrpcCode.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF")
     return message
-
-
-def too_large(size: int, bytes_max: int) -> GrpcError:
-    """Return the error for a message over the receive limit."""
-    text = f"grpc: received message larger than max ({size} vs. {bytes_max})"
-    return GrpcError(GrpcCode.RESOURCE_EXHAUSTED, text)
 
 
 def truncated(held: int) -> GrpcError:

@@ -1,4 +1,4 @@
-"""The counters of each gRPC method. `actors.gateway.rpc_table` defines what a method does.
+"""What gRPC and its JSON spelling have in common: the methods with their counters, errors, and the size limit.
 
 Invariant: each method has its counters from the start, also methods without an implementation, because dashboards
 compute open streams as started minus handled.
@@ -10,10 +10,13 @@ from typing import Final
 
 from google.protobuf.descriptor import FileDescriptor
 
+from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.http.metrics_page import Sample
 from actors.gateway.open_streams import StreamMethod
 from actors.gateway.rpc_table import Method
-from protocol.errors import GrpcCode
+from config.cluster_settings import LimitsConfig
+from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.histogram_bounds import HISTOGRAM_BOUNDS
 from protocol.protobuf import election_pb2, health_pb2, lock_pb2, rpc_pb2
 
@@ -37,26 +40,65 @@ DURATION_BOUNDS_MS: Final = sorted(
 """The bounds of both histograms together, so that one count per call is enough for both."""
 _REQUESTS: Final = ("Range", "Put", "DeleteRange", "Txn", "Compact", "LeaseGrant", "LeaseRevoke", "Alarm")
 """Besides the service Auth, etcd measures the duration of these methods."""
+RECEIVE_OVERHEAD_BYTES: Final = 512 * 1024
+"""etcd's transport accepts messages that exceed max-request-bytes by up to this size."""
+VERSIONS_MAX: Final = 100
+"""Versions of client libraries that have their own counters; the others share one."""
+_UNIT_MS: Final[dict[int, float]] = {
+    ord("H"): 3_600_000.0,
+    ord("M"): 60_000.0,
+    ord("S"): 1_000.0,
+    ord("m"): 1.0,
+    ord("u"): 0.001,
+    ord("n"): 0.000_001,
+}
+
+
+class GrpcError(Exception):
+    """A request that gets this status instead of being processed."""
+
+    def __init__(self, code: GrpcCode, text: str, http_status: int = 200) -> None:
+        super().__init__(text)
+        self.code = code
+        self.text = text
+        self.http_status = http_status
+
+
+def too_large(size: int, bytes_max: int) -> GrpcError:
+    """Return the error for a message over the receive limit."""
+    text = f"grpc: received message larger than max ({size} vs. {bytes_max})"
+    return GrpcError(GrpcCode.RESOURCE_EXHAUSTED, text)
+
+
+def parse_timeout(value: bytes) -> int:
+    """Return a `grpc-timeout` in whole milliseconds, rounded up so that the deadline is never early.
+
+    Raises:
+        GrpcError: the value is not one to eight digits and a unit.
+    """
+    digits, unit = value[:-1], _UNIT_MS.get(value[-1]) if value else None
+    if unit is None or not 1 <= len(digits) <= 8 or not digits.isdigit():
+        text = f"malformed grpc-timeout: {value.decode('latin-1')!r}"
+        raise GrpcError(GrpcCode.INTERNAL, text, 400)
+    return -int(-int(digits) * unit // 1)
+
+
+def fault_of(code: int) -> GrpcError:
+    """Return the error that clients get for `code`."""
+    error = WIRE_ERRORS[ErrorCode(code)]
+    return GrpcError(error.grpc_code, error.text)
+
+
+class CallCounts:
+    """The calls of one version of a client library."""
+
+    def __init__(self) -> None:
+        self.unary = 0
+        self.streams = 0
 
 
 class GrpcMethod:
     """One method of one service, with its counters."""
-
-    __slots__ = (
-        "failed",
-        "failed_ms",
-        "handled",
-        "kind",
-        "method",
-        "name",
-        "received",
-        "sent",
-        "service",
-        "started",
-        "stream",
-        "succeeded",
-        "succeeded_ms",
-    )
 
     def __init__(
         self, service: str, name: str, kind: str, method: Method | None, stream: StreamMethod | None = None
@@ -151,13 +193,37 @@ def _durations(entry: GrpcMethod, labels: dict[str, str]) -> Iterator[Sample]:
             )
 
 
-def samples(table: Mapping[bytes, GrpcMethod]) -> Iterator[Sample]:
-    """Yield name, labels and value of each metric of all methods."""
-    for entry in table.values():
-        labels = {"grpc_method": entry.name, "grpc_service": entry.service, "grpc_type": entry.kind}
-        yield "grpc_server_started_total", labels, entry.started
-        yield "grpc_server_msg_received_total", labels, entry.received
-        yield "grpc_server_msg_sent_total", labels, entry.sent
-        for code, count in enumerate(entry.handled):
-            yield "grpc_server_handled_total", labels | {"grpc_code": CODE_NAMES[code]}, count
-        yield from _durations(entry, labels)
+class GrpcServerState:
+    """What all connections of the client ports share: methods, limits, counters, health."""
+
+    def __init__(
+        self, calls: GatewayLoop, methods: Mapping[bytes, GrpcMethod], limits: LimitsConfig, health: HealthService
+    ) -> None:
+        self.calls = calls
+        self.methods = methods
+        self.health = health
+        self.message_bytes_max = limits.max_request_bytes + RECEIVE_OVERHEAD_BYTES
+        self.received_bytes = 0
+        self.sent_bytes = 0
+        self._call_counts: dict[str, CallCounts] = {}
+
+    def call_counts(self, version: str) -> CallCounts:
+        """Return the counters of a client library's version; the caller keeps and increments them."""
+        has_own = version in self._call_counts or len(self._call_counts) < VERSIONS_MAX
+        return self._call_counts.setdefault(version if has_own else "others", CallCounts())
+
+    def samples(self) -> Iterator[Sample]:
+        yield "etcd_network_client_grpc_received_bytes_total", {}, self.received_bytes
+        yield "etcd_network_client_grpc_sent_bytes_total", {}, self.sent_bytes
+        for version, counts in self._call_counts.items():
+            for kind, count in (("unary", counts.unary), ("stream", counts.streams)):
+                if count:
+                    yield "etcd_server_client_requests_total", {"type": kind, "client_api_version": version}, count
+        for entry in self.methods.values():
+            labels = {"grpc_method": entry.name, "grpc_service": entry.service, "grpc_type": entry.kind}
+            yield "grpc_server_started_total", labels, entry.started
+            yield "grpc_server_msg_received_total", labels, entry.received
+            yield "grpc_server_msg_sent_total", labels, entry.sent
+            for code, count in enumerate(entry.handled):
+                yield "grpc_server_handled_total", labels | {"grpc_code": CODE_NAMES[code]}, count
+            yield from _durations(entry, labels)

@@ -11,10 +11,9 @@ from typing import Any, Final
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, too_large
+from actors.gateway.grpc.method_metrics import too_large
 from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
 from actors.gateway.rpc_table import Method
-from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.types import Millis
 from storage.spool import Body, SpoolUnreadable, part_of
 
@@ -25,12 +24,6 @@ _TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-ty
 
 class ClientDisconnected(Exception):
     """The client has closed the connection."""
-
-
-def fault_of(code: int) -> GrpcError:
-    """Return the error that clients get for `code`."""
-    error = WIRE_ERRORS[ErrorCode(code)]
-    return GrpcError(error.grpc_code, error.text)
 
 
 async def call_core(

@@ -17,10 +17,10 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
+from actors.gateway.http2.connection import Http2Connection
 from actors.gateway.http2.frames import Http2ErrorCode
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.hpack import encode_fields
-from actors.gateway.http2.responses_and_goaway import Http2Responses
 from actors.gateway.sharing.holder import NODE, Holder
 from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.sharing.queue import FairQueue
@@ -138,24 +138,26 @@ class PageQueue:
 class AsgiBridge:
     """Serves the requests of one HTTP/2 connection that are not gRPC."""
 
-    __slots__ = ("_exchanges", "_load", "_on_output", "_pages", "_responses", "holder")
-
     def __init__(
         self,
         pages: PageQueue,
         load: Callable[[], Awaitable[AsgiApp]],
-        responses: Callable[[], Http2Responses],
+        http2: Http2Connection,
         on_output: Callable[[], None],
         holder: Holder,
     ) -> None:
         self.holder = holder
         self._pages = pages
         self._load = load
-        self._responses = responses
+        self._http2 = http2
         self._on_output = on_output
         self._exchanges: dict[int, _Exchange] = {}
 
     # --- from the connection ----------------------------------------------------------------------
+
+    def on_request(self, stream_id: int, head: RequestHead, body: bytes) -> None:
+        self.on_headers(stream_id, head)
+        self.on_data(stream_id, body, ended=True)
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
         """Receive the head of a request."""
@@ -171,7 +173,7 @@ class AsgiBridge:
         self.holder.kept_bytes += len(data)
         if len(exchange.body) > BODY_BYTES_MAX:
             self._drop(stream_id)
-            self._responses().send_headers(stream_id, _TOO_LARGE, end_stream=True)
+            self._http2.send_headers(stream_id, _TOO_LARGE, end_stream=True)
         elif ended:
             self._pages.put(exchange)
 
@@ -184,9 +186,9 @@ class AsgiBridge:
         """Respond with `head`, or reset the stream with `code` if the response has begun."""
         if exchange.stream_id in self._exchanges:
             if exchange.headers_sent:
-                self._responses().reset(exchange.stream_id, code)
+                self._http2.reset(exchange.stream_id, code)
             else:
-                self._responses().send_headers(exchange.stream_id, head, end_stream=True)
+                self._http2.send_headers(exchange.stream_id, head, end_stream=True)
             self._on_output()
 
     def on_reset(self, stream_id: int) -> None:
@@ -258,7 +260,7 @@ class AsgiBridge:
     def _wait(self, exchange: _Exchange, *, allow_stall: bool) -> None:
         """Release the place of a request that only waits; with `allow_stall` the client may read slowly."""
         if allow_stall:
-            self._responses().allow_stall(exchange.stream_id)
+            self._http2.allow_stall(exchange.stream_id)
         self._pages.release(exchange)
 
     def _send(self, exchange: _Exchange, event: Event) -> bool:
@@ -266,23 +268,22 @@ class AsgiBridge:
         stream_id = exchange.stream_id
         if stream_id not in self._exchanges:
             return False
-        responses = self._responses()
         bodiless = exchange.head.method == b"HEAD"
         if event["type"] == "http.response.start":
             fields = [(b":status", str(event["status"]).encode())]
             fields += [(name.lower(), value) for name, value in event["headers"] if name.lower() not in _NOT_IN_HTTP2]
-            responses.send_headers(stream_id, encode_fields(fields))
+            self._http2.send_headers(stream_id, encode_fields(fields))
             exchange.headers_sent = True
         elif event["type"] == "http.response.body":
             body = event.get("body", b"")
             if body and not bodiless:
-                responses.send_data(stream_id, bytes(body))
+                self._http2.send_data(stream_id, bytes(body))
             if not event.get("more_body", False):
-                responses.end_stream(stream_id)
+                self._http2.end_stream(stream_id)
                 self._on_output()
                 return False
         self._on_output()
-        return responses.queued_bytes(stream_id, UNSENT_BYTES_MAX) >= UNSENT_BYTES_MAX
+        return self._http2.queued_bytes(stream_id, UNSENT_BYTES_MAX) >= UNSENT_BYTES_MAX
 
 
 def _head_bytes(head: RequestHead) -> int:

@@ -17,14 +17,12 @@ from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
 from actors.gateway.auth.credentials_from_headers import read_credentials
-from actors.gateway.grpc.grpc_connection import GrpcServerState
-from actors.gateway.grpc.grpc_headers_and_framing import GrpcError, parse_timeout, too_large
+from actors.gateway.grpc.method_metrics import GrpcError, GrpcServerState, fault_of, parse_timeout, too_large
 from actors.gateway.http.asgi_bodies_and_calls import (
     ClientDisconnected,
     begin_wait,
     body_pieces,
     call_core,
-    fault_of,
     read_body,
     send_head,
     unread,

@@ -10,8 +10,6 @@ from typing import Final, Protocol
 
 from actors.gateway.core_interface import Core
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc import method_metrics
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.http.health_checks import CheckFailed, HealthChecks
 from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.services.cluster_service import MembershipCalls
@@ -139,11 +137,3 @@ class NodeView:
         page = self._page.render(processes)
         self._scrapes += 1
         return page
-
-
-def grpc_samples(shared: GrpcServerState) -> Iterator[Sample]:
-    """Yield the metrics of the gRPC port."""
-    yield "etcd_network_client_grpc_received_bytes_total", {}, shared.received_bytes
-    yield "etcd_network_client_grpc_sent_bytes_total", {}, shared.sent_bytes
-    yield from shared.client_version_counts.samples()
-    yield from method_metrics.samples(shared.methods)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.grpc.grpc_connection import GrpcServerState
+from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.asgi_bodies_and_calls import send_text
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME, AsgiApp, Receive, Send
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from actors.gateway.http.asgi_over_http2 import AsgiApp, AsgiBridge, PageQueue
 from actors.gateway.http1.http1_parser_and_keep_alive import DirectApi, Http1Protocol, Http1Server
-from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
+from actors.gateway.http2.connection import Http2Connection, Http2Handler
 from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import report_error
 
@@ -133,10 +133,10 @@ class HttpStack:
     # --- HTTP/2 -----------------------------------------------------------------------------------
 
     def other_http_requests(
-        self, responses: Callable[[], Http2Responses], on_output: Callable[[], None], holder: Holder
-    ) -> RequestPartsHandler:
+        self, http2: Http2Connection, on_output: Callable[[], None], holder: Holder
+    ) -> Http2Handler:
         """Return the handler for the requests of one HTTP/2 connection that are not gRPC."""
-        return AsgiBridge(self._pages, self.app, responses, on_output, holder)
+        return AsgiBridge(self._pages, self.app, http2, on_output, holder)
 
     # --- ending -----------------------------------------------------------------------------------
 

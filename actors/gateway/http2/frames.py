@@ -95,12 +95,10 @@ SETTINGS_ACK: Final = FRAME_HEADER.pack(SETTINGS, ACK, 0)
 
 
 def frame_header(length: int, kind: int, flags: int, stream_id: int) -> bytes:
-    """Return the nine bytes of a frame header."""
     return FRAME_HEADER.pack(length << 8 | kind, flags, stream_id)
 
 
 def settings(values: Iterable[tuple[int, int]]) -> bytes:
-    """Return a SETTINGS frame."""
     payload = b"".join([SETTING.pack(name, value) for name, value in values])
     return frame_header(len(payload), SETTINGS, 0, 0) + payload
 
@@ -112,7 +110,6 @@ def window_update(stream_id: int, increment: int) -> bytes:
 
 
 def rst_stream(stream_id: int, code: Http2ErrorCode) -> bytes:
-    """Return a RST_STREAM frame."""
     assert stream_id > 0, "GOAWAY ends the connection"
     return _WORD_FRAME.pack(4 << 8 | RST_STREAM, 0, stream_id, code)
 
@@ -129,7 +126,7 @@ def goaway(last_stream_id: int, code: Http2ErrorCode, text: str = "") -> bytes:
     return _GOAWAY_FRAME.pack((8 + len(debug)) << 8 | GOAWAY, 0, 0, last_stream_id, code) + debug
 
 
-def headers_and_continuations(stream_id: int, block: bytes, *, end_stream: bool, frame_bytes_max: int) -> bytes:
+def headers(stream_id: int, block: bytes, frame_bytes_max: int, *, end_stream: bool) -> bytes:
     """Return a HEADERS frame, and CONTINUATION frames if `block` is larger than one frame."""
     flags = END_STREAM if end_stream else 0
     if len(block) <= frame_bytes_max:

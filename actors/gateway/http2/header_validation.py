@@ -21,8 +21,8 @@ Fields = tuple[tuple[bytes, bytes], ...]
 class RequestHead:
     """The header list of a request, checked once and shared by all requests with the same block.
 
-    `fault` says why the request is malformed (RFC 9113, section 8.1.1), or is empty. `content_length` is -1 if the
-    field is missing. `grpc_head` is what `actors.gateway.grpc` derives from the other fields.
+    `fault` says why the request is malformed (RFC 9113, section 8.1.1), or is empty. `grpc_head` is what the
+    handler of gRPC derives from the other fields.
     """
 
     __slots__ = ("authority", "content_length", "fault", "fields", "grpc_head", "method", "oversized", "path", "scheme")
@@ -33,7 +33,7 @@ class RequestHead:
         self.authority = b""
         self.path = b""
         self.fields: Fields = ()
-        self.content_length = -1
+        self.content_length: int | None = None
         self.oversized = False
         self.fault = ""
         self.grpc_head: object = None
@@ -63,7 +63,7 @@ def _content_length(head: RequestHead, value: bytes) -> str:
     if _DIGITS.fullmatch(value) is None:
         return "invalid content-length"
     length = int(value)
-    if head.content_length not in (-1, length):
+    if head.content_length is not None and head.content_length != length:
         return "two different content-lengths"
     head.content_length = length
     return ""

@@ -45,19 +45,16 @@ class Http2Limits(NamedTuple):
     """How long a client may take for its preface and SETTINGS, and for each header block."""
 
 
-DEFAULT_LIMITS: Final = Http2Limits()
-
-
 class TokenBucket:
     """A token bucket that requests and sent bytes fill as well as time."""
 
     __slots__ = ("_burst", "_earned", "_now", "_per_s", "_tokens")
 
-    def __init__(self, burst: int, per_s: int) -> None:
+    def __init__(self, burst: int, per_s: int, now: int) -> None:
         self._burst = burst
         self._per_s = per_s
         self._tokens = float(burst)
-        self._now = 0
+        self._now = now
         self._earned = 0
 
     def spend(self, now: int, earned: int = 0, amount: int = 1) -> bool:
@@ -68,7 +65,7 @@ class TokenBucket:
             earned: all tokens earned since the connection began.
             amount: the number of tokens to take.
         """
-        elapsed = max(0, now - self._now) if self._now else 0
+        elapsed = max(0, now - self._now)
         gained = elapsed * self._per_s / 1000 + (earned - self._earned)
         self._now = now
         self._earned = earned

@@ -15,9 +15,9 @@ from functools import partial
 from typing import Final, Protocol, cast
 
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_connection import GrpcServerState
+from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection, ProtocolInspector
-from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
+from actors.gateway.http2.connection import Http2Connection, Http2Handler
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX, ConnectionTable
 from actors.gateway.listener.http2_buffers_and_stalls import (
@@ -45,8 +45,8 @@ class Http1Stack(ProtocolInspector, Protocol):
         ...
 
     def other_http_requests(
-        self, responses: Callable[[], Http2Responses], on_output: Callable[[], None], holder: Holder
-    ) -> RequestPartsHandler:
+        self, http2: Http2Connection, on_output: Callable[[], None], holder: Holder
+    ) -> Http2Handler:
         """Return the handler for the requests of one HTTP/2 connection that are not gRPC."""
         ...
 

@@ -7,10 +7,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
-from actors.gateway.http2.control_frames import BANDWIDTH_PING_DELAY_S
-from actors.gateway.http2.request_frames import Http2Connection
-from actors.gateway.http2.responses_and_goaway import Http2Responses, RequestPartsHandler
+from actors.gateway.grpc.grpc_connection import GrpcConnection
+from actors.gateway.grpc.method_metrics import GrpcServerState
+from actors.gateway.http2.connection import BANDWIDTH_PING_DELAY_S, Http2Connection, Http2Handler
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import run_for
@@ -21,7 +20,7 @@ WRITE_HIGH_BYTES: Final = 1024 * 1024
 """With more unsent bytes in a socket, we neither write to it nor read from it; output waits in the stream queues."""
 WRITE_LOW_BYTES: Final = 128 * 1024
 
-OtherHttpRequests = Callable[[Callable[[], Http2Responses], Callable[[], None], Holder], RequestPartsHandler]
+OtherHttpRequests = Callable[[Http2Connection, Callable[[], None], Holder], Http2Handler]
 """Returns the handler for the requests of a connection that are not gRPC."""
 
 
@@ -53,14 +52,10 @@ class Http2Protocol:
         self._read_to = 0
         self._queued = False
         """Whether the loop will process more of `_unread`; until then the socket is not read."""
-        http = other_http_requests(self._responses, self._schedule_flush, holder)
-        self.grpc = GrpcConnection(shared, http, self._schedule_flush, holder)
-        self._core = Http2Connection(self.grpc, self._loop.now_ms(), limits)
-        self.grpc.responses = self._core
+        self._core = Http2Connection(self._loop.now_ms(), limits)
+        pages = other_http_requests(self._core, self._schedule_flush, holder)
+        self._core.handler = self.grpc = GrpcConnection(shared, self._core, pages, self._schedule_flush, holder)
         transport.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
-
-    def _responses(self) -> Http2Responses:
-        return self._core
 
     def data_received(self, data: bytes) -> None:
         """Process `data`; the output is written at the end of the turn."""
@@ -196,8 +191,8 @@ class Http2Protocol:
         if core.closed:
             self._transport.abort()  # the client had one sweep interval to read the last output
             return
-        if core.needs_stall_check:
-            core.check_stalls(now)
+        core.check_stalls(now)
+        if core.needs_flush:
             self._schedule_flush()
         unsent = self._transport.get_write_buffer_size() if self._paused else 0
         if not unsent or unsent != self._stalled_bytes:

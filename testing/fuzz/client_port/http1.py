@@ -8,8 +8,8 @@ import asyncio
 from functools import cache
 from typing import Any, Final, cast
 
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
+from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected, body_pieces, send_body, send_head
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts

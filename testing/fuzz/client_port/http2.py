@@ -9,13 +9,13 @@ from typing import Final
 
 from hpack import Encoder
 
-from actors.gateway.grpc.grpc_connection import GrpcConnection, GrpcServerState
+from actors.gateway.grpc.grpc_connection import GrpcConnection
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import all_methods
+from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http2 import frames as wire
+from actors.gateway.http2.connection import Http2Connection
 from actors.gateway.http2.header_validation import RequestHead
 from actors.gateway.http2.hpack import encode_fields
-from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from actors.gateway.sharing.holder import Holder
@@ -39,8 +39,11 @@ NOT_FOUND: Final = encode_fields([(b":status", b"404"), (b"content-length", b"0"
 class _Pages:
     """Answers all requests other than gRPC with 404."""
 
-    def __init__(self) -> None:
-        self.connection: Http2Connection
+    def __init__(self, connection: Http2Connection) -> None:
+        self.connection = connection
+
+    def on_request(self, stream_id: int, head: RequestHead, body: bytes) -> None:
+        self.on_headers(stream_id, head)
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
         """Send the response."""
@@ -84,10 +87,8 @@ def run(data: bytes) -> None:
     lone_gateway, shared = _lone_gateway()
     lone_gateway.core.reset_store()
     limits = LIMITS[choice & 1]
-    pages = _Pages()
-    grpc = GrpcConnection(shared, pages, lambda: None, Holder())
-    connection = Http2Connection(grpc, 1000, limits)
-    grpc.responses = pages.connection = connection
+    connection = Http2Connection(1000, limits)
+    connection.handler = grpc = GrpcConnection(shared, connection, _Pages(connection), lambda: None, Holder())
     stream = (wire.PREFACE + wire.settings(()) if choice & 2 else b"") + fuzzed_data.rest()
     output = b""
     for at in range(0, len(stream), piece_bytes):

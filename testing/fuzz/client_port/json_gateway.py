@@ -10,9 +10,8 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import all_methods
+from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, read_message
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import json_routes

@@ -10,9 +10,8 @@ from functools import cache
 from typing import Any, Final
 from urllib.parse import unquote
 
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import all_methods
+from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
 from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls

@@ -16,13 +16,12 @@ import uvloop
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import all_methods
+from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.cors_and_allowed_hosts import AccessRules
 from actors.gateway.http.metrics_page import MetricsPage
-from actors.gateway.http.node_metrics_and_debug_vars import NodeView, grpc_samples
+from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
 from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
 from actors.gateway.http1.http1_server import HttpStack
@@ -165,7 +164,7 @@ class EchoGateway:
         self.loop = GatewayLoop(self.core, self.asyncio_loop)
         self.limits = limits or LimitsConfig()
         self.shared = GrpcServerState(self.loop, all_methods(METHODS, STREAM_METHODS), self.limits, self.health)
-        self.page = MetricsPage(self.core.metrics, lambda: [*self.view.samples(), *grpc_samples(self.shared)])
+        self.page = MetricsPage(self.core.metrics, lambda: [*self.view.samples(), *self.shared.samples()])
         self.view = NodeView(self.loop, self.core, IDENTITY, self.page, ("3.7.1", "3.7.0"))
         self._v2_calls = V2Calls(self.shared, lambda: False)
         direct = V2DirectApi(self._v2_calls, ClusterId(1), AccessRules((), ()))

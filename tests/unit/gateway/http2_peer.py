@@ -6,8 +6,8 @@ from typing import NamedTuple
 from hpack import Decoder, Encoder
 
 from actors.gateway.http2 import frames as wire
+from actors.gateway.http2.connection import Http2Connection
 from actors.gateway.http2.header_validation import RequestHead
-from actors.gateway.http2.request_frames import Http2Connection
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 
 POST = [
@@ -79,7 +79,8 @@ class Peer:
     def __init__(self, limits: Http2Limits | None = None, *, send_preface: bool = True) -> None:
         self.handler = Recorder()
         self.now = 1000
-        self.connection = Http2Connection(self.handler, self.now, limits or Http2Limits())
+        self.connection = Http2Connection(self.now, limits or Http2Limits())
+        self.connection.handler = self.handler
         self.encoder = Encoder()
         self.decoder = Decoder()
         if send_preface:

@@ -21,9 +21,8 @@ from clusters import free_ports
 from actors.gateway import gateway_loop
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_connection import GrpcServerState
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.grpc.method_metrics import all_methods
+from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_over_http2 import AsgiApp
 from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView

@@ -11,7 +11,6 @@ from echo_gateway import HOLD, EchoGateway, echo_gateway
 from http2_peer import POST, Peer, frame, read_frames
 
 from actors.gateway.grpc.grpc_headers_and_framing import frame_message
-from actors.gateway.http.node_metrics_and_debug_vars import grpc_samples
 from actors.gateway.http2 import frames as wire
 from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
@@ -158,7 +157,7 @@ def test_calls_are_counted_by_client_version(gateway: EchoGateway, channel: grpc
 
     counted = {
         (labels["client_api_version"], labels["type"]): count
-        for name, labels, count in gateway.call(lambda: list(grpc_samples(gateway.shared)))
+        for name, labels, count in gateway.call(lambda: list(gateway.shared.samples()))
         if name == "etcd_server_client_requests_total"
     }
 

@@ -7,13 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.gateway.grpc.grpc_headers_and_framing import (
-    GrpcError,
-    MessageReader,
-    frame_message,
-    parse_timeout,
-    percent_encode,
-)
+from actors.gateway.grpc.grpc_headers_and_framing import MessageReader, frame_message, percent_encode
+from actors.gateway.grpc.method_metrics import GrpcError, parse_timeout
 from protocol.errors import GrpcCode
 
 LIMIT = 1000

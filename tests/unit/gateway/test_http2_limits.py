@@ -146,7 +146,6 @@ def test_client_without_settings_is_disconnected() -> None:
     """The limit is `preface_ms_max`."""
     peer = Peer(SMALL, send_preface=False)
     peer.send(wire.PREFACE)
-    assert peer.connection.needs_stall_check
 
     peer.connection.check_stalls(peer.now + SMALL.preface_ms_max + 1)
 
@@ -178,7 +177,7 @@ def test_response_that_waits_too_long_for_window_is_reset() -> None:
 
     assert ("reset", 1) in peer.events
     assert ("reset", 3) not in peer.events
-    assert peer.connection.sender.unsent_bytes < 100
+    assert peer.connection.unsent_bytes < 100
 
 
 def test_client_that_reads_nothing_is_disconnected() -> None:
@@ -196,7 +195,7 @@ def test_client_that_reads_nothing_is_disconnected() -> None:
 
 def test_token_bucket_is_filled_by_time_and_work() -> None:
     """It never has more tokens than the burst."""
-    budget = TokenBucket(burst=2, per_s=1)
+    budget = TokenBucket(burst=2, per_s=1, now=1000)
     assert [budget.spend(1000) for _ in range(3)] == [True, True, False]
 
     assert budget.spend(3100)

@@ -172,11 +172,11 @@ def test_reset_drops_queued_data() -> None:
     peer = Peer()
     peer.send(peer.request(1))
     peer.connection.respond(1, OK, b"x" * 1_000_000, DONE)
-    assert peer.connection.sender.unsent_bytes > 0
+    assert peer.connection.unsent_bytes > 0
 
     peer.send(wire.rst_stream(1, Http2ErrorCode.CANCEL))
 
-    assert peer.connection.sender.unsent_bytes == 0
+    assert peer.connection.unsent_bytes == 0
     assert peer.events[-1] == ("reset", 1)
     assert data_of(peer.frames(), 1) == b""
 
@@ -276,5 +276,5 @@ def test_data_never_exceeds_windows(sizes: list[int], grants: list[tuple[int, in
         assert all(len(got[stream_id]) <= allowed[stream_id] for stream_id in streams)
 
     assert got == bodies
-    assert peer.connection.sender.unsent_bytes == 0
+    assert peer.connection.unsent_bytes == 0
     assert peer.connection.streams == {}

@@ -17,8 +17,7 @@ from echo_gateway import HOLD, EchoGateway, echo_gateway
 from http2_peer import Peer, frame, get_http2, plain
 from stream_services import Echo
 
-from actors.gateway.grpc.grpc_connection import GrpcServerState
-from actors.gateway.grpc.method_metrics import all_methods
+from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected
 from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX, HOLDER
 from actors.gateway.http.json_gateway import PART_BYTES, JsonGateway

@@ -13,7 +13,7 @@ from zmq_sockets import arrives
 
 from actors.gateway.gateway_loop import ANSWERS_PER_SLICE, GatewayLoop
 from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.control_frames import BANDWIDTH_PING
+from actors.gateway.http2.connection import BANDWIDTH_PING
 from actors.gateway.rpc_table import PUT
 from actors.links.local_links import LocalLinks
 from actors.links.socket_poller import SocketPoller

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.auth.identity_from_credentials import RequiredAccess
-from actors.gateway.grpc.grpc_connection import GrpcServerState
+from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.asgi_bodies_and_calls import call_core
 from actors.gateway.http.asgi_over_http2 import COMMON_NAME, Receive
 from actors.gateway.rpc_table import METHODS, Method, Route, RoutingDecision

@@ -14,7 +14,7 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.grpc_headers_and_framing import GrpcError
+from actors.gateway.grpc.method_metrics import GrpcError
 from actors.gateway.http.asgi_bodies_and_calls import (
     ClientDisconnected,
     begin_wait,

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from starlette.responses import PlainTextResponse, Response
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
-from actors.gateway.grpc.grpc_headers_and_framing import GrpcError
+from actors.gateway.grpc.method_metrics import GrpcError
 from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected, read_body
 from actors.gateway.http.asgi_over_http2 import Receive, Send
 from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls, v2_method
