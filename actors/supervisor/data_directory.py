@@ -21,7 +21,7 @@ import structlog
 
 from actors.links.local_links import RUN_DIR
 from actors.runtime.joining_node import JoinedCluster
-from actors.supervisor.member_path import MEMBER_PATH, MemberPath, check_unused, guard
+from actors.supervisor.member_path import MEMBER_PATH, MemberPath, check_member_path, place_note
 from actors.supervisor.refusal import REFUSAL_FILE, earlier_refusal
 from config.cluster_settings import ClusterConfig
 from protocol.errors import Corruption, DiskFailed, StartRefused
@@ -164,7 +164,7 @@ class DataDirectory:
 
     def _check_empty(self) -> None:
         """Refuse a directory without an identity if it has other parts of a member."""
-        check_unused(self.path)
+        check_member_path(self.path)
         if left := [name for name in (WAL_DIR, STORE_DIR) if (self.path / name).exists()]:
             raise StartRefused(
                 f"{self.path}: has {' and '.join(left)} but no {IDENTITY_FILE}, so a part of this member's data is "
@@ -250,7 +250,7 @@ class DataDirectory:
             StartRefused: such a tool has tried to reset the member, or the directory cannot be written.
         """
         try:
-            self._member_path = guard(self.path, self._member_path)
+            self._member_path = place_note(self.path, self._member_path)
         except (OSError, DiskFailed) as error:
             raise StartRefused(f"{self.path}: cannot be written: {error}") from error
 

@@ -16,7 +16,7 @@ from storage.engine.posix_disk import PosixDisk
 MEMBER_PATH: Final = "member"
 NESTED_DIR: Final = "actd"
 """The node's directory inside a data directory of etcd whose log is where a node has its own."""
-NOTE: Final = """This is a data directory of actd, not of etcd. The data is in the files beside this one.
+MEMBER_NOTE: Final = """This is a data directory of actd, not of etcd. The data is in the files beside this one.
 To save it: `etcdctl snapshot save FILE`, or `actd snapshot DATA_DIR FILE` while the member is stopped.
 To reset the member: stop it, and remove all files of this directory.
 This file makes tools for etcd's directories stop before they do harm. Keep it.
@@ -31,7 +31,7 @@ class MemberPath(StrEnum):
     ETCD_DATA = "etcd"
 
 
-def check_unused(data_dir: Path) -> None:
+def check_member_path(data_dir: Path) -> None:
     """Check that `member` in a directory without a node's data does not show that there should be some.
 
     Raises:
@@ -51,7 +51,7 @@ def check_unused(data_dir: Path) -> None:
         )
 
 
-def guard(data_dir: Path, before: MemberPath) -> MemberPath:
+def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
     """Write the note if nothing is in its place, or warn of etcd's data there. Return what is there now.
 
     Raises:
@@ -77,6 +77,6 @@ def guard(data_dir: Path, before: MemberPath) -> MemberPath:
     if before is MemberPath.ETCD_DATA:
         remedy = f"if this member was to be reset, stop it and empty {data_dir}"
         log.warning("etcd_data_was_removed", reason="actd continues with its own data", remedy=remedy)
-    member.write_text(NOTE)
+    member.write_text(MEMBER_NOTE)
     PosixDisk(data_dir).sync_dir(".")
     return MemberPath.NOTE

@@ -11,7 +11,7 @@ from config.flags.flag_definition import Flag, FlagGroup, FlagSupport, Kind
 from config.flags.flag_table_deprecated import OLD_FLAGS
 from config.flags.flag_table_tls_and_auth import SECURITY_FLAGS
 
-_S, _I = FlagSupport.SUPPORTED, FlagSupport.IGNORED
+_S, _I, _R = FlagSupport.SUPPORTED, FlagSupport.IGNORED, FlagSupport.REFUSED
 
 MEMBER_FLAGS: Final = (
     Flag("name", Kind.TEXT, "default", _S, "name of this member in --initial-cluster"),

@@ -4,7 +4,7 @@ from typing import Final
 
 from config.flags.flag_definition import Flag, FlagSupport, Kind
 
-_S, _I = FlagSupport.SUPPORTED, FlagSupport.IGNORED
+_S, _I, _R = FlagSupport.SUPPORTED, FlagSupport.IGNORED, FlagSupport.REFUSED
 
 SECURITY_FLAGS: Final = (
     Flag("cert-file", Kind.TEXT, "", _S, "certificate of the https client URLs, PEM; reloaded when it changes"),

@@ -27,7 +27,7 @@ class V2ErrorCode(IntEnum):
     HISTORY_CLEARED = 401
 
 
-MESSAGES: Final = {
+ERROR_TEXTS: Final = {
     V2ErrorCode.KEY_NOT_FOUND: "Key not found",
     V2ErrorCode.COMPARE_FAILED: "Compare failed",
     V2ErrorCode.NOT_A_FILE: "Not a file",

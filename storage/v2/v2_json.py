@@ -7,7 +7,7 @@ from json.encoder import encode_basestring
 from typing import Final
 
 from protocol.v2.v2_command import V2Action
-from protocol.v2.v2_errors import MESSAGES, V2Error
+from protocol.v2.v2_errors import ERROR_TEXTS, V2Error
 from protocol.v2.v2_path_rules import is_root, parent_of, path_in_space
 from storage.v2.v2_node_lookup import Node
 
@@ -65,7 +65,7 @@ def without_nodes(text: bytes) -> bytes:
 def error_json(error: V2Error, index: int) -> bytes:
     """Return the response to a refused request."""
     cause = f'"cause":{_string(error.cause)},' if error.cause else ""
-    text = f'{{"errorCode":{error.code:d},"message":"{MESSAGES[error.code]}",{cause}"index":{index}}}\n'
+    text = f'{{"errorCode":{error.code:d},"message":"{ERROR_TEXTS[error.code]}",{cause}"index":{index}}}\n'
     return text.encode()
 
 
