@@ -214,7 +214,9 @@ class SingleNode:
         self.core = SingleNodeCore(identity, self.config, self.store)
         self.asyncio_loop = uvloop.new_event_loop()
         self.loop = GatewayLoop(self.core, self.asyncio_loop)
-        self.client_port = ZmqEndpoint(self.loop, self._context, identity, self.config, self.address, self.core.metrics)
+        self.client_port = ZmqEndpoint(
+            self.loop.dispatcher, self._context, identity, self.config, self.address, self.core.metrics
+        )
         self.loop.listeners.append(self.client_port)
         self._thread = threading.Thread(target=self.loop.run, name=f"node {self.name}")
         self._thread.start()
@@ -230,7 +232,7 @@ class SingleNode:
             except BaseException as error:
                 done.set_exception(error)
                 raise
-            self.loop.mark_dirty(_Nudge())
+            self.loop.dispatcher.mark_dirty(_Nudge())
 
         self.asyncio_loop.call_soon_threadsafe(run)
         return done.result(TIMEOUT_S)
@@ -244,7 +246,7 @@ class SingleNode:
 
         def release() -> None:
             self.core.holding = False
-            self.core.carry_out(self.loop.now_ms())
+            self.core.carry_out(self.loop.dispatcher.now_ms())
 
         self.on_loop(release)
 

@@ -47,7 +47,9 @@ class _Ports:
         secure = [address.secure for address in addresses]
         tls = self._tls if any(secure) else None
         where, tls_is_optional = listen_address_of(addresses[0]), not all(secure)
-        port = ClientPort(self._gateway, where, calls, http1, self._limits, tls=tls, tls_is_optional=tls_is_optional)
+        port = ClientPort(
+            self._gateway.dispatcher, where, calls, http1, self._limits, tls=tls, tls_is_optional=tls_is_optional
+        )
         self._gateway.listeners.append(port)
         self.opened.append(port)
 
@@ -74,14 +76,15 @@ def run_gateway(context: ProcessContext) -> int:
 
     core.catch_up.on_serving = on_serving
     core.streams.serve(HEALTH_WATCH, health.open_watch)
-    shared = GrpcServerState(gateway, all_methods(METHODS, STREAM_METHODS), context.config.limits, health)
+    shared = GrpcServerState(gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), context.config.limits, health)
 
     def samples() -> Iterator[Sample]:
         yield from view.samples()
         yield from shared.samples()
 
     page = MetricsPage(core.metrics, samples)
-    view = NodeView(gateway, core, context.identity, page, (ETCD_VERSION, STORAGE_VERSION))
+    view = NodeView(gateway.dispatcher, core, context.identity, page, (ETCD_VERSION, STORAGE_VERSION))
+    view.request_metrics = gateway.request_metrics
     view.has_peer_source_address = bool(context.node.peer_source_address)
     pages = PortPages(core, view, shared)
     http1 = pages.for_client_ports()
@@ -99,7 +102,7 @@ def run_gateway(context: ProcessContext) -> int:
     core.client_list.sources += [port.client_connections for port in ports.opened]
     if context.node.zmq:
         zmq_listener = ZmqEndpoint(
-            gateway, zmq_context, context.identity, context.config, context.node.zmq, core.metrics, curve
+            gateway.dispatcher, zmq_context, context.identity, context.config, context.node.zmq, core.metrics, curve
         )
         gateway.listeners.append(zmq_listener)
         memory.sources.append(zmq_listener.buffering_connections)

@@ -138,6 +138,6 @@ class LoneGateway:
     def check(self) -> None:
         """Raise an exception if the gateway holds state of clients although none is connected."""
         self.turn()
-        if self.gateway.calls_open:
-            raise CheckFailed(f"{self.gateway.calls_open} calls are open without a client")
+        if self.gateway.dispatcher.calls_open:
+            raise CheckFailed(f"{self.gateway.dispatcher.calls_open} calls are open without a client")
         self.core.check_invariants()

@@ -54,7 +54,7 @@ class _SocketlessEndpoint(ZmqEndpoint):
 
     def __init__(self, lone_gateway: LoneGateway) -> None:
         context: Any = None
-        super().__init__(lone_gateway.gateway, context, IDENTITY, CONFIG, "127.0.0.1:3", ActorMetrics())
+        super().__init__(lone_gateway.gateway.dispatcher, context, IDENTITY, CONFIG, "127.0.0.1:3", ActorMetrics())
         self.fake_socket = _Socket()
         socket: Any = self.fake_socket
         self._socket = self._clients.socket = socket

@@ -38,6 +38,7 @@ COMPILED_MODULES: Final = {
         "open_streams proposed_batches request_batcher read_answers_and_slow_reads reads_after_restart"
     ),
     "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
+    "actors/gateway/core": "dispatcher",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing method_metrics",
     "actors/gateway/http/v2": "v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
     "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",

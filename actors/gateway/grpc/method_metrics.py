@@ -10,7 +10,7 @@ from typing import Final
 
 from google.protobuf.descriptor import FileDescriptor
 
-from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.http.metrics_page import Sample
 from actors.gateway.open_streams import StreamMethod
@@ -197,7 +197,7 @@ class GrpcServerState:
     """What all connections of the client ports share: methods, limits, counters, health."""
 
     def __init__(
-        self, calls: GatewayLoop, methods: Mapping[bytes, GrpcMethod], limits: LimitsConfig, health: HealthService
+        self, calls: Dispatcher, methods: Mapping[bytes, GrpcMethod], limits: LimitsConfig, health: HealthService
     ) -> None:
         self.calls = calls
         self.methods = methods

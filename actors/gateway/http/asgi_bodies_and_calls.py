@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.grpc.method_metrics import too_large
 from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
 from actors.gateway.rpc_table import Method
@@ -27,7 +27,7 @@ class ClientDisconnected(Exception):
 
 
 async def call_core(
-    calls: GatewayLoop,
+    calls: Dispatcher,
     method: Method,
     message: bytes,
     deadline: Millis | None,

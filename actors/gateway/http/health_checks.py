@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
-from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.http.metrics_page import Sample
 from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, METHODS, Method
 from protocol.errors import WIRE_ERRORS, ErrorCode
@@ -40,7 +40,7 @@ Check = Callable[[], Awaitable[None]]
 class HealthChecks:
     """The checks of one node, and their results as metrics."""
 
-    def __init__(self, loop: GatewayLoop, has_leader: Callable[[], bool]) -> None:
+    def __init__(self, loop: Dispatcher, has_leader: Callable[[], bool]) -> None:
         self._loop = loop
         self._has_leader = has_leader
         self._health = {True: 0, False: 0}

@@ -5,11 +5,11 @@ import contextlib
 import platform
 import resource
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.core_interface import Core
-from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http.health_checks import CheckFailed, HealthChecks
 from actors.gateway.http.metrics_page import MetricsPage, Sample
 from actors.gateway.services.cluster_service import MembershipCalls
@@ -36,7 +36,7 @@ class NodeView:
     """The data of one node for its HTTP pages."""
 
     def __init__(
-        self, loop: GatewayLoop, core: NodeCore, identity: NodeIdentity, page: MetricsPage, versions: tuple[str, str]
+        self, loop: Dispatcher, core: NodeCore, identity: NodeIdentity, page: MetricsPage, versions: tuple[str, str]
     ) -> None:
         """`versions` are those of the server and of the storage format."""
         self._loop = loop
@@ -45,6 +45,8 @@ class NodeView:
         self._page = page
         self.server_version, self.storage_version = versions
         self.has_peer_source_address = False
+        self.request_metrics: Callable[[int], frozenset[str]] = lambda _number: frozenset()
+        """Asks the node's other actors, if there are any, and returns their names; `on_metrics` gets the answers."""
         self._scrapes = 0
         self._metrics_requests = 0
         self._missing_reports: set[str] = set()
@@ -123,7 +125,7 @@ class NodeView:
                     await self.health_checks.read(serializable=True)
                 self._metrics_requests += 1
                 self._all_reported.clear()
-                self._missing_reports = set(self._loop.request_metrics(self._metrics_requests))
+                self._missing_reports = set(self.request_metrics(self._metrics_requests))
                 if self._missing_reports:
                     await self._all_reported.wait()
 

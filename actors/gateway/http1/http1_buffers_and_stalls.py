@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
-from actors.gateway.gateway_loop import Flushable, Receiver
+from actors.gateway.core.dispatcher import Flushable, Receiver
 from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import run_for
 
@@ -27,19 +27,19 @@ REQUEST_MS_MAX: Final = 60_000
 
 
 class Loop(Protocol):
-    """The part of `GatewayLoop` that this module uses."""
+    """The part of `Dispatcher` that this module uses."""
 
     @property
     def overdue(self) -> bool:
-        """See `GatewayLoop.overdue`."""
+        """See `Dispatcher.overdue`."""
         ...
 
     def receive_in_pieces(self, connection: Receiver) -> bool:
-        """See `GatewayLoop.receive_in_pieces`."""
+        """See `Dispatcher.receive_in_pieces`."""
         ...
 
     def mark_dirty(self, connection: Flushable) -> None:
-        """See `GatewayLoop.mark_dirty`."""
+        """See `Dispatcher.mark_dirty`."""
         ...
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, Protocol, cast
 
-from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection, ProtocolInspector
 from actors.gateway.http2.connection import Http2Connection, Http2Handler
@@ -69,7 +69,7 @@ class ClientPort:
 
     def __init__(
         self,
-        loop: GatewayLoop,
+        loop: Dispatcher,
         address: str,
         shared: GrpcServerState,
         http1: Http1Stack,

@@ -5,7 +5,7 @@ Invariant: there are at most `max_connections` connections.
 
 from typing import Final, Generic, Protocol, TypeVar
 
-from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.listener.zmq_descriptor_limit import descriptors_max
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.limit import SharedLimit
@@ -29,7 +29,7 @@ C = TypeVar("C", bound=Evictable)
 class ConnectionTable(Generic[C]):
     """The connections of one port."""
 
-    def __init__(self, loop: GatewayLoop, connections_max: int, undetected_max: int) -> None:
+    def __init__(self, loop: Dispatcher, connections_max: int, undetected_max: int) -> None:
         self.connections: dict[C, Millis] = {}
         """The connections, with the time at which they were registered."""
         self.undetected: dict[C, None] = {}

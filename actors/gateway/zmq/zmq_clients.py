@@ -13,7 +13,7 @@ from typing import Final
 import zmq
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_loop import Flushable, GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher, Flushable
 from actors.gateway.listener.zmq_descriptor_limit import PortSocket
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.limit import SharedLimit
@@ -132,7 +132,7 @@ class BufferingClient:
 class ZmqClients:
     """The registered clients. Sends through `socket`."""
 
-    def __init__(self, loop: GatewayLoop, endpoint: Flushable, metrics: ActorMetrics, port: int) -> None:
+    def __init__(self, loop: Dispatcher, endpoint: Flushable, metrics: ActorMetrics, port: int) -> None:
         """The loop flushes `endpoint` at the end of a turn in which something was queued."""
         self.socket: zmq.Socket[bytes] | None = None
         """The ROUTER socket while the endpoint listens."""

@@ -13,7 +13,7 @@ import structlog
 import zmq
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_loop import SLICE_MS_MAX, GatewayLoop
+from actors.gateway.core.dispatcher import SLICE_MS_MAX, Dispatcher
 from actors.gateway.rpc_table import METHODS_BY_NUMBER
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.gateway.sharing.holder import Holder
@@ -64,11 +64,11 @@ FROM_CLIENTS: Final = frozenset(
 
 
 class ZmqEndpoint:
-    """Connects a ROUTER socket with a `GatewayLoop`."""
+    """Connects a ROUTER socket with a `Dispatcher`."""
 
     def __init__(
         self,
-        loop: GatewayLoop,
+        loop: Dispatcher,
         context: "zmq.Context[zmq.Socket[bytes]]",
         identity: NodeIdentity,
         config: ClusterConfig,

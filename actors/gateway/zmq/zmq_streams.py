@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.open_streams import Pieces, StreamHead
 from actors.gateway.rpc_table import STREAM_METHODS_BY_NUMBER
 from actors.gateway.zmq.zmq_limits_and_timeouts import ITEMS_PER_STEP, STREAM_FRAME_BYTES_MAX
@@ -49,7 +49,7 @@ class ClientStreams:
 
     __slots__ = ("_calls", "_queue_frame", "_room", "open")
 
-    def __init__(self, calls: GatewayLoop, queue_frame: Callable[[bytes], None], room: Callable[[], int]) -> None:
+    def __init__(self, calls: Dispatcher, queue_frame: Callable[[bytes], None], room: Callable[[], int]) -> None:
         """`queue_frame` queues a frame for the client; `room` returns how many more bytes it may have unread."""
         self._room = room
         self.open: dict[int, _Stream] = {}

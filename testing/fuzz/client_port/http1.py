@@ -67,7 +67,7 @@ class _Port:
 
     def __init__(self, *, direct: bool) -> None:
         self._gateway = gateway = LoneGateway()
-        self._shared = GrpcServerState(gateway.gateway, {}, LimitsConfig(), HealthService())
+        self._shared = GrpcServerState(gateway.gateway.dispatcher, {}, LimitsConfig(), HealthService())
         calls = V2Calls(self._shared, lambda: False)
         self._keys = V2KeysApi(calls, CLUSTER, lambda: NOW_NS)
         self._errors: list[Exception] = []
@@ -94,7 +94,9 @@ class _Port:
         gateway, raw = self._gateway, _Socket()
         gateway.core.reset_store()
         holder = Holder()
-        connection = Http1Connection(gateway.gateway, raw, holder, 0, 1000, self._stack, lambda _connection: None)
+        connection = Http1Connection(
+            gateway.gateway.dispatcher, raw, holder, 0, 1000, self._stack, lambda _connection: None
+        )
         self._stack.serve_connection(cast("asyncio.Transport", connection), holder)
         try:
             quiet_turns = 0

@@ -66,7 +66,7 @@ class _Pages:
 def _lone_gateway() -> tuple[LoneGateway, GrpcServerState]:
     lone_gateway = LoneGateway()
     methods = all_methods(METHODS, STREAM_METHODS)
-    return lone_gateway, GrpcServerState(lone_gateway.gateway, methods, LimitsConfig(), HealthService())
+    return lone_gateway, GrpcServerState(lone_gateway.gateway.dispatcher, methods, LimitsConfig(), HealthService())
 
 
 def _check_frames(data: bytes) -> None:

@@ -33,7 +33,7 @@ _FORMS: Final[tuple[type[Message], ...]] = (*_REQUESTS.values(), rpc.RangeRespon
 def _lone_gateway() -> tuple[LoneGateway, JsonGateway]:
     lone_gateway = LoneGateway()
     shared = GrpcServerState(
-        lone_gateway.gateway, all_methods(METHODS, STREAM_METHODS), LimitsConfig(), HealthService()
+        lone_gateway.gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), LimitsConfig(), HealthService()
     )
     return lone_gateway, JsonGateway(shared)
 

@@ -40,7 +40,7 @@ class _V2Gateway:
         core = self.gateway.core
         core.unix_ns = lambda: NOW_NS
         methods = all_methods(METHODS, STREAM_METHODS)
-        self.shared = GrpcServerState(self.gateway.gateway, methods, LimitsConfig(), HealthService())
+        self.shared = GrpcServerState(self.gateway.gateway.dispatcher, methods, LimitsConfig(), HealthService())
         calls = V2Calls(self.shared, lambda: core.access.must_authorize)
         self._keys = V2KeysApi(calls, CLUSTER, lambda: NOW_NS)
         self._pages: dict[str, AsgiApp] = {

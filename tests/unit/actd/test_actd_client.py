@@ -36,7 +36,6 @@ from actd import (
 from actd.connection import connection_state
 from actd.connection.dealer_socket import DealerSocket
 from actd.txn import TxnParts
-from actors.gateway.listener import graceful_shutdown
 from config.read_cluster_file import load_config
 from protocol.errors import ErrorCode
 from protocol.types import ClusterId
@@ -408,8 +407,8 @@ def test_clients_of_stopping_node_fail_over_without_error(
     """No call fails when a node stops cleanly, and the order of calls is kept."""
     # Long timeouts, so that the open call is answered on a slow machine too.
     monkeypatch.setattr(connection_state, "DRAIN_TIMEOUT_S", TIMEOUT_S)
-    monkeypatch.setattr(graceful_shutdown, "DRAIN_MS_MAX", TIMEOUT_S * 1000)
     first, second = pair
+    first.loop.drain_ms_max = int(TIMEOUT_S * 1000)
     with Client([first.endpoint, second.endpoint], timeout_s=TIMEOUT_S) as client:
         client.put("k", "v")
         first.hold()

@@ -49,7 +49,7 @@ def test_trace_continues_when_the_member_is_back(nodes: tuple[SingleNode, Single
 
         wait_until(watched, TIMEOUT_S, "the stream is open")
         traced = RaftTraced(report=b'{"member":"%d"}' % node.life)
-        node.on_loop(lambda: node.core.handle(traced, Source("raft"), node.loop.now_ms()))
+        node.on_loop(lambda: node.core.handle(traced, Source("raft"), node.loop.dispatcher.now_ms()))
 
     async def read() -> list[dict[str, object]]:
         async with AsyncClient(node.endpoint, discover=False) as client, AsyncRaftTrace(client) as trace:

@@ -33,7 +33,7 @@ def test_reports_of_all_members_come_in_one_stream(nodes: list[SingleNode]) -> N
     def report(node: SingleNode) -> None:
         wait_until(lambda: len(node.core.streams) == 1, TIMEOUT_S, "the dashboard watches")
         traced = RaftTraced(report=b'{"member":"%s"}' % node.name.encode())
-        node.on_loop(lambda: node.core.handle(traced, Source("raft"), node.loop.now_ms()))
+        node.on_loop(lambda: node.core.handle(traced, Source("raft"), node.loop.dispatcher.now_ms()))
 
     async def read() -> list[str]:
         clients = [AsyncClient(node.endpoint, discover=False) for node in nodes]

@@ -163,15 +163,17 @@ class EchoGateway:
         self.core.streams.serve(HEALTH_WATCH, self.health.open_watch)
         self.loop = GatewayLoop(self.core, self.asyncio_loop)
         self.limits = limits or LimitsConfig()
-        self.shared = GrpcServerState(self.loop, all_methods(METHODS, STREAM_METHODS), self.limits, self.health)
+        self.shared = GrpcServerState(
+            self.loop.dispatcher, all_methods(METHODS, STREAM_METHODS), self.limits, self.health
+        )
         self.page = MetricsPage(self.core.metrics, lambda: [*self.view.samples(), *self.shared.samples()])
-        self.view = NodeView(self.loop, self.core, IDENTITY, self.page, ("3.7.1", "3.7.0"))
+        self.view = NodeView(self.loop.dispatcher, self.core, IDENTITY, self.page, ("3.7.1", "3.7.0"))
         self._v2_calls = V2Calls(self.shared, lambda: False)
         direct = V2DirectApi(self._v2_calls, ClusterId(1), AccessRules((), ()))
         stack = HttpStack(self.asyncio_loop, self._make_app, direct)
         secured = tls and ServerTls(tls, Path(tls.cert_file), Path(tls.key_file), self.core.metrics)
         self.client_port = ClientPort(
-            self.loop,
+            self.loop.dispatcher,
             "127.0.0.1:0",
             self.shared,
             stack,
@@ -225,7 +227,7 @@ class EchoGateway:
         for call_id in list(self.core.held):
             del self.core.held[call_id]
             self.core.answers.append((call_id, 0, b""))
-        self.loop.mark_dirty(self)
+        self.loop.dispatcher.mark_dirty(self)
 
     def flush(self) -> None:
         """Do nothing: `mark_dirty` only has to start a turn."""

@@ -18,7 +18,7 @@ import uvloop
 import zmq
 from clusters import free_ports
 
-from actors.gateway import gateway_loop
+from actors.gateway.core import dispatcher
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.health_service import HealthService
@@ -126,9 +126,11 @@ class MeteredGateway:
         self.failures: list[object] = []
         self.loop.set_exception_handler(lambda _loop, context: self.failures.append(context))
         self.gateway = GatewayLoop(self.core, self.loop)
-        shared = GrpcServerState(self.gateway, all_methods(METHODS, STREAM_METHODS), config.limits, HealthService())
+        shared = GrpcServerState(
+            self.gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), config.limits, HealthService()
+        )
         page = MetricsPage(self.core.metrics, list)
-        view = NodeView(self.gateway, self.core, identity, page, ("3.7.1", "3.7.0"))
+        view = NodeView(self.gateway.dispatcher, self.core, identity, page, ("3.7.1", "3.7.0"))
 
         def make_app() -> AsgiApp:
             from actors.gateway.http.http_pages import build_app
@@ -140,9 +142,11 @@ class MeteredGateway:
             return build_app(view, JsonGateway(shared), routes)
 
         self.http1 = HttpStack(self.loop, make_app)
-        self.client_port = ClientPort(self.gateway, "127.0.0.1:0", shared, self.http1, config.limits)
+        self.client_port = ClientPort(self.gateway.dispatcher, "127.0.0.1:0", shared, self.http1, config.limits)
         self.zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self.zmq_endpoint = ZmqEndpoint(self.gateway, self.zmq_context, identity, config, node.zmq, self.core.metrics)
+        self.zmq_endpoint = ZmqEndpoint(
+            self.gateway.dispatcher, self.zmq_context, identity, config, node.zmq, self.core.metrics
+        )
         self.endpoint = f"tcp://{node.zmq}"
         self.calls = 0
 
@@ -150,7 +154,7 @@ class MeteredGateway:
         """Run one turn of the loop; return the number of function calls."""
         before = self.calls
         if self.core.unanswered:
-            self.gateway.mark_dirty(self)
+            self.gateway.dispatcher.mark_dirty(self)
 
         def count(_frame: FrameType, event: str, _argument: object) -> None:
             self.calls += event in ("call", "c_call")
@@ -251,7 +255,7 @@ class Client:
 def metered_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[MeteredGateway]:
     """Run a gateway with its HTTP libraries loaded."""
     made = MeteredGateway()
-    for module in (gateway_loop, zmq_endpoint):
+    for module in (dispatcher, zmq_endpoint):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1 + made.calls * CALL_S))
     asyncio.set_event_loop(made.loop)
     made.client_port.start()

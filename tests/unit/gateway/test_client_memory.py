@@ -87,7 +87,7 @@ def test_event_for_waiting_clients_needs_little_memory_until_they_read() -> None
     def answer(gateway: EchoGateway, text: bytes) -> None:
         response = V2Response(200, 1, 1, 1, text).pack()
         service.on_answered(V2WaitAnswered(wait_numbers=tuple(range(1000)), response=response))
-        gateway.loop.mark_dirty(gateway)
+        gateway.loop.dispatcher.mark_dirty(gateway)
 
     def unsent_bytes(gateway: EchoGateway) -> list[int]:
         return [each.buffered_bytes for each in gateway.client_port.buffering_connections().values()]

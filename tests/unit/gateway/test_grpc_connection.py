@@ -168,14 +168,14 @@ def test_calls_are_counted_by_client_version(gateway: EchoGateway, channel: grpc
 
 def test_deadline_reaches_the_core(gateway: EchoGateway, channel: grpc.Channel) -> None:
     """grpc-timeout becomes the deadline of the call."""
-    before = gateway.call(gateway.loop.now_ms)
+    before = gateway.call(gateway.loop.dispatcher.now_ms)
     call = channel.unary_unary(PUT).future(put(HOLD), timeout=CALL_S)
     wait_for(lambda: len(gateway.core.held) == 1)
 
     (due,) = gateway.core.held.values()
 
     assert due is not None
-    assert before - 1 <= due - 1000 * CALL_S <= gateway.call(gateway.loop.now_ms) + 1
+    assert before - 1 <= due - 1000 * CALL_S <= gateway.call(gateway.loop.dispatcher.now_ms) + 1
     call.cancel()
 
 

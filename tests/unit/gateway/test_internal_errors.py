@@ -71,7 +71,7 @@ def serving(files: CertificateFiles) -> Iterator[Gateway]:
         core = SingleNodeCore(identity, node.config, node.store)
         echo = EchoGateway(tls=files.config(), tls_is_optional=True, core=core)
         echo.loop.listeners.append(
-            ZmqEndpoint(echo.loop, node._context, identity, node.config, node.address, core.metrics)
+            ZmqEndpoint(echo.loop.dispatcher, node._context, identity, node.config, node.address, core.metrics)
         )
         with running(echo):
             yield Gateway(echo, node, files)

@@ -117,7 +117,7 @@ def test_unknown_path_and_method_are_refused(gateway: EchoGateway) -> None:
 def test_unimplemented_rpc_gets_501_on_every_path(gateway: EchoGateway) -> None:
     """The call is counted as over gRPC."""
     methods = all_methods({}, {})
-    json_gateway = JsonGateway(GrpcServerState(gateway.loop, methods, gateway.limits, gateway.health))
+    json_gateway = JsonGateway(GrpcServerState(gateway.loop.dispatcher, methods, gateway.limits, gateway.health))
     events: list[dict[str, Any]] = []
 
     async def send(event: dict[str, Any]) -> None:

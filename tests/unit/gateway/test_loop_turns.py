@@ -11,7 +11,8 @@ from echo_gateway import HOLD, EchoCore, echo_gateway
 from structlog.testing import capture_logs
 from zmq_sockets import arrives
 
-from actors.gateway.gateway_loop import ANSWERS_PER_SLICE, GatewayLoop
+from actors.gateway.core.dispatcher import ANSWERS_PER_SLICE
+from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.connection import BANDWIDTH_PING
 from actors.gateway.rpc_table import PUT
@@ -83,9 +84,9 @@ def test_callback_runs_after_submit_returns(node: Node) -> None:
         node.loop.stop()
 
     def ask() -> None:
-        node.loop.submit(PUT, BODY, None, lambda code, _body: recent_events.append(code))
+        node.loop.dispatcher.submit(PUT, BODY, None, lambda code, _body: recent_events.append(code))
         recent_events.append("submitted")
-        node.loop.submit(PUT, BODY, None, on_last_answer)
+        node.loop.dispatcher.submit(PUT, BODY, None, on_last_answer)
 
     node.run(ask)
 
@@ -97,10 +98,10 @@ def test_cancelled_call_is_not_answered(node: Node) -> None:
     recent_events: list[object] = []
 
     def ask() -> None:
-        call_id = node.loop.submit(PUT, BODY, None, lambda code, _body: recent_events.append(code))
-        node.loop.cancel(call_id)
-        node.loop.cancel(call_id)
-        node.loop.submit(PUT, BODY, None, lambda _code, _body: node.loop.stop())
+        call_id = node.loop.dispatcher.submit(PUT, BODY, None, lambda code, _body: recent_events.append(code))
+        node.loop.dispatcher.cancel(call_id)
+        node.loop.dispatcher.cancel(call_id)
+        node.loop.dispatcher.submit(PUT, BODY, None, lambda _code, _body: node.loop.stop())
 
     node.run(ask)
 
@@ -113,8 +114,10 @@ def test_deadline_wakes_the_core(node: Node) -> None:
     recent_events: list[tuple[str, int]] = []
 
     def ask() -> None:
-        now = node.loop.now_ms()
-        node.loop.submit(PUT, HELD, Millis(now + 3_600_000), lambda code, _body: recent_events.append(("late", code)))
+        now = node.loop.dispatcher.now_ms()
+        node.loop.dispatcher.submit(
+            PUT, HELD, Millis(now + 3_600_000), lambda code, _body: recent_events.append(("late", code))
+        )
         node.asyncio_loop.call_later(0.005, ask_more)
 
     def ask_more() -> None:
@@ -122,7 +125,7 @@ def test_deadline_wakes_the_core(node: Node) -> None:
             recent_events.append(("early", code))
             node.loop.stop()
 
-        node.loop.submit(PUT, HELD, Millis(node.loop.now_ms() + 20), answer)
+        node.loop.dispatcher.submit(PUT, HELD, Millis(node.loop.dispatcher.now_ms() + 20), answer)
 
     node.run(ask)
 
@@ -141,9 +144,9 @@ def test_connection_is_flushed_once_after_all_answers_of_a_turn(node: Node) -> N
                 node.loop.stop()
 
     def ask() -> None:
-        node.loop.mark_dirty(Connection())
+        node.loop.dispatcher.mark_dirty(Connection())
         for _ in range(10):
-            node.loop.submit(PUT, BODY, None, lambda code, _body: answered.append(code))
+            node.loop.dispatcher.submit(PUT, BODY, None, lambda code, _body: answered.append(code))
 
     node.run(ask)
 
@@ -172,7 +175,7 @@ def test_many_answers_do_not_block_other_events(node: Node) -> None:
 
     def ask() -> None:
         for _ in range(total):
-            node.loop.submit(PUT, BODY, None, on_answer)
+            node.loop.dispatcher.submit(PUT, BODY, None, on_answer)
         look()
 
     node.run(ask)

@@ -13,7 +13,7 @@ from typing import Any, Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_loop import GatewayLoop
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.grpc.method_metrics import GrpcError
 from actors.gateway.http.asgi_bodies_and_calls import (
     ClientDisconnected,
@@ -124,7 +124,7 @@ class V2KeysApi:
 class _WaitExchange:
     """One request that waits for an event, or for all events with `stream`."""
 
-    def __init__(self, calls: GatewayLoop, wait: V2Wait) -> None:
+    def __init__(self, calls: Dispatcher, wait: V2Wait) -> None:
         self._calls = calls
         self._wait = wait
         self._responses: asyncio.Queue[V2Response] = asyncio.Queue()
