@@ -13,49 +13,27 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from functools import partial
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from actd import calls
-from actd.calls import Call, DowngradeAction, Key
-from actd.calls.call import prefix_range
+from actd._base_client import BaseClient
+from actd._driver import BlockingResource, Monitor, run
+from actd.calls import Call, Key
 from actd.connection.connection_state import Session
 from actd.connection.dealer_socket import DealerSocket, SocketPoller
-from actd.connection.endpoint_failover import endpoint_filter
-from actd.connection.initial_endpoints import initial_endpoints
-from actd.connection.login import Login
+from actd.connection.open_calls_and_retries import DoneCallback
 from actd.curve_keys import CurveKeys
 from actd.errors import ActdError, ClientClosed
 from actd.leases import Lease
-from actd.results import (
-    Alarm,
-    CompactResult,
-    DeleteResult,
-    HashResult,
-    KeyValue,
-    LeaseResult,
-    LeaseTimeResult,
-    Member,
-    PutResult,
-    RangeResult,
-    SavedSnapshot,
-    StatusResult,
-    TxnResult,
-)
+from actd.results import DeleteResult, KeyValue, PutResult, TxnResult
 from actd.streams.prefix_cache import Cache
 from actd.streams.range_stream_iterators import RangeStream
-from actd.streams.range_stream_resume import RangeQueue
-from actd.streams.snapshot_download import SNAPSHOT_TIMEOUT_S, SnapshotFile, SnapshotQueue, SnapshotReader
-from actd.streams.watch_events_and_resume import Filter, WatchQueue
 from actd.streams.watch_iterators import Watch
-from actd.txn import Txn
 from actd.users_and_roles import Auth
 
 R = TypeVar("R")
-DEFAULT_TIMEOUT_S: Final = 10.0
 PIPELINE_CALLS_MAX: Final = 10_000
 
 
@@ -65,7 +43,7 @@ class _Worker:
     def __init__(self, session: Session, curve: CurveKeys | None) -> None:
         self.pid = os.getpid()
         self._curve = curve
-        self._session = session
+        self.session = session
         self._lock = threading.Lock()
         self._new_calls: list[tuple[Call[Any], float, Future[Any]]] = []
         self._tasks: list[Callable[[Session], None]] = []
@@ -74,11 +52,6 @@ class _Worker:
         self._wake_read_fd, self._wake_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._thread = threading.Thread(target=self._run, name="actd client", daemon=True)
         self._thread.start()
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The endpoints that the session knows."""
-        return tuple(self._session.endpoints.known)
 
     def submit(self, call: Call[R], until: float) -> "Future[R]":
         """Queue a call and return its future."""
@@ -125,11 +98,11 @@ class _Worker:
                 os.close(self._wake_write_fd)
             self._take_new_work()
             os.close(self._wake_read_fd)
-            transport.close(self._session.close())
+            transport.close(self.session.close())
 
     def _run_until_closed(self, transport: DealerSocket) -> None:
         waiter = SocketPoller(self._wake_read_fd)
-        session = self._session
+        session = self.session
         while self._take_new_work():
             now = time.monotonic()
             session.tick(now)
@@ -154,13 +127,13 @@ class _Worker:
                 with contextlib.suppress(BlockingIOError):
                     os.read(self._wake_read_fd, 64)
         for call, until, future in new_calls:
-            self._session.add(call, until, _future_callback(future))
+            self.session.add(call, until, _future_callback(future))
         for task in tasks:
-            task(self._session)
+            task(self.session)
         return not closing
 
 
-def _future_callback(future: "Future[Any]") -> Any:
+def _future_callback(future: "Future[Any]") -> DoneCallback:
     def done(result: Any, error: ActdError | None) -> None:
         if not future.set_running_or_notify_cancel():
             return
@@ -172,91 +145,36 @@ def _future_callback(future: "Future[Any]") -> Any:
     return done
 
 
-class Client:
-    """A blocking client.
+class _ThreadMonitor(threading.Condition):
+    """A `Monitor` that blocks."""
 
-    Args:
-        endpoints: client endpoints of the cluster, each `host:port` or `tcp://host:port`, as a list or separated by
-            commas. The first one that answers names the others. Without them, the client uses the environment
-            variable `ACTD_ENDPOINTS`, or the cluster of `cluster.toml` on this machine.
-        timeout_s: default time limit of a call in seconds.
-        cluster: the expected cluster id, or 0 for any.
-        name: the name of this client in the server's log.
-        curve: keys, if the servers require CURVE.
-        user, password: credentials, if the cluster has authentication enabled. The client renews its token.
-        discover: whether to use the other members' endpoints, too. Without it, the client stays at `endpoints`.
+    async def until(self, condition: Callable[[], bool], timeout_s: float | None) -> bool:
+        with self:
+            return self.wait_for(condition, timeout_s)
 
-    Raises:
-        ValueError: an endpoint has another form.
-    """
 
-    def __init__(
-        self,
-        endpoints: str | Sequence[str] | None = None,
-        *,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
-        cluster: int = 0,
-        name: str = "",
-        curve: CurveKeys | None = None,
-        user: str = "",
-        password: str = "",
-        discover: bool = True,
-    ) -> None:
-        self._endpoints = initial_endpoints(endpoints)
-        is_usable = endpoint_filter(curve, self._endpoints, discover=discover)
-        self._timeout_s = timeout_s
+class _ThreadDriver:
+    """A `Driver` that blocks. It starts one worker in each process that uses it."""
+
+    def __init__(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self.closed = False
+        self._make_session = make_session
         self._curve = curve
-        self._options: dict[str, Any] = {
-            "cluster": cluster,
-            "name": name,
-            "curve": curve,
-            "user": user,
-            "password": password,
-        }
-        self._make_session = partial(Session, self._endpoints, cluster, name, is_usable, Login(user, password))
-        self.auth = Auth(lambda call: self._call(call, None))
-        """Users, roles, permissions."""
         self._worker: _Worker | None = None
-        self._closed = False
         self._lock = threading.Lock()
         self._pid = os.getpid()
 
-    def __repr__(self) -> str:
-        state = "closed" if self._closed else "open"
-        return f"Client({', '.join(self._endpoints)}; {state})"
-
-    def __enter__(self) -> "Client":
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """End open calls with `ClientClosed` and close the socket."""
-        self._closed = True
-        worker, self._worker = self._worker, None
-        if worker is not None and worker.pid == os.getpid():
-            worker.close()
-
     @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The endpoints that this client knows: the given ones, and those that the servers have named."""
+    def session(self) -> Session | None:
         worker = self._worker
-        return self._endpoints if worker is None else worker.endpoints
+        return None if worker is None else worker.session
 
-    def at(self, endpoint: str) -> "Client":
-        """Return another client with the same credentials that uses only `endpoint`."""
-        return Client(endpoint, timeout_s=self._timeout_s, discover=False, **self._options)
-
-    def submit(self, call: Call[R], timeout_s: float | None = None) -> "Future[R]":
-        """Start a call and return its future. Calls started together are sent in one batch."""
-        return self._current_worker().submit(
-            call, time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
-        )
+    def open(self) -> None:
+        self._current_worker()
 
     def _current_worker(self) -> _Worker:
-        """Return the worker thread of this process."""
-        if self._closed:
+        if self.closed:
             raise ClientClosed("the client is closed")
         pid = os.getpid()
         if self._pid != pid:
@@ -272,208 +190,53 @@ class Client:
                     worker = self._worker = _Worker(self._make_session(), self._curve)
         return worker
 
-    def _call(self, call: Call[R], timeout_s: float | None) -> R:
-        return self.submit(call, timeout_s).result()
+    def close(self) -> None:
+        self.closed = True
+        worker, self._worker = self._worker, None
+        if worker is not None and worker.pid == os.getpid():
+            worker.close()
 
-    def put(self, key: Key, value: Key = b"", *, timeout_s: float | None = None, **options: Any) -> PutResult:
-        """Store a key and its value. Options: lease, prev_kv, ignore_value, ignore_lease."""
-        return self._call(calls.put(key, value, **options), timeout_s)
+    def run_soon(self, task: Callable[[Session], None]) -> None:
+        worker = self._worker
+        if worker is not None and worker.pid == os.getpid():
+            worker.run_soon(task)
 
-    def get(
-        self, key: Key, *, revision: int = 0, serializable: bool = False, timeout_s: float | None = None
-    ) -> KeyValue | None:
-        """Return the key-value pair of `key`, or None."""
-        return self._call(calls.get(key, revision=revision, serializable=serializable), timeout_s)
+    def submit(self, call: Call[R]) -> Future[R]:
+        timeout_s = self.timeout_s if call.timeout_s is None else call.timeout_s
+        return self._current_worker().submit(call, time.monotonic() + timeout_s)
 
-    def range(self, key: Key, range_end: Key = b"", *, timeout_s: float | None = None, **options: Any) -> RangeResult:
-        """Return the pairs in `[key, range_end)`.
+    async def call(self, call: Call[R]) -> R:
+        return self.submit(call).result()
 
-        Options: limit, revision, order, sort_by, serializable, keys_only, count_only, min_mod_revision,
-        max_mod_revision, min_create_revision, max_create_revision.
-        """
-        return self._call(calls.range_(key, range_end, **options), timeout_s)
+    async def run_blocking(self, function: Callable[[], R]) -> R:
+        return function()
 
-    def get_prefix(self, prefix: Key, *, timeout_s: float | None = None, **options: Any) -> RangeResult:
-        """Return the pairs whose keys begin with `prefix`. Options as for `range`."""
-        return self._call(calls.get_prefix(prefix, **options), timeout_s)
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], Awaitable[None]]:
+        thread = threading.Thread(target=run, args=(coroutine,), name=name, daemon=True)
+        thread.start()
+        return lambda: self.run_blocking(thread.join)
 
-    def range_stream(
-        self,
-        prefix: Key,
-        range_end: Key | None = None,
-        *,
-        revision: int = 0,
-        limit: int = 0,
-        keys_only: bool = False,
-        timeout_s: float | None = None,
-    ) -> RangeStream:
-        """Return an iterator over a range of any size. All pairs are of one revision.
+    def monitor(self) -> Monitor:
+        return _ThreadMonitor()
 
-        The server sends the range in parts, so memory is bounded.
 
-        Args:
-            prefix: prefix of the keys, or the first key if `range_end` is given.
-            range_end: end of the range, as in `range`.
-            revision: revision to read at; 0 is the current one, which costs one more request.
-            limit: maximum number of pairs; 0 is no limit.
-            keys_only: omit the values.
-            timeout_s: longest time without data, in seconds.
-        """
-        key, end = prefix_range(prefix) if range_end is None else (prefix, range_end)
-        revision = revision or self.range(key, limit=1, keys_only=True, timeout_s=timeout_s).revision
-        queue = RangeQueue(key, end, revision=revision, limit=limit, keys_only=keys_only)
-        return RangeStream(self._current_worker(), queue, self._timeout_s if timeout_s is None else timeout_s)
+class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult], BlockingResource):
+    """A blocking client."""
 
-    def delete(
-        self, key: Key, range_end: Key = b"", *, prev_kv: bool = False, timeout_s: float | None = None
-    ) -> DeleteResult:
-        """Delete a key or a range."""
-        return self._call(calls.delete(key, range_end, prev_kv=prev_kv), timeout_s)
+    _driver: _ThreadDriver
+    _lease_class, _watch_class, _cache_class, _range_stream_class = Lease, Watch, Cache, RangeStream
 
-    def delete_prefix(self, prefix: Key, *, prev_kv: bool = False, timeout_s: float | None = None) -> DeleteResult:
-        """Delete every key that begins with `prefix`."""
-        return self._call(calls.delete_prefix(prefix, prev_kv=prev_kv), timeout_s)
+    def _set_up(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
+        self._driver = _ThreadDriver(make_session, curve, timeout_s)
+        self.auth = Auth(self._driver)
+        """Users, roles, permissions."""
 
-    def txn(self) -> "Txn[TxnResult]":
-        """Return a transaction to build: `.if_(…).then(…).else_(…).commit()`."""
-        return Txn(self._call)
+    def _send(self, call: Call[R]) -> R:
+        return self._driver.submit(call).result()
 
-    def compact(self, revision: int, *, physical: bool = False, timeout_s: float | None = None) -> CompactResult:
-        """Delete the history before `revision`. With `physical`, return after its space is free."""
-        return self._call(calls.compact(revision, physical=physical), timeout_s)
-
-    def lease(self, ttl_s: int, lease: int = 0) -> Lease:
-        """Return a context manager that grants a lease of `ttl_s` seconds and keeps it alive; see `Lease`."""
-        return Lease(self, ttl_s, lease)
-
-    def lease_grant(self, ttl_s: int, lease: int = 0, *, timeout_s: float | None = None) -> LeaseResult:
-        """Grant a lease without keeping it alive. The server chooses the id unless `lease` is given."""
-        return self._call(calls.lease_grant(ttl_s, lease), timeout_s)
-
-    def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> int:
-        """Revoke a lease and delete its keys. Return the revision."""
-        return self._call(calls.lease_revoke(lease), timeout_s)
-
-    def lease_keep_alive(self, lease: int, *, timeout_s: float | None = None) -> LeaseResult:
-        """Renew a lease. `ttl_s` of the result is 0 if the lease does not exist."""
-        return self._call(calls.lease_keep_alive(lease), timeout_s)
-
-    def lease_time_to_live(self, lease: int, *, keys: bool = False, timeout_s: float | None = None) -> LeaseTimeResult:
-        """Return the remaining time of a lease and, with `keys`, the keys attached to it."""
-        return self._call(calls.lease_time_to_live(lease, keys=keys), timeout_s)
-
-    def leases(self, *, timeout_s: float | None = None) -> tuple[int, ...]:
-        """Return the ids of all leases."""
-        return self._call(calls.leases(), timeout_s)
-
-    def status(self, *, timeout_s: float | None = None) -> StatusResult:
-        """Return the status of the connected member."""
-        return self._call(calls.status(), timeout_s)
-
-    def hash_kv(self, revision: int = 0, *, timeout_s: float | None = None) -> HashResult:
-        """Return the hash of the connected member's key-value data."""
-        return self._call(calls.hash_kv(revision), timeout_s)
-
-    def alarms(self, *, timeout_s: float | None = None) -> tuple[Alarm, ...]:
-        """Return the active alarms of the cluster."""
-        return self._call(calls.alarms(), timeout_s)
-
-    def disarm(self, alarm: Alarm, *, timeout_s: float | None = None) -> tuple[Alarm, ...]:
-        """Clear an alarm. Return it if it was active."""
-        return self._call(calls.disarm(alarm), timeout_s)
-
-    def arm(self, alarm: Alarm, *, timeout_s: float | None = None) -> tuple[Alarm, ...]:
-        """Activate an alarm and return it. Members do the same when they are full or corrupt."""
-        return self._call(calls.arm(alarm), timeout_s)
-
-    def downgrade(self, action: DowngradeAction, version: str = "", *, timeout_s: float | None = None) -> str:
-        """Validate, enable or cancel a downgrade of the cluster to `version`. Return the cluster's version.
-
-        Raises:
-            RequestRefused: `version` is malformed or not one minor version lower, or a downgrade is in progress.
-        """
-        return self._call(calls.downgrade(action, version), timeout_s)
-
-    def snapshot(self, path: str | os.PathLike[str], *, timeout_s: float = SNAPSHOT_TIMEOUT_S) -> SavedSnapshot:
-        """Save a snapshot of the connected member's store as the file `path`.
-
-        An existing file is replaced after the new one is complete.
-
-        Args:
-            path: the file. A temporary file is written to the same directory first, which needs room for both.
-            timeout_s: longest time without data, in seconds. The member writes its whole store to a file first.
-
-        Raises:
-            ActdError: no endpoint answers, the transfer fails, or the digest does not match. `path` is unchanged.
-            OSError: the file cannot be written.
-        """
-        self.status()  # Fails early if there is no connection or no permission.
-        with SnapshotReader(self._current_worker(), SnapshotQueue()) as reader, SnapshotFile(Path(path)) as file:
-            while blobs := reader.take(timeout_s):
-                file.write(blobs)
-            return file.finish(reader.storage_version)
-
-    def defragment(self, *, timeout_s: float | None = None) -> None:
-        """Release the space that compaction has freed on the connected member. Requests are served meanwhile."""
-        self._call(calls.defragment(), timeout_s)
-
-    def hash(self, *, timeout_s: float | None = None) -> int:
-        """Return the hash of all replicated data of the connected member, leases and users included."""
-        return self._call(calls.hash_all(), timeout_s)
-
-    def members(self, *, linearizable: bool = True, timeout_s: float | None = None) -> tuple[Member, ...]:
-        """Return the members of the cluster."""
-        return self._call(calls.members(linearizable=linearizable), timeout_s)
-
-    def member_add(self, peer_urls: Iterable[str], *, learner: bool = False, timeout_s: float | None = None) -> Member:
-        """Add a member with its peer URLs and return it. Start its node afterwards."""
-        return self._call(calls.member_add(peer_urls, learner=learner), timeout_s)
-
-    def member_remove(self, member: int, *, timeout_s: float | None = None) -> tuple[Member, ...]:
-        """Remove a member permanently; its node stops. Return the remaining members."""
-        return self._call(calls.member_remove(member), timeout_s)
-
-    def member_update(
-        self, member: int, peer_urls: Iterable[str], *, timeout_s: float | None = None
-    ) -> tuple[Member, ...]:
-        """Change the peer URLs of a member. Return the members."""
-        return self._call(calls.member_update(member, peer_urls), timeout_s)
-
-    def member_promote(self, member: int, *, timeout_s: float | None = None) -> tuple[Member, ...]:
-        """Make a learner a voting member, once its log is up to date. Return the members."""
-        return self._call(calls.member_promote(member), timeout_s)
-
-    def move_leader(self, member: int, *, timeout_s: float | None = None) -> None:
-        """Transfer leadership from the connected member, which must be the leader, to `member`."""
-        self._call(calls.move_leader(member), timeout_s)
-
-    def watch(
-        self,
-        prefix: Key,
-        range_end: Key | None = None,
-        *,
-        start_revision: int = 0,
-        prev_kv: bool = False,
-        without: Filter | None = None,
-        timeout_s: float | None = None,
-    ) -> Watch:
-        """Return an iterator over the events of all keys that begin with `prefix`.
-
-        Args:
-            prefix: prefix of the keys, or the first key if `range_end` is given.
-            range_end: end of the range, as in `range`; b"" watches the single key.
-            start_revision: first revision to report; 0 is the next one.
-            prev_kv: add the previous pair to each event.
-            without: omit "put" or "delete" events.
-            timeout_s: time limit for the start of the watch, in seconds.
-        """
-        key, end = prefix_range(prefix) if range_end is None else (prefix, range_end)
-        queue = WatchQueue(key, end, start_revision=start_revision, prev_kv=prev_kv, without=without)
-        return Watch(self._current_worker(), queue, self._timeout_s if timeout_s is None else timeout_s)
-
-    def cache(self, prefix: Key, *, timeout_s: float | None = None) -> Cache:
-        """Return a local copy of all keys that begin with `prefix`. A watch keeps it up to date."""
-        return Cache(self._current_worker(), prefix, self._timeout_s if timeout_s is None else timeout_s)
+    def submit(self, call: Call[R], timeout_s: float | None = None) -> Future[R]:
+        """Start a call of `actd.calls` and return its future. Calls started together are sent in one batch."""
+        return self._driver.submit(call if timeout_s is None else call._replace(timeout_s=timeout_s))
 
     @contextlib.contextmanager
     def pipeline(self, *, max_open_calls: int = PIPELINE_CALLS_MAX) -> Iterator["Pipeline"]:

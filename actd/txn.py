@@ -3,6 +3,7 @@
 `client.txn().if_(version("k") == 0).then(Put("k", "v")).else_(Get("k")).commit()`
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, NoReturn, TypeVar
 
@@ -153,17 +154,17 @@ class TxnParts(_Unevaluated):
         parts += [protobuf.message(3, operation.body) for operation in self._else]
         return b"".join(parts)
 
-    def call(self) -> Call[TxnResult]:
+    def call(self, timeout_s: float | None = None) -> Call[TxnResult]:
         """Return the call. It is not repeatable, because a branch may write."""
-        return Call(4, self.body(), calls.read_txn, False)
+        return Call(4, self.body(), calls.read_txn, False, timeout_s)
 
 
 class Txn(TxnParts, Generic[R]):
     """A transaction to build; `commit` sends it."""
 
-    def __init__(self, run: Any) -> None:
+    def __init__(self, send: Callable[[Call[TxnResult]], R]) -> None:
         super().__init__()
-        self._run = run
+        self._send = send
 
     def if_(self, *conditions: Condition) -> "Txn[R]":
         """Add conditions. The branch `then` runs if all of them are true."""
@@ -182,5 +183,4 @@ class Txn(TxnParts, Generic[R]):
 
     def commit(self, *, timeout_s: float | None = None) -> R:
         """Send the transaction and return its result."""
-        result: R = self._run(self.call(), timeout_s)
-        return result
+        return self._send(self.call(timeout_s))

@@ -10,12 +10,15 @@ FROM_KEY: Final = b"\0"
 
 
 class Call(NamedTuple, Generic[R]):
-    """A request and the function that decodes its response. `repeatable`: sending it twice does no harm."""
+    """A request and the function that decodes its response."""
 
     method: int
     body: bytes
     read: Callable[[bytes], R]
     repeatable: bool
+    """Whether sending it twice does no harm."""
+    timeout_s: float | None = None
+    """Its time limit; None is that of the client."""
 
 
 def as_bytes(value: Key) -> bytes:
@@ -29,9 +32,11 @@ def prefix_end(prefix: bytes) -> bytes:
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else FROM_KEY
 
 
-def prefix_range(prefix: Key) -> tuple[bytes, bytes]:
-    """Return the key and the range end that select all keys with this prefix."""
+def prefix_range(prefix: Key, range_end: Key | None = None) -> tuple[bytes, bytes]:
+    """Return the key and the range end that select all keys with this prefix, or from it up to `range_end`."""
     first = as_bytes(prefix)
+    if range_end is not None:
+        return first, as_bytes(range_end)
     return first or FROM_KEY, prefix_end(first)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final, Literal
 
 from actd.calls import protobuf
-from actd.calls.call import FROM_KEY, Call, Key, as_bytes, prefix_end, revision_of
+from actd.calls.call import Call, Key, as_bytes, prefix_range, revision_of
 from actd.results import (
     CompactResult,
     DeleteResult,
@@ -150,41 +150,46 @@ def put(
     prev_kv: bool = False,
     ignore_value: bool = False,
     ignore_lease: bool = False,
+    timeout_s: float | None = None,
 ) -> Call[PutResult]:
     """Store a key and its value."""
-    if not (lease or prev_kv or ignore_value or ignore_lease):
-        return Call(1, protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(value)), read_put, False)
     body = put_body(key, value, lease, prev_kv=prev_kv, ignore_value=ignore_value, ignore_lease=ignore_lease)
-    return Call(1, body, read_put, False)
+    return Call(1, body, read_put, False, timeout_s)
 
 
-def get(key: Key, *, revision: int = 0, serializable: bool = False) -> Call[KeyValue | None]:
-    """Read one key."""
-    return Call(2, range_body(key, revision=revision, serializable=serializable), read_first, True)
+def get(
+    key: Key, *, revision: int = 0, serializable: bool = False, timeout_s: float | None = None
+) -> Call[KeyValue | None]:
+    """Return the key-value pair of `key`, or None."""
+    return Call(2, range_body(key, revision=revision, serializable=serializable), read_first, True, timeout_s)
 
 
-def range_(key: Key, range_end: Key = b"", **options: Any) -> Call[RangeResult]:
-    """Read a range. Options as for `range_body`."""
-    return Call(2, range_body(key, range_end, **options), read_range, True)
+def range_(key: Key, range_end: Key = b"", *, timeout_s: float | None = None, **options: Any) -> Call[RangeResult]:
+    """Return the pairs in `[key, range_end)`.
+
+    Options: limit, revision, order, sort_by, serializable, keys_only, count_only, min_mod_revision,
+    max_mod_revision, min_create_revision, max_create_revision.
+    """
+    return Call(2, range_body(key, range_end, **options), read_range, True, timeout_s)
 
 
-def get_prefix(prefix: Key, **options: Any) -> Call[RangeResult]:
-    """Read every pair whose key begins with `prefix`."""
-    first = as_bytes(prefix)
-    return range_(first or FROM_KEY, prefix_end(first), **options)
+def get_prefix(prefix: Key, *, timeout_s: float | None = None, **options: Any) -> Call[RangeResult]:
+    """Return the pairs whose keys begin with `prefix`. Options as for `range`."""
+    return range_(*prefix_range(prefix), timeout_s=timeout_s, **options)
 
 
-def delete(key: Key, range_end: Key = b"", *, prev_kv: bool = False) -> Call[DeleteResult]:
+def delete(
+    key: Key, range_end: Key = b"", *, prev_kv: bool = False, timeout_s: float | None = None
+) -> Call[DeleteResult]:
     """Delete a key or a range."""
-    return Call(3, delete_body(key, range_end, prev_kv=prev_kv), read_delete, False)
+    return Call(3, delete_body(key, range_end, prev_kv=prev_kv), read_delete, False, timeout_s)
 
 
-def delete_prefix(prefix: Key, *, prev_kv: bool = False) -> Call[DeleteResult]:
+def delete_prefix(prefix: Key, *, prev_kv: bool = False, timeout_s: float | None = None) -> Call[DeleteResult]:
     """Delete every key that begins with `prefix`."""
-    first = as_bytes(prefix)
-    return delete(first or FROM_KEY, prefix_end(first), prev_kv=prev_kv)
+    return delete(*prefix_range(prefix), prev_kv=prev_kv, timeout_s=timeout_s)
 
 
-def compact(revision: int, *, physical: bool = False) -> Call[CompactResult]:
-    """Delete the history before `revision`."""
-    return Call(5, protobuf.integer(1, revision) + protobuf.integer(2, physical), _read_compact, False)
+def compact(revision: int, *, physical: bool = False, timeout_s: float | None = None) -> Call[CompactResult]:
+    """Delete the history before `revision`. With `physical`, return after its space is free."""
+    return Call(5, protobuf.integer(1, revision) + protobuf.integer(2, physical), _read_compact, False, timeout_s)

@@ -33,49 +33,53 @@ def _read_hash(body: bytes) -> HashResult:
     return HashResult(revision=header.get("revision", 0), **fields)
 
 
-def status() -> Call[StatusResult]:
+def status(*, timeout_s: float | None = None) -> Call[StatusResult]:
     """Return the status of the connected member."""
-    return Call(6, b"", _read_status, True)
+    return Call(6, b"", _read_status, True, timeout_s)
 
 
-def hash_kv(revision: int = 0) -> Call[HashResult]:
+def hash_kv(revision: int = 0, *, timeout_s: float | None = None) -> Call[HashResult]:
     """Return the hash of the connected member's key-value data."""
-    return Call(7, protobuf.integer(1, revision), _read_hash, True)
+    return Call(7, protobuf.integer(1, revision), _read_hash, True, timeout_s)
 
 
-def alarms() -> Call[tuple[Alarm, ...]]:
-    """List the alarms."""
-    return Call(60, b"", _read_alarms, repeatable=True)
+def alarms(*, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
+    """Return the active alarms of the cluster."""
+    return Call(60, b"", _read_alarms, True, timeout_s)
 
 
-def disarm(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
-    """Clear an alarm. The response contains it if it was active."""
+def disarm(alarm: Alarm, *, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
+    """Clear an alarm. Return it if it was active."""
     body = protobuf.integer(1, 2) + protobuf.integer(2, alarm.member_id) + protobuf.integer(3, alarm.kind)
-    return Call(60, body, _read_alarms, repeatable=True)
+    return Call(60, body, _read_alarms, True, timeout_s)
 
 
-def arm(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
-    """Activate an alarm."""
+def arm(alarm: Alarm, *, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
+    """Activate an alarm and return it. Members do the same when they are full or corrupt."""
     body = protobuf.integer(1, 1) + protobuf.integer(2, alarm.member_id) + protobuf.integer(3, alarm.kind)
-    return Call(60, body, _read_alarms, repeatable=True)
+    return Call(60, body, _read_alarms, True, timeout_s)
 
 
-def downgrade(action: DowngradeAction, version: str = "") -> Call[str]:
-    """Validate, enable or cancel a downgrade. The response is the cluster's version."""
+def downgrade(action: DowngradeAction, version: str = "", *, timeout_s: float | None = None) -> Call[str]:
+    """Validate, enable or cancel a downgrade of the cluster to `version`. Return the cluster's version.
+
+    Raises:
+        RequestRefused: `version` is malformed or not one minor version lower, or a downgrade is in progress.
+    """
     body = protobuf.integer(1, DOWNGRADE_ACTIONS[action]) + protobuf.blob(2, version.encode())
-    return Call(63, body, _read_downgrade, repeatable=action == "validate")
+    return Call(63, body, _read_downgrade, action == "validate", timeout_s)
 
 
-def defragment() -> Call[None]:
-    """Release the free space of the connected member's store."""
-    return Call(61, b"", lambda _body: None, repeatable=True)
+def defragment(*, timeout_s: float | None = None) -> Call[None]:
+    """Release the space that compaction has freed on the connected member. Requests are served meanwhile."""
+    return Call(61, b"", lambda _body: None, True, timeout_s)
 
 
-def hash_all() -> Call[int]:
-    """Return the hash of all replicated data of the connected member."""
-    return Call(62, b"", lambda body: _read_hash(body).hash, repeatable=True)
+def hash_all(*, timeout_s: float | None = None) -> Call[int]:
+    """Return the hash of all replicated data of the connected member, leases and users included."""
+    return Call(62, b"", lambda body: _read_hash(body).hash, True, timeout_s)
 
 
-def move_leader(member: int) -> Call[None]:
+def move_leader(member: int, *, timeout_s: float | None = None) -> Call[None]:
     """Transfer leadership from the connected member, which must be the leader, to `member`."""
-    return Call(45, protobuf.integer(1, member), lambda _body: None, repeatable=False)
+    return Call(45, protobuf.integer(1, member), lambda _body: None, False, timeout_s)

@@ -16,29 +16,29 @@ def _read_added(body: bytes) -> Member:
     return Member(**protobuf.decode(protobuf.MEMBER_ADDED, body).get("member", {}))
 
 
-def members(*, linearizable: bool = True) -> Call[tuple[Member, ...]]:
-    """List the members."""
-    return Call(8, protobuf.integer(1, linearizable), _read_members, True)
+def members(*, linearizable: bool = True, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Return the members of the cluster."""
+    return Call(8, protobuf.integer(1, linearizable), _read_members, True, timeout_s)
 
 
-def member_add(peer_urls: Iterable[str], *, learner: bool = False) -> Call[Member]:
-    """Add a member with these peer URLs."""
-    return Call(41, _texts(1, peer_urls) + protobuf.integer(2, learner), _read_added, repeatable=False)
+def member_add(peer_urls: Iterable[str], *, learner: bool = False, timeout_s: float | None = None) -> Call[Member]:
+    """Add a member with its peer URLs and return it. Start its node afterwards."""
+    return Call(41, _texts(1, peer_urls) + protobuf.integer(2, learner), _read_added, False, timeout_s)
 
 
-def member_remove(member: int) -> Call[tuple[Member, ...]]:
-    """Remove a member permanently."""
-    return Call(42, protobuf.integer(1, member), _read_members, repeatable=False)
+def member_remove(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Remove a member permanently; its node stops. Return the remaining members."""
+    return Call(42, protobuf.integer(1, member), _read_members, False, timeout_s)
 
 
-def member_update(member: int, peer_urls: Iterable[str]) -> Call[tuple[Member, ...]]:
-    """Change the peer URLs of a member."""
-    return Call(43, protobuf.integer(1, member) + _texts(2, peer_urls), _read_members, repeatable=False)
+def member_update(member: int, peer_urls: Iterable[str], *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Change the peer URLs of a member. Return the members."""
+    return Call(43, protobuf.integer(1, member) + _texts(2, peer_urls), _read_members, False, timeout_s)
 
 
-def member_promote(member: int) -> Call[tuple[Member, ...]]:
-    """Make a learner a voting member."""
-    return Call(44, protobuf.integer(1, member), _read_members, repeatable=False)
+def member_promote(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Make a learner a voting member, once its log is up to date. Return the members."""
+    return Call(44, protobuf.integer(1, member), _read_members, False, timeout_s)
 
 
 def _texts(number: int, values: Iterable[str]) -> bytes:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from actd.calls import Call, protobuf
-from actd.calls.auth_calls import authenticate
 from actd.errors import ActdError
 from actd.streams.watch_events_and_resume import WATCH_METHOD
 from protocol.errors import WIRE_ERRORS, ErrorCode
@@ -55,9 +54,10 @@ class Login:
         return not self.ready and not self.is_logging_in and now >= self.retry_at
 
     def call(self) -> Call[str]:
-        """Return the call that sends the password."""
+        """Return the call that sends the password. It is not repeatable: `due` starts a new attempt instead."""
         self.is_logging_in = True
-        return authenticate(self.user, self._password)
+        body = protobuf.blob(1, self.user.encode()) + protobuf.blob(2, self._password.encode())
+        return Call(23, body, lambda reply: protobuf.decode(protobuf.AUTHENTICATED, reply).get("token", ""), False)
 
     def discard_token(self, token: str) -> None:
         """Forget `token` after a call was refused because of it, unless there is a newer token."""

@@ -1,17 +1,18 @@
 """Locks, semaphores, elections, barriers, queues and transactional memory (docs/recipes.md)."""
 
-from actd.recipes.asyncio_wrappers import (
+from actd.recipes.barriers_and_queues import (
     AsyncBarrier,
     AsyncDoubleBarrier,
-    AsyncElection,
-    AsyncLock,
     AsyncPriorityQueue,
     AsyncQueue,
-    AsyncSemaphore,
+    Barrier,
+    DoubleBarrier,
+    PriorityQueue,
+    Queue,
+    Taken,
 )
-from actd.recipes.barriers_and_queues import Taken
-from actd.recipes.blocking_wrappers import Barrier, DoubleBarrier, Election, Lock, PriorityQueue, Queue, Semaphore
 from actd.recipes.flow_steps import NotHeld
+from actd.recipes.locks_and_elections import AsyncElection, AsyncLock, AsyncSemaphore, Election, Lock, Semaphore
 from actd.recipes.transactional_memory import AsyncMemory, Memory, transact, transact_async
 
 __all__ = [

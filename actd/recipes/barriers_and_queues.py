@@ -1,115 +1,146 @@
-"""Barriers and queues. No IO.
+"""Barriers and queues.
 
 Invariants: clients pass a double barrier only when all of the round have entered, and leave it only when all have left
 or lost their leases. Each element of a queue goes to at most one consumer.
 """
 
-from typing import Any, Final, NamedTuple
+import uuid
+from typing import NamedTuple
 
 from actd import calls
+from actd._driver import Asyncio, Blocking, shared
+from actd.asyncio_client import AsyncClient
+from actd.blocking_client import Client
 from actd.calls import Key, as_bytes, prefix_end
-from actd.errors import ActdError, WatchCompacted
-from actd.recipes.flow_steps import Ask, Await, Flow, NotHeld, ask, ask_txn, wait_for_event
-from actd.recipes.locks_and_elections import LockQueue
+from actd.errors import ActdError
+from actd.leases import BaseLease
+from actd.recipes.flow_steps import AnyClient, NotHeld, Recipe, Waiter, repeatable_txn
+from actd.recipes.locks_and_elections import DEFAULT_TTL_S, LockQueue
 from actd.results import KeyValue, RangeResult
-from actd.txn import Delete, Operation, Put, TxnParts, create_revision, mod_revision
+from actd.txn import Delete, Get, Put, TxnParts, create_revision, mod_revision
 
 
-class BarrierKey:
-    """A barrier: clients wait while the key exists."""
+class _Barrier(Recipe[AnyClient]):
+    """A barrier is closed while its key exists."""
 
-    def __init__(self, name: Key) -> None:
-        self.key: Final = as_bytes(name)
+    def __init__(self, client: AnyClient, name: Key) -> None:
+        super().__init__(client)
+        self._key = as_bytes(name)
 
-    def hold(self, lease: int = 0) -> Flow[bool]:
+    @shared
+    async def hold(self, lease: int = 0) -> bool:
         """Close the barrier. Return False if it was already closed.
 
         With a lease, the barrier opens when the lease ends.
         """
-        done = yield from ask_txn(create_revision(self.key) == 0, then=(Put(self.key, lease=lease),))
+        done = await repeatable_txn(self._driver, create_revision(self._key) == 0, then=(Put(self._key, lease=lease),))
         return done.succeeded
 
-    def release(self) -> Flow[bool]:
+    @shared
+    async def release(self) -> bool:
         """Open the barrier. Return False if it was already open."""
-        gone = yield from ask(calls.delete(self.key)._replace(repeatable=True))
-        return bool(gone.deleted)
+        return bool((await self._driver.call(calls.delete(self._key)._replace(repeatable=True))).deleted)
 
-    def wait(self) -> Flow[int]:
-        """Return once the barrier is open, with a revision at which it was open."""
-        while True:
-            found = yield from ask(calls.range_(self.key))
-            if not found.pairs:
-                return found.revision
-            yield from wait_for_event(self.key, b"", found.revision + 1, "put")
+    @shared
+    async def wait(self, *, timeout_s: float | None = None) -> int:
+        """Return a revision at which the barrier was open, or raise `CallTimedOut` after `timeout_s`."""
+        waiter = Waiter(self._driver, timeout_s)
+        while found := await self._driver.call(calls.range_(self._key)):
+            await waiter.event(self._key, b"", found.revision + 1, "put")
+        return found.revision
 
 
-class DoubleBarrierRound:
+class Barrier(_Barrier[Client], Blocking):
+    """A barrier: clients wait while it is closed."""
+
+
+class AsyncBarrier(_Barrier[AsyncClient], Asyncio):
+    """`Barrier` for asyncio."""
+
+
+class _DoubleBarrier(Recipe[AnyClient]):
     """One client's part in a round of `count` clients. The object can be reused for later rounds.
 
     The key `name/ready` contains the create revision of the last client of the latest complete round. Later clients
     belong to the next round.
     """
 
-    def __init__(self, name: Key, count: int) -> None:
+    def __init__(self, client: AnyClient, name: Key, count: int, *, ttl_s: int = DEFAULT_TTL_S) -> None:
         if count < 1:
             raise ValueError("count must be at least 1")
-        self._everything = as_bytes(name) + b"/"
-        self._ready = as_bytes(name) + b"/ready"
-        self._queue = LockQueue(as_bytes(name) + b"/waiters")
+        super().__init__(client)
+        self._prefix = as_bytes(name) + b"/"
+        self._ready = self._prefix + b"ready"
+        self._queue = LockQueue(self._driver, self._prefix + b"waiters")
         self._count = count
+        self._ttl_s = ttl_s
+        self._lease: BaseLease | None = None
         self._created = 0
-        self._until = 0
+        self._last = 0
         """The create revision of the last client of this round."""
-        self._lease = 0
 
-    def enter(self, lease: int) -> Flow[None]:
+    @shared
+    async def enter(self, *, timeout_s: float | None = None) -> None:
         """Return once `count` clients have entered.
 
         Raises:
-            NotHeld: the lease ended while waiting.
+            CallTimedOut: too few clients entered in time. This client no longer counts.
         """
+        lease = self._client.lease(self._ttl_s)
+        await lease._enter()
         self._lease = lease
-        self._created = (yield from self._queue.join_queue(lease)).create_revision
         try:
-            while not (yield from self._has_met()):
-                pass
-        except ActdError:
-            yield from self._queue.leave(lease, self._created)
+            waiter = Waiter(self._driver, timeout_s, lease)
+            self._created = await self._queue.join(lease.id)
+            try:
+                self._last = await self._meet(waiter)
+            except ActdError:
+                await self._queue.leave(lease.id, self._created)
+                raise
+        except BaseException:
+            await lease._exit()
             raise
 
-    def _has_met(self) -> Flow[bool]:
-        ready, waiting, revision = yield from self._read_state()
-        last = int(ready.value) if ready else 0
-        if self._created <= last:
-            self._until = last
-            return True
-        ours = [pair.create_revision for pair in waiting if pair.create_revision > last]
-        if self._created not in ours:
-            raise NotHeld("the lease ended while waiting")
-        if len(ours) < self._count:
-            yield from wait_for_event(self._everything, prefix_end(self._everything), revision + 1)
-            return False
-        until = ours[self._count - 1]
-        unchanged = mod_revision(self._ready) == (ready.mod_revision if ready else 0)
-        yield from ask_txn(unchanged, then=(Put(self._ready, str(until)),))
-        return False
+    async def _meet(self, waiter: Waiter) -> int:
+        """Wait until the round is complete. Return the create revision of its last client."""
+        waiters = Get(self._queue.prefix, self._queue.end, keys_only=True, order="ascend", sort_by="create")
+        while True:
+            state = await repeatable_txn(self._driver, then=(Get(self._ready), waiters))
+            ready, waiting = state.results
+            assert isinstance(ready, RangeResult), "the first operation reads"
+            assert isinstance(waiting, RangeResult), "the second operation reads"
+            last, changed_at = (int(ready.pairs[0].value), ready.pairs[0].mod_revision) if ready else (0, 0)
+            if self._created <= last:
+                return last
+            ours = [pair.create_revision for pair in waiting.pairs if pair.create_revision > last]
+            if self._created not in ours:
+                raise NotHeld("the lease ended while waiting")
+            if len(ours) < self._count:
+                await waiter.event(self._prefix, prefix_end(self._prefix), state.revision + 1)
+            else:
+                complete = Put(self._ready, str(ours[self._count - 1]))
+                await repeatable_txn(self._driver, mod_revision(self._ready) == changed_at, then=(complete,))
 
-    def _read_state(self) -> Flow[tuple[KeyValue | None, tuple[KeyValue, ...], int]]:
-        """Return the ready key, the waiting clients in the order of their arrival, and the revision of both."""
-        waiters = calls.range_body(
-            self._queue.prefix, self._queue.end, keys_only=True, order="ascend", sort_by="create"
-        )
-        both = Operation(1, calls.range_body(self._ready)), Operation(1, waiters)
-        done = yield from ask_txn(then=both)
-        ready, waiting = done.results
-        assert isinstance(ready, RangeResult), "the first operation reads"
-        assert isinstance(waiting, RangeResult), "the second operation reads"
-        return (ready.pairs[0] if ready.pairs else None), waiting.pairs, done.revision
+    @shared
+    async def leave(self, *, timeout_s: float | None = None) -> None:
+        """Return once all clients have left or lost their leases, or raise `CallTimedOut` after `timeout_s`."""
+        if self._lease is None:
+            raise ActdError("the barrier was not entered")
+        lease, self._lease = self._lease, None
+        waiter = Waiter(self._driver, timeout_s)
+        try:
+            await self._queue.leave(lease.id, self._created)
+            await self._queue.wait_for_place(self._last + 1, 1, waiter)
+        finally:
+            await lease._exit()
 
-    def leave(self) -> Flow[None]:
-        """Return once all clients of the round have left or lost their leases."""
-        yield from self._queue.leave(self._lease, self._created)
-        yield from self._queue.await_free_place(self._until + 1, 1)
+
+class DoubleBarrier(_DoubleBarrier[Client], Blocking):
+    """Lets `count` clients begin together and end together. Each client uses its own object."""
+
+
+class AsyncDoubleBarrier(_DoubleBarrier[AsyncClient], Asyncio):
+    """`DoubleBarrier` for asyncio."""
 
 
 class Taken(NamedTuple):
@@ -121,22 +152,25 @@ class Taken(NamedTuple):
     """The revision at which it was added."""
 
 
-class Elements:
-    """The elements of a queue: the smallest priority first, and the oldest first within a priority."""
+class _Queue(Recipe[AnyClient]):
+    """The key of an element is `name/priority/unique`, with the priority in four hexadecimal digits."""
 
-    def __init__(self, name: Key) -> None:
-        self._prefix: Final = as_bytes(name) + b"/"
-        self._end: Final = prefix_end(self._prefix)
+    _has_priorities = True
 
-    def enqueue(self, value: Key, unique: str, priority: int, lease: int = 0) -> Flow[int]:
-        """Add an element with a key that ends with `unique`. Return its revision."""
+    def __init__(self, client: AnyClient, name: Key) -> None:
+        super().__init__(client)
+        self._prefix = as_bytes(name) + b"/"
+
+    @shared
+    async def enqueue(self, value: Key, priority: int = 0, *, lease: int = 0) -> int:
+        """Add an element and return its revision. With a lease, the element is deleted when the lease ends."""
+        if priority and not self._has_priorities:
+            raise ValueError("a queue has no priorities")
         if not 0 <= priority <= 0xFFFF:
             raise ValueError("a priority is between 0 and 65535")
-        key = self._prefix + f"{priority:04x}/{unique}".encode()
-        done = yield from ask_txn(
-            create_revision(key) == 0,
-            then=(Put(key, value, lease=lease),),
-            otherwise=(Operation(1, calls.range_body(key)),),
+        key = self._prefix + f"{priority:04x}/{uuid.uuid4().hex}".encode()
+        done = await repeatable_txn(
+            self._driver, create_revision(key) == 0, then=(Put(key, value, lease=lease),), otherwise=(Get(key),)
         )
         if done.succeeded:
             return done.revision
@@ -145,38 +179,62 @@ class Elements:
         assert isinstance(found, RangeResult), "the else branch reads"
         return found.pairs[0].create_revision if found.pairs else done.revision
 
-    def try_dequeue(self) -> Flow[Taken | int]:
-        """Take the first element. If there is none, return the revision of the empty queue.
+    @shared
+    async def dequeue(self, *, timeout_s: float | None = None) -> Taken:
+        """Wait for an element and take it.
 
         Raises:
+            CallTimedOut: the queue stayed empty for `timeout_s`.
             ActdError: with `outcome_unknown`, an element may have been taken and lost.
         """
-        while True:
-            found = yield from ask(calls.range_(self._prefix, self._end, limit=1))
-            if not found.pairs:
-                return found.revision
-            pair = yield from self._oldest_of(found.pairs[0])
+        waiter = Waiter(self._driver, timeout_s)
+        while not isinstance(taken := await self._take(), Taken):
+            await waiter.event(self._prefix, prefix_end(self._prefix), taken + 1, "delete")
+        return taken
+
+    @shared
+    async def try_dequeue(self) -> Taken | None:
+        """Take the first element, or return None if there is none."""
+        taken = await self._take()
+        return taken if isinstance(taken, Taken) else None
+
+    async def _take(self) -> Taken | int:
+        """Take the first element. If there is none, return the revision of the empty queue."""
+        while found := await self._driver.call(calls.get_prefix(self._prefix, limit=1)):
+            pair = await self._oldest_of(found.pairs[0])
             parts = TxnParts()
             parts.add((mod_revision(pair.key) == pair.mod_revision,), (Delete(pair.key),), ())
             # Sent only once: a second copy could not tell that the first one took the element.
-            done: Any = yield Ask(parts.call())
-            if done.succeeded:
+            if await self._driver.call(parts.call()):
                 priority = int(pair.key[len(self._prefix) : len(self._prefix) + 4], 16)
                 return Taken(pair.value, priority, pair.create_revision)
+        return found.revision
 
-    def _oldest_of(self, pair: KeyValue) -> Flow[KeyValue]:
+    async def _oldest_of(self, pair: KeyValue) -> KeyValue:
         """Return the oldest element with the priority of `pair`."""
         rank = pair.key[: len(self._prefix) + 5]
-        found = yield from ask(calls.range_(rank, prefix_end(rank), limit=1, order="ascend", sort_by="create"))
+        found = await self._driver.call(calls.get_prefix(rank, limit=1, order="ascend", sort_by="create"))
         return found.pairs[0] if found.pairs else pair
 
-    def dequeue(self) -> Flow[Taken]:
-        """Wait for an element and take it."""
-        while True:
-            taken = yield from self.try_dequeue()
-            if isinstance(taken, Taken):
-                return taken
-            try:
-                yield Await(self._prefix, self._end, taken + 1, "delete")
-            except WatchCompacted:
-                continue
+
+class PriorityQueue(_Queue[Client], Blocking):
+    """A queue that returns the smallest priority first, and the oldest element first within a priority.
+
+    Each element goes to one consumer.
+    """
+
+
+class AsyncPriorityQueue(_Queue[AsyncClient], Asyncio):
+    """`PriorityQueue` for asyncio."""
+
+
+class Queue(PriorityQueue):
+    """A queue that returns the oldest element first. Each element goes to one consumer."""
+
+    _has_priorities = False
+
+
+class AsyncQueue(AsyncPriorityQueue):
+    """`Queue` for asyncio."""
+
+    _has_priorities = False

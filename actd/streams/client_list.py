@@ -3,10 +3,11 @@
 import json
 from typing import Any, Final
 
+from actd.asyncio_client import AsyncClient
 from actd.calls import protobuf
-from actd.errors import ActdError, CallTimedOut
+from actd.errors import ActdError
 from actd.streams.received_queue import ReceiveQueue
-from actd.streams.stream_readers import AsyncReader, Runner
+from actd.streams.stream_readers import AsyncReader
 
 LIST_CLIENTS_METHOD: Final = 171
 
@@ -39,17 +40,12 @@ class AsyncClientList(AsyncReader[dict[str, Any]]):
     root can read them.
     """
 
-    def __init__(self, client: Runner) -> None:
-        super().__init__(client, _ListQueue())
+    def __init__(self, client: AsyncClient) -> None:
+        super().__init__(client._driver, _ListQueue())
 
     async def read(self, timeout_s: float) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
         """Return the connections and the watchers. Raise `CallTimedOut` after `timeout_s` without data."""
-        connections: list[dict[str, Any]] = []
-        watchers: list[dict[str, Any]] = []
-        while await self._wait_for_item(timeout_s):
-            part = self._pop()
-            if part is None:
-                return connections, watchers
-            connections += part.get("connections", ())
-            watchers += part.get("watchers", ())
-        raise CallTimedOut("the list of clients did not arrive in time", retryable=True)
+        self._timeout_s = timeout_s
+        parts = [part async for part in self]
+        connections = [connection for part in parts for connection in part.get("connections", ())]
+        return connections, [watcher for part in parts for watcher in part.get("watchers", ())]

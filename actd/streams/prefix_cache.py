@@ -5,21 +5,17 @@ Lists the prefix at one revision and watches from the next one. Lists again if t
 Invariants: `pairs` is the state of the prefix at `revision`. `revision` never decreases.
 """
 
-import asyncio
-import contextlib
-import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
 from typing import Final
 
 from actd import calls
+from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, shared
 from actd.calls import Key, as_bytes
 from actd.calls.call import prefix_range
 from actd.connection.connection_state import Session
 from actd.errors import ActdError, CallTimedOut, ClientClosed, WatchCompacted
 from actd.results import KeyValue, RangeResult
-from actd.streams.stream_readers import Runner
 from actd.streams.watch_events_and_resume import WATCH_METHOD, WatchQueue
 from protocol.errors import ErrorCode
 
@@ -33,10 +29,8 @@ class CacheState:
     method = WATCH_METHOD
     requires_leader = True
 
-    def __init__(
-        self, prefix: Key, clock: Callable[[], float], lock: AbstractContextManager[object], changed: Callable[[], None]
-    ) -> None:
-        """`lock` is held while the attributes change. `changed` is called with the lock held."""
+    def __init__(self, prefix: Key, changed: Monitor) -> None:
+        """`changed` guards the attributes."""
         self.pairs: dict[bytes, KeyValue] = {}
         self.revision = 0
         """0: the first listing is not complete."""
@@ -45,8 +39,6 @@ class CacheState:
         self.error: ActdError | None = None
         """The error that ended the updates."""
         self._key, self._end = prefix_range(prefix)
-        self._clock = clock
-        self._lock = lock
         self._changed = changed
         self._session: Session | None = None
         self._listed: dict[bytes, KeyValue] = {}
@@ -73,7 +65,7 @@ class CacheState:
         if self._closed or self._session is None:
             return
         call = calls.range_(key, self._end, limit=PAGE_KEYS, revision=self._listed_revision)
-        self._session.add(call, self._clock() + PAGE_TIMEOUT_S, self._on_page)
+        self._session.add(call, time.monotonic() + PAGE_TIMEOUT_S, self._on_page)
 
     def _on_page(self, result: RangeResult | None, error: ActdError | None) -> None:
         if self._closed:
@@ -90,24 +82,24 @@ class CacheState:
         if result.more:
             self._page(result.pairs[-1].key + b"\0")
             return
-        with self._lock:
+        with self._changed:
             self.pairs = self._listed
             self.changes += 1
             self.revision = max(self.revision, self._listed_revision)
-            self._changed()
+            self._changed.notify_all()
         self._queue = WatchQueue(self._key, self._end, start_revision=self._listed_revision + 1)
         assert self._session is not None, "`start` has set the session"
         self._session.streams.add(self)
 
     def _fail(self, error: ActdError) -> None:
-        with self._lock:
+        with self._changed:
             self.error = error
-            self._changed()
+            self._changed.notify_all()
 
     # --- methods of `StreamHandler` ---------------------------------------------------------------
 
     def opening(self) -> tuple[bytes, ...]:
-        """See `actd.connection.open_streams_and_reopening.StreamHandler`."""
+        """See `StreamHandler`."""
         assert self._queue is not None, "the watch starts after the listing"
         return self._queue.opening()
 
@@ -117,7 +109,7 @@ class CacheState:
         assert queue is not None, "the watch starts after the listing"
         assert session is not None, "the watch starts after the listing"
         queue.on_messages(messages)
-        with self._lock:
+        with self._changed:
             self.changes += bool(queue.items)
             for event, _, _ in queue.items:
                 if event.kind == "put":
@@ -125,7 +117,7 @@ class CacheState:
                 else:
                     self.pairs.pop(event.key, None)
             self.revision = max(self.revision, queue.revision)
-            self._changed()
+            self._changed.notify_all()
         queue.items.clear()
         session.streams.report_consumed(self, sum(map(len, messages)), queue.epoch)
         if queue.error is not None:
@@ -144,35 +136,36 @@ class CacheState:
         return again
 
 
-class Cache:
-    """A local copy of the keys with a prefix, at `revision`. A watch keeps it up to date; reads never wait."""
+class _Cache(Resource):
+    """A cache of either kind of client."""
 
-    def __init__(self, runner: Runner, prefix: Key, start_timeout_s: float) -> None:
-        """Return once the prefix is listed.
-
-        Raises:
-            CallTimedOut: the listing took longer than `start_timeout_s`.
-        """
-        self._runner = runner
-        self._changed = threading.Condition()
-        self._state = CacheState(prefix, time.monotonic, self._changed, self._changed.notify_all)
+    def __init__(self, driver: Driver, prefix: Key, start_timeout_s: float | None) -> None:
+        self._driver = driver
+        self._start_timeout_s = start_timeout_s
+        self._changed = driver.monitor()
+        self._state = CacheState(prefix, self._changed)
         self._closed = False
-        runner.run_soon(self._state.start)
-        if not self._wait(lambda: self._state.revision > 0, start_timeout_s):
-            self.close()
+        driver.open()
+        driver.run_soon(self._state.start)
+
+    async def _enter(self) -> None:
+        if not await self._wait(lambda: self._state.revision > 0, self._start_timeout_s):
+            await self._exit()
             raise CallTimedOut("the prefix was not listed in time", retryable=True)
 
-    def _wait(self, condition: Callable[[], bool], timeout_s: float | None) -> bool:
-        state = self._state
+    async def _exit(self) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: condition() or state.error is not None or self._closed, timeout_s)
-            if condition():
-                return True
-            if state.error is not None:
-                raise state.error
-            if self._closed:
-                raise ClientClosed("the cache is closed")
+            self._closed = True
+            self._changed.notify_all()
+        self._driver.run_soon(self._state.close)
+
+    async def _wait(self, condition: Callable[[], bool], timeout_s: float | None) -> bool:
+        state = self._state
+        if not await self._changed.until(lambda: condition() or state.error is not None or self._closed, timeout_s):
             return False
+        if condition():
+            return True
+        raise state.error or ClientClosed("the cache is closed")
 
     @property
     def revision(self) -> int:
@@ -180,9 +173,14 @@ class Cache:
         with self._changed:
             return self._state.revision
 
-    def wait_for(self, revision: int, timeout_s: float | None = None) -> bool:
-        """Wait until the cache shows `revision` or a later one. Return False after `timeout_s`."""
-        return self._wait(lambda: self._state.revision >= revision, timeout_s)
+    @shared
+    async def wait_for(self, revision: int = 1, timeout_s: float | None = None) -> bool:
+        """Wait until the cache shows `revision` or a later one. Return False after `timeout_s`.
+
+        Raises:
+            ActdError: the cache is no longer updated.
+        """
+        return await self._wait(lambda: self._state.revision >= revision, timeout_s)
 
     def get(self, key: Key) -> KeyValue | None:
         """Return the pair of `key`, or None."""
@@ -205,115 +203,50 @@ class Cache:
         with self._changed:
             return dict(sorted(self._state.pairs.items()))
 
+    async def _snapshot_after(self, changes: int) -> tuple[int, dict[bytes, KeyValue]] | None:
+        """Wait for more than `changes` changes. Return their number and the pairs, or None once the cache is closed."""
+        try:
+            await self._wait(lambda: self._state.changes > changes, None)
+        except ClientClosed:
+            if self._closed:
+                return None
+            raise
+        with self._changed:
+            return self._state.changes, self.snapshot()
+
+
+class Cache(_Cache, BlockingResource):
+    """A local copy of the keys with a prefix, at `revision`. A watch keeps it up to date; reads never wait."""
+
+    def __init__(self, driver: Driver, prefix: Key, start_timeout_s: float | None) -> None:
+        super().__init__(driver, prefix, driver.timeout_s if start_timeout_s is None else start_timeout_s)
+        run(self._enter())
+
     def snapshots(self) -> Iterator[dict[bytes, KeyValue]]:
         """Yield `snapshot()` now and after each change, until `close`.
 
         Changes that arrive while the caller processes a snapshot are all in the next one.
         """
-        seen = 0
-        while self._wait_for_change(seen):
-            with self._changed:
-                seen, pairs = self._state.changes, self.snapshot()
+        changes = 0
+        while found := run(self._snapshot_after(changes)):
+            changes, pairs = found
             yield pairs
-
-    def _wait_for_change(self, seen: int) -> bool:
-        """Wait until there were more than `seen` changes. Return False after `close`."""
-        try:
-            return self._wait(lambda: self._state.changes > seen, None)
-        except ClientClosed:
-            if self._closed:
-                return False
-            raise
 
     def close(self) -> None:
         """Stop the updates."""
-        with self._changed:
-            self._closed = True
-            self._changed.notify_all()
-        self._runner.run_soon(self._state.close)
-
-    def __enter__(self) -> "Cache":
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self.close()
+        run(self._exit())
 
 
-class AsyncCache:
-    """A local copy of the keys with a prefix; see `Cache`. `async with` waits until the prefix is listed."""
-
-    def __init__(self, runner: Runner, prefix: Key) -> None:
-        self._runner = runner
-        self._changed = asyncio.Event()
-        self._closed = False
-        self._state = CacheState(prefix, time.monotonic, contextlib.nullcontext(), self._changed.set)
-        runner.run_soon(self._state.start)
-
-    async def wait_for(self, revision: int = 1) -> None:
-        """Wait until the cache shows `revision` or a later one. By default, wait for the first listing.
-
-        Raises:
-            ActdError: the cache is no longer updated.
-        """
-        await self._wait(lambda: self._state.revision >= revision)
-
-    async def _wait(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            if self._state.error is not None:
-                raise self._state.error
-            if self._closed:
-                raise ClientClosed("the cache is closed")
-            self._changed.clear()
-            await self._changed.wait()
-
-    @property
-    def revision(self) -> int:
-        """The revision of the pairs."""
-        return self._state.revision
-
-    def get(self, key: Key) -> KeyValue | None:
-        """Return the pair of `key`, or None."""
-        return self._state.pairs.get(as_bytes(key))
-
-    def __getitem__(self, key: Key) -> KeyValue:
-        return self._state.pairs[as_bytes(key)]
-
-    def __contains__(self, key: Key) -> bool:
-        return as_bytes(key) in self._state.pairs
-
-    def __len__(self) -> int:
-        return len(self._state.pairs)
-
-    def snapshot(self) -> dict[bytes, KeyValue]:
-        """Return all pairs, at one revision and in key order."""
-        return dict(sorted(self._state.pairs.items()))
+class AsyncCache(_Cache, AsyncResource):
+    """`Cache` for asyncio. `async with` waits until the prefix is listed."""
 
     async def snapshots(self) -> AsyncIterator[dict[bytes, KeyValue]]:
         """Yield `snapshot()` now and after each change; see `Cache.snapshots`."""
-        seen = 0
-        while await self._wait_for_change(seen):
-            seen = self._state.changes
-            yield self.snapshot()
-
-    async def _wait_for_change(self, seen: int) -> bool:
-        """Wait until there were more than `seen` changes. Return False after `aclose`."""
-        try:
-            await self._wait(lambda: self._state.changes > seen)
-        except ClientClosed:
-            if self._closed:
-                return False
-            raise
-        return True
+        changes = 0
+        while found := await self._snapshot_after(changes):
+            changes, pairs = found
+            yield pairs
 
     async def aclose(self) -> None:
         """Stop the updates."""
-        self._closed = True
-        self._changed.set()
-        self._runner.run_soon(self._state.close)
-
-    async def __aenter__(self) -> "AsyncCache":
-        await self.wait_for()
-        return self
-
-    async def __aexit__(self, *_exc: object) -> None:
-        await self.aclose()
+        await self._exit()

@@ -1,12 +1,12 @@
 """What Raft does at one member, for a live view."""
 
 import json
-from collections.abc import AsyncIterator
 from typing import Any, Final
 
+from actd.asyncio_client import AsyncClient
 from actd.calls import protobuf
 from actd.streams.received_queue import ReceiveQueue
-from actd.streams.stream_readers import AsyncReader, Runner
+from actd.streams.stream_readers import AsyncReader
 
 RAFT_TRACE_METHOD: Final = 170
 
@@ -35,15 +35,5 @@ class AsyncRaftTrace(AsyncReader[dict[str, Any]]):
     authentication enabled, only users with the role root can read it.
     """
 
-    def __init__(self, client: Runner) -> None:
-        super().__init__(client, _TraceQueue())
-
-    def __aiter__(self) -> AsyncIterator[dict[str, Any]]:
-        return self
-
-    async def __anext__(self) -> dict[str, Any]:
-        await self._wait_for_item()
-        report = self._pop()
-        if report is None:
-            raise StopAsyncIteration
-        return report
+    def __init__(self, client: AsyncClient) -> None:
+        super().__init__(client._driver, _TraceQueue())

@@ -12,15 +12,17 @@ import hashlib
 import os
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Final
 
+from actd._driver import Driver
 from actd.calls import protobuf
-from actd.errors import ActdError, CallTimedOut, Unavailable
+from actd.errors import ActdError, Unavailable
 from actd.results import SavedSnapshot
 from actd.streams.received_queue import ReceiveQueue
-from actd.streams.stream_readers import AsyncReader, Reader
+from actd.streams.stream_readers import Reader
 
 SNAPSHOT_METHOD: Final = 160
 SNAPSHOT_TIMEOUT_S: Final = 300.0
@@ -59,48 +61,6 @@ class SnapshotQueue(ReceiveQueue[bytes]):
             text = f"the snapshot failed after {self.size_bytes} bytes: {error}"
             self.error = Unavailable(text, code=error.code, retryable=True)
         return super().on_end(error)
-
-
-def _timeout_error() -> CallTimedOut:
-    return CallTimedOut("no more of the snapshot arrived in time", retryable=True)
-
-
-class SnapshotReader(Reader[bytes]):
-    """Reads a snapshot for the blocking client."""
-
-    _queue: SnapshotQueue
-
-    def take(self, timeout_s: float) -> list[bytes]:
-        """Return the received parts, at least one, or an empty list at the end.
-
-        Raises:
-            CallTimedOut: no data arrived in time.
-        """
-        if not self._wait_for_item(timeout_s):
-            raise _timeout_error()
-        return list(iter(self._pop, None))
-
-    @property
-    def storage_version(self) -> str:
-        """The storage version that the member reports."""
-        return self._queue.storage_version
-
-
-class AsyncSnapshotReader(AsyncReader[bytes]):
-    """Reads a snapshot for the asyncio client."""
-
-    _queue: SnapshotQueue
-
-    async def take(self, timeout_s: float) -> list[bytes]:
-        """Return the received parts; see `SnapshotReader.take`."""
-        if not await self._wait_for_item(timeout_s):
-            raise _timeout_error()
-        return list(iter(self._pop, None))
-
-    @property
-    def storage_version(self) -> str:
-        """The storage version that the member reports."""
-        return self._queue.storage_version
 
 
 class SnapshotFile:
@@ -153,3 +113,16 @@ class SnapshotFile:
         with contextlib.suppress(OSError):
             self._file.close()
         self._part.unlink(missing_ok=True)
+
+
+async def save_snapshot(driver: Driver, path: Path, timeout_s: float) -> SavedSnapshot:
+    """Save a snapshot as the file `path`. Raise `CallTimedOut` after `timeout_s` without data."""
+    queue = SnapshotQueue()
+    reader = Reader(driver, queue, timeout_s)
+    try:
+        with SnapshotFile(path) as file:
+            while blob := await reader._next():
+                await driver.run_blocking(partial(file.write, [blob, *iter(reader._pop, None)]))
+            return await driver.run_blocking(partial(file.finish, queue.storage_version))
+    finally:
+        await reader._exit()

@@ -157,10 +157,11 @@ class RawZmqTransport:
 
     def _send_to_stream(self, method: Rpc, messages: Sequence[Message], timeout_s: float) -> CallResult:
         stream = _Stream(method, messages)
-        worker = self._client._current_worker()
-        worker.run_soon(stream.open)
+        driver = self._client._driver
+        driver.open()
+        driver.run_soon(stream.open)
         stream.ended.wait(timeout_s)
-        worker.run_soon(lambda session: session.streams.remove(stream))
+        driver.run_soon(lambda session: session.streams.remove(stream))
         responses = [method.response.FromString(body) for body in list(stream.bodies)]
         return (
             CallResult("OK", "", tuple(responses))

@@ -1,12 +1,13 @@
 """The times of keep-alives, and the detection of lost leases."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
-from actd import calls
+from actd import AsyncClient, LeaseResult, calls, leases
 from actd.errors import Unavailable
-from actd.leases import KeepAlivePlan, keep_alive
+from actd.leases import KeepAlivePlan
 from protocol.protobuf import rpc_pb2 as rpc
 
 
@@ -39,34 +40,27 @@ def test_failed_keep_alives_are_retried_until_expiry() -> None:
     assert 9 <= asked[-1] < 10
 
 
-def test_keep_alive_loop_ends_when_lease_is_lost() -> None:
-    """The responses are a TTL, an error, a TTL and 0."""
-    responses: list[object] = [1, Unavailable("not now"), 1, 0]
+def test_lease_survives_failed_keep_alive_and_is_not_revoked_once_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the grant the responses are a TTL, an error, a TTL and 0."""
+    monkeypatch.setattr(leases, "KEEP_ALIVES_PER_TTL", 10**6)
+    responses: list[int | Exception] = [600, 600, Unavailable("not now"), 600, 0]
+    sent = []
 
-    async def send_keep_alive(_remaining_s: float) -> int:
-        answer = responses.pop(0)
-        if isinstance(answer, Exception):
-            raise answer
-        assert isinstance(answer, int)
-        return answer
+    async def answer(call: calls.Call[Any]) -> LeaseResult:
+        sent.append(call.method)
+        response = responses.pop(0)
+        if isinstance(response, Exception):
+            raise response
+        return LeaseResult(revision=1, lease=7, ttl_s=response)
 
-    class AlwaysDue(KeepAlivePlan):
-        """The next keep-alive is always due."""
+    async def hold() -> None:
+        client = AsyncClient("unused:1")
+        monkeypatch.setattr(client._driver, "call", answer)
+        async with client.lease(600) as lease:
+            await lease.lost.wait()
 
-        @property
-        def next_keep_alive_at(self) -> float:
-            return 0.0
-
-        @next_keep_alive_at.setter
-        def next_keep_alive_at(self, _value: float) -> None:
-            pass
-
-    import time
-
-    plan = AlwaysDue(1, sent_at=time.monotonic())
-    asyncio.run(asyncio.wait_for(keep_alive(plan, send_keep_alive), 20))
-    assert plan.lost
-    assert responses == []
+    asyncio.run(asyncio.wait_for(hold(), 20))
+    assert sent == [calls.lease_grant(600).method] + [calls.lease_keep_alive(7).method] * 4
 
 
 @pytest.mark.parametrize("lease", [7, -3, 1 << 62])

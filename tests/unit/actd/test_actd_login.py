@@ -1,15 +1,18 @@
 """A client with a user: login, and calls and watches during the login."""
 
 from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from test_actd_session import FOUND, GET, PUT, STORED, SessionHarness
 
-from actd.calls import auth_calls
+from actd.calls import Call
 from actd.connection.login import LOGIN_RETRY_DELAY_S, LOGINS_PER_CALL_MAX, Login
 from actd.connection.open_calls_and_retries import RETRY_DELAY_S
 from actd.errors import ActdError, RequestRefused
 from actd.streams.range_stream_resume import RangeQueue
+from actd.users_and_roles import Auth
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
 from protocol.messages.zmq_client import (
@@ -237,6 +240,11 @@ def test_client_without_user_gets_authentication_error() -> None:
 
 def test_auth_calls_use_etcds_messages() -> None:
     """Requests parse with the generated classes, and responses become results."""
+
+    async def unsent(call: Call[Any]) -> Call[Any]:
+        return call
+
+    auth_calls: Any = Auth(SimpleNamespace(call=unsent))
     granted = rpc.AuthRoleGrantPermissionRequest.FromString(auth_calls.role_grant("r", "readwrite", "a", "b").body)
     assert (granted.name, granted.perm.permType, granted.perm.key, granted.perm.range_end) == ("r", 2, b"a", b"b")
     revoked = rpc.AuthRoleRevokePermissionRequest.FromString(auth_calls.role_revoke("r", "a", "b").body)

@@ -111,7 +111,7 @@ def test_snapshot_without_data_times_out(node: SingleNode, client: Client, tmp_p
         """Do not create the file."""
 
     node.on_loop(lambda: setattr(node.core, "_export", never))
-    with pytest.raises(CallTimedOut, match="no more of the snapshot"):
+    with pytest.raises(CallTimedOut, match="no more of the response"):
         client.snapshot(tmp_path / "backup.db", timeout_s=0.1)
     assert list(tmp_path.iterdir()) == []
 

@@ -1,6 +1,8 @@
 """The client package covers every RPC of etcd, also the rarely used ones."""
 
 import ast
+import inspect
+import pydoc
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +13,7 @@ from zmq_node import TIMEOUT_S, SingleNode
 import actd
 from actd import Alarm, AsyncClient, Client, RequestRefused, calls
 from actd.calls import DowngradeAction
+from actd.recipes import AsyncLock, Lock
 from actors.gateway.rpc_table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from protocol.protobuf import rpc_pb2 as rpc
 
@@ -77,7 +80,29 @@ def test_package_covers_all_rpcs() -> None:
 def test_both_clients_have_the_same_methods() -> None:
     """Only the blocking client has `pipeline`."""
     public = {name for name in dir(Client) if not name.startswith("_")}
-    assert public - {"pipeline"} == {name for name in dir(AsyncClient) if not name.startswith("_")} - {"run_soon"}
+    assert public - {"pipeline"} == {name for name in dir(AsyncClient) if not name.startswith("_")}
+
+
+def test_help_shows_arguments_and_docstring_of_shared_methods() -> None:
+    """Only the methods for asyncio are coroutine functions."""
+    for kind in (Client, AsyncClient):
+        shown = pydoc.render_doc(kind, renderer=pydoc.plaintext)
+        assert "lease_revoke(self, /, lease: int, *, timeout_s: float | None = None) -> int\n" in shown
+        assert "Revoke a lease and delete its keys." in shown
+        assert "endpoints: client endpoints of the cluster" in shown
+    for kind in (Lock, AsyncLock):
+        shown = pydoc.render_doc(kind, renderer=pydoc.plaintext)
+        assert "acquire(self, *, timeout_s: float | None = None) -> int\n" in shown
+        assert "Wait for the lock and return the fencing token." in shown
+        assert inspect.iscoroutinefunction(inspect.unwrap(kind.acquire)) == (kind is AsyncLock)
+
+
+def test_recipe_refuses_client_of_the_other_kind() -> None:
+    """A blocking client would stop the event loop."""
+    with pytest.raises(TypeError, match="AsyncLock does not work with Client"):
+        AsyncLock(Client("unused:1"), "name")
+    with pytest.raises(TypeError, match="Lock does not work with AsyncClient"):
+        Lock(AsyncClient("unused:1"), "name")
 
 
 def test_downgrade_can_be_validated_enabled_and_cancelled(client: Client) -> None:

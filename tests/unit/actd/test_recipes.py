@@ -2,6 +2,9 @@
 
 import asyncio
 import random
+import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -136,6 +139,47 @@ def test_abandoned_wait_for_lock_leaves_no_key(client: Client) -> None:
     late.release()
     with pytest.raises(NotHeld):
         late.held()
+
+
+def test_ctrl_c_ends_wait_for_lock_and_leaves_no_key(node: SingleNode, client: Client) -> None:
+    """The key is gone when the caller sees the exception."""
+    program = f"""
+import signal
+from actd import Client, recipes
+signal.signal(signal.SIGINT, signal.default_int_handler)
+client = Client({node.endpoint!r}, timeout_s={TIMEOUT_S})
+try:
+    recipes.Lock(client, "interrupted", ttl_s={TTL_S}).acquire()
+except KeyboardInterrupt:
+    print(client.get_prefix("interrupted/").count)
+"""
+    command = [sys.executable, "-c", program]
+    with Lock(client, "interrupted", ttl_s=TTL_S), subprocess.Popen(command, stdout=subprocess.PIPE) as waiting:
+        try:
+            wait_until(lambda: queue_has_length(client, "interrupted", 2), TIMEOUT_S)
+            waiting.send_signal(signal.SIGINT)
+            assert waiting.communicate(timeout=TIMEOUT_S)[0] == b"1\n"
+        finally:
+            waiting.kill()
+
+
+def test_cancelled_wait_for_lock_leaves_no_key(node: SingleNode) -> None:
+    """The key is gone when the task has ended."""
+
+    async def scenario() -> None:
+        async with (
+            AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client,
+            AsyncLock(client, "cancelled", ttl_s=TTL_S),
+        ):
+            waiting = asyncio.create_task(AsyncLock(client, "cancelled", ttl_s=TTL_S).acquire())
+            while (await client.get_prefix("cancelled/")).count < 2:
+                assert not waiting.done()
+            waiting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiting
+            assert (await client.get_prefix("cancelled/")).count == 1
+
+    asyncio.run(asyncio.wait_for(scenario(), TIMEOUT_S))
 
 
 def test_semaphore_never_exceeds_its_limit(node: SingleNode) -> None:

@@ -1,0 +1,149 @@
+"""How the blocking and the asyncio client share their code.
+
+Whatever waits is written once, as a coroutine, and waits only through a `Driver`. The driver of the asyncio client
+suspends the coroutine. That of the blocking client blocks instead, so the coroutine never suspends, and `run` executes
+it from start to end on the caller's thread. An event loop in a second thread would be the usual way, but then Ctrl-C
+would not interrupt the code that waits, and its `finally` would not have run when the caller sees the exception.
+
+A public class is a base class with the logic, and `Blocking` or `Asyncio`: `class Barrier(_Barrier, Blocking)`.
+"""
+
+import inspect
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
+
+from actd.calls import Call
+from actd.connection.connection_state import Session
+
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+
+
+class Monitor(Protocol):
+    """Guards state that the session changes and the user waits for, like `threading.Condition`."""
+
+    def __enter__(self) -> object: ...
+
+    def __exit__(self, kind: Any, error: Any, trace: Any, /) -> None: ...
+
+    def notify_all(self) -> None:
+        """Wake those who wait. The caller has entered the monitor."""
+
+    async def until(self, condition: Callable[[], bool], timeout_s: float | None) -> bool:
+        """Wait until `condition` is true. Return False after `timeout_s`."""
+
+
+class Driver(Protocol):
+    """Runs a client's session and its socket, on a thread or on an event loop."""
+
+    timeout_s: float
+    """The time limit of calls that have none of their own."""
+    closed: bool
+
+    @property
+    def session(self) -> Session | None:
+        """The session, once there is one. Only tasks of `run_soon` may change it."""
+
+    def open(self) -> None:
+        """Prepare for `run_soon`, or raise `ClientClosed`."""
+
+    def close(self) -> None:
+        """End open calls and streams with `ClientClosed`, and close the socket."""
+
+    def run_soon(self, task: Callable[[Session], None]) -> None:
+        """Call `task`, which must not block, on the thread that owns the session. Do nothing after `close`."""
+
+    async def call(self, call: Call[R]) -> R:
+        """Send a call and return its result."""
+
+    async def run_blocking(self, function: Callable[[], R]) -> R:
+        """Call a function that waits for the disk."""
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], Awaitable[None]]:
+        """Run a coroutine in the background. Return what waits for its end, after the caller has told it to end."""
+
+    def monitor(self) -> Monitor:
+        """Return a new monitor."""
+
+
+def run(coroutine: Coroutine[Any, Any, R]) -> R:
+    """Return the result of a coroutine that waits only through the driver of a blocking client."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return cast("R", stop.value)
+    raise AssertionError(f"{coroutine} has waited for an event loop")
+
+
+class Asyncio:
+    """Its `shared` methods are coroutines."""
+
+
+class Blocking:
+    """Its `shared` methods return their results."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        for name, method in inspect.getmembers(cls, inspect.iscoroutinefunction):
+            if not name.startswith("_"):
+                setattr(cls, name, _blocking(method))
+
+
+def _blocking(method: Callable[..., Coroutine[Any, Any, R]]) -> Callable[..., R]:
+    def blocking(*arguments: Any, **options: Any) -> R:
+        return run(method(*arguments, **options))
+
+    # Not `functools.wraps`: `unittest.mock` follows its `__wrapped__`, and would make a mock of this method awaitable.
+    blocking.__name__, blocking.__doc__ = method.__name__, method.__doc__
+    vars(blocking)["__signature__"] = inspect.signature(method)
+    return blocking
+
+
+class SharedMethod(Protocol[P, R_co]):
+    """What type checkers see of a `shared` method."""
+
+    @overload
+    def __get__(self, instance: Blocking, owner: type, /) -> Callable[P, R_co]: ...
+    @overload
+    def __get__(self, instance: Asyncio, owner: type, /) -> Callable[P, Coroutine[Any, Any, R_co]]: ...
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> Callable[Concatenate[Any, P], Any]: ...
+
+
+def shared(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> SharedMethod[P, R]:
+    """Mark a public coroutine method of a base class. Other methods of that class cannot call it: it may block."""
+    return cast("SharedMethod[P, R]", method)
+
+
+class Resource(ABC):
+    """What `with` and `async with` do, written once."""
+
+    async def _enter(self) -> None:  # noqa: B027 - most are ready when they are made
+        pass
+
+    @abstractmethod
+    async def _exit(self) -> None: ...
+
+
+class BlockingResource(Resource, Blocking):
+    """A resource for `with`."""
+
+    def __enter__(self) -> Self:
+        run(self._enter())
+        return self
+
+    def __exit__(self, *_exc: object) -> None:
+        run(self._exit())
+
+
+class AsyncResource(Resource, Asyncio):
+    """A resource for `async with`."""
+
+    async def __aenter__(self) -> Self:
+        await self._enter()
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        await self._exit()
