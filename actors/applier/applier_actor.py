@@ -35,7 +35,6 @@ from protocol.messages.applier_gateway import (
     CommandsApplied,
     DropCalls,
     ReadsServed,
-    ReadsUnconfirmed,
     ResumeCall,
 )
 from protocol.messages.early_replies import AwaitEntry
@@ -48,7 +47,6 @@ from protocol.messages.raft_applier import (
     OwnLeadershipChanged,
     ServeLeaseRequests,
     ServeReads,
-    ServeUnconfirmedReads,
     StoreFlushed,
     StoreOpened,
     UpkeepRefused,
@@ -111,7 +109,6 @@ class ApplierActor:
         self._handlers: dict[str, Callable[..., list[Effect]]] = {
             "ApplyEntries": self._on_apply_entries,
             "ServeReads": self._on_serve_reads,
-            "ServeUnconfirmedReads": self._on_serve_reads,
             "AwaitEntry": self._on_await_entry,
             "ResumeCall": self._on_resume_call,
             "DropCalls": self._on_drop_calls,
@@ -321,10 +318,6 @@ class ApplierActor:
 
     def _on_serve_reads(self, message: ServeReads) -> list[Effect]:
         origin, commands = decode_batch(message.data)
-        effects: list[Effect] = []
-        if type(message) is ServeUnconfirmedReads:
-            unconfirmed = ReadsUnconfirmed.make(incarnation=origin.incarnation, batch_number=message.batch_number)
-            effects.append(Send("gateway", unconfirmed))
         store = self.store
         if store is None:
             results = ((int(ErrorCode.UNHEALTHY), b""),) * len(commands)
@@ -335,12 +328,10 @@ class ApplierActor:
                 applied=Index(0),
                 revision=Revision(0),
             )
-            return [*effects, Send("gateway", nothing)]
+            return [Send("gateway", nothing)]
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
-        effects.append(
-            self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())
-        )
+        effects = [self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())]
         if origin.incarnation != self._auth_known_to:
             self._auth_known_to = origin.incarnation
             effects.insert(0, auth_update(store))

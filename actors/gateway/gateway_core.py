@@ -178,8 +178,6 @@ class GatewayCore:
             "CommandsApplied": self._on_commands_applied,
             "BatchCommitted": self._early_replies.on_committed,
             "ReadsServed": reads.on_served,
-            "ReadsUnconfirmed": reads.on_unconfirmed,
-            "ReadsConfirmed": reads.on_confirmed,
             "LeadershipChanged": self._on_leadership_changed,
             "ProposalRefused": self._proposed.on_refused,
             "ReadsRefused": partial(self._on_refused, self._reads),
@@ -502,8 +500,7 @@ class GatewayCore:
                 effects.append(self._proposed.proposal(number, kinds_and_bodies, after))
             else:
                 data = encode_batch(Origin(self.identity.member, self.identity.incarnation, number), kinds_and_bodies)
-                fields = {"is_single": len(ids) == 1} if form is RequestReads else {}
-                effects.append(Send(to, form.make(batch_number=number, data=data, **fields)))
+                effects.append(Send(to, form.make(batch_number=number, data=data)))
             batcher.sent(number, batch)
         if batcher.waiting:
             batcher.due = batcher.stalls_at(now)

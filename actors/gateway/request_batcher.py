@@ -26,15 +26,7 @@ Request = tuple[int, int, bytes]
 class Batch:
     """Calls that are sent in one message. One message answers them all, or says which are answered later."""
 
-    __slots__ = (
-        "applied",
-        "ids",
-        "is_confirmed",
-        "kinds_and_bodies",
-        "revision",
-        "sent_at",
-        "unconfirmed_answers",
-    )
+    __slots__ = ("applied", "ids", "kinds_and_bodies", "revision", "sent_at")
 
     def __init__(self, ids: list[int], kinds_and_bodies: list[int | bytes], applied: Index, now: Millis) -> None:
         self.ids = ids
@@ -44,9 +36,6 @@ class Batch:
         self.revision = Revision(0)
         """The store's revision at `applied` if the batch can be answered at commit, else 0 (`early_replies`)."""
         self.sent_at = now
-        self.unconfirmed_answers: list[Callable[[], None]] | None = None
-        """A list while the deliveries of answers to reads must wait for `ReadsConfirmed` (`ReadBatches`)."""
-        self.is_confirmed = False
 
     def request(self, position: int) -> Request:
         """Return one of the calls."""

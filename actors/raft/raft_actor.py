@@ -305,7 +305,7 @@ class RaftActor(ActorEffects):
         elif isinstance(message, gateway_raft.ProposeBatch):
             self._on_propose(core, message, now)
         elif isinstance(message, gateway_raft.RequestReads):
-            self._on_request_reads(core, message, now)
+            core.read(message.batch_number, message.data, now)
         elif isinstance(message, gateway_raft.SendLeaseRequests):
             core.submit_lease_requests(message.batch_number, message.data, now)
         elif isinstance(message, raft_applier.LeaseRequestsServed):
@@ -345,14 +345,6 @@ class RaftActor(ActorEffects):
         core.submit(message.batch_number, message.data, now)
         if last == message.after and core.log.last.index > last:
             self._early_reply = (message.batch_number, core.log.last)
-
-    def _on_request_reads(self, core: Raft, message: gateway_raft.RequestReads, now: Millis) -> None:
-        """Queue the reads. The applier can serve a single one meanwhile; it is then queued without its data."""
-        number, data = message.batch_number, message.data
-        if message.is_single and core.reads.can_serve_before_confirmation():
-            self.emit(Send("applier", raft_applier.ServeUnconfirmedReads.make(batch_number=number, data=data)))
-            data = b""
-        core.read(number, data, now)
 
     def _on_trace_raft(self, message: gateway_raft.TraceRaft) -> None:
         self._is_traced = message.enabled
@@ -421,10 +413,7 @@ class RaftActor(ActorEffects):
             self._effects.append(Send("applier", apply))
         for released in core.take_reads() if core.reads.released else ():
             _, number, data = released
-            if data:
-                self._effects.append(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
-            else:
-                self._effects.append(Send("gateway", gateway_raft.ReadsConfirmed.make(batch_number=number)))
+            self._effects.append(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
         for call in core.take_lease_requests() if core.reads.released_lease_requests else ():
             _, requester, context, data, confirmed_at = call
             self._effects.append(

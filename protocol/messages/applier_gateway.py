@@ -53,13 +53,6 @@ class DropCalls(LocalMessage):
     tickets: tuple[Ticket, ...]
 
 
-class ReadsUnconfirmed(LocalMessage):
-    """The following answers to the reads `batch_number` are valid only after raft's `ReadsConfirmed`."""
-
-    incarnation: Incarnation
-    batch_number: int
-
-
 class ReadsServed(LocalMessage):
     """Responses to the reads of the batch `batch_number`; the fields are those of `CommandsApplied`."""
 

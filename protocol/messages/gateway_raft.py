@@ -20,13 +20,11 @@ class ProposeBatch(LocalMessage):
 class RequestReads(LocalMessage):
     """Confirm leadership, then let the applier serve `data` from a state that has everything committed by now.
 
-    `data` is a `protocol.log_entries.command_batch` of `ReadKind`s whose origin is this gateway. If it has only one
-    read (`is_single`), the applier can serve it before the confirmation, and the gateway keeps the answer.
+    `data` is a `protocol.log_entries.command_batch` of `ReadKind`s whose origin is this gateway.
     """
 
     batch_number: int
     data: bytes
-    is_single: bool = False
 
 
 class SendLeaseRequests(LocalMessage):
@@ -80,12 +78,6 @@ class ProposalRefused(LocalMessage):
 
     batch_number: int
     code: int
-
-
-class ReadsConfirmed(LocalMessage):
-    """The leadership is confirmed for the reads `batch_number`, which the applier has got before that."""
-
-    batch_number: int
 
 
 class ReadsRefused(LocalMessage):

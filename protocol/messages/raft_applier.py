@@ -43,10 +43,6 @@ class ServeReads(LocalMessage):
     data: bytes
 
 
-class ServeUnconfirmedReads(ServeReads):
-    """Serve reads for which raft still confirms the leadership; send `ReadsUnconfirmed` before the answers."""
-
-
 class OwnLeadershipChanged(LocalMessage):
     """This node has become leader of `term`, or has stepped down (`leads` False). The lessor runs only on the
     leader.

@@ -132,17 +132,6 @@ class ReadIndexQueue:
         else:
             self.unsent.append((batch_number, data))
 
-    def can_serve_before_confirmation(self) -> bool:
-        """Whether the applier has all entries that a new read needs, and the read would wait alone for a round."""
-        state = self._state
-        leading = state.leading
-        return (
-            leading is not None
-            and state.applying == state.commit >= leading.first_own_index
-            and not self._unconfirmed
-            and len(state.configuration.voters) > 1
-        )
-
     def ask(self) -> None:
         """Send the leader one request for all reads of this turn."""
         if not self.unsent:

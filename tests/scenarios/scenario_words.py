@@ -112,7 +112,7 @@ def _other_word(message: Message) -> str:
     if isinstance(message, raft_applier.ServeLeaseRequests):
         requester = "own gateway" if message.requester == NO_MEMBER else member_word(message.requester)
         return f"{kind} {text_of(message.data)} of {requester}"
-    if isinstance(message, gateway_raft.LeaseRequestsAnswered | gateway_raft.ReadsConfirmed):
+    if isinstance(message, gateway_raft.LeaseRequestsAnswered):
         return f"{kind} #{message.batch_number}"
     if isinstance(message, peer.ForwardLeaseRequests):
         return f"{kind} t{message.term} {text_of(message.data)}"

@@ -26,7 +26,7 @@ def read(world: World, words: list[str]) -> None:
     """`read NODE NAME`: the node's gateway requests a linearizable read."""
     world.batch_number += 1
     world.node(words[0]).deliver(
-        gateway_raft.RequestReads(batch_number=world.batch_number, data=words[1].encode(), is_single=True), "gateway"
+        gateway_raft.RequestReads(batch_number=world.batch_number, data=words[1].encode()), "gateway"
     )
 
 

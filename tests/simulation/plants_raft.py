@@ -8,7 +8,6 @@ import pytest
 from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted
 
 from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.read_answers_and_slow_reads import ReadBatches
 from actors.raft.lost_data import LostData
 from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.peer_admission import PeerAdmission
@@ -282,13 +281,6 @@ def reads_locally(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFacto
 def reads_by_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A former leader serves reads until it receives a message of the next one."""
     monkeypatch.setattr(ReadIndexQueue, "_is_confirmed", lambda _reads, _round: True)
-    monkeypatch.setattr(check_quorum, "quorum_is_active", lambda _state, _leading: True)
-
-
-@planted("answers to reads that do not wait for their confirmation", PAUSES, STALE, 100)
-def answers_unconfirmed_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The gateway of a former leader passes on what its applier has served."""
-    monkeypatch.setattr(ReadBatches, "on_unconfirmed", lambda _batches, _message, _now: None)
     monkeypatch.setattr(check_quorum, "quorum_is_active", lambda _state, _leading: True)
 
 

@@ -12,9 +12,7 @@ from storage.v2.v2_record_format import DIRECTORY, EVENT
 from testing.injected_error import InjectedError
 from testing.simulator.runs.run_failures import SimulationFailed
 
-READING_KINDS: Final = frozenset(
-    {"ServeReads", "ServeUnconfirmedReads", "ServeLeaseRequests", "SubscribeEvents", "ReadEvents", "BeginV2Wait"}
-)
+READING_KINDS: Final = frozenset({"ServeReads", "ServeLeaseRequests", "SubscribeEvents", "ReadEvents", "BeginV2Wait"})
 _TABLES_OF_KEYS: Final = (KV, LOG, DIRECTORY, EVENT)
 """Between messages, the applier reads the other tables to expire leases and v2 nodes, which is a change."""
 

@@ -387,24 +387,6 @@ def test_confirmed_read_is_sent_after_the_entries_it_needs(driver: RaftDriver) -
     assert to_applier == ["ApplyEntries", "ServeReads"]
 
 
-def test_single_read_is_served_while_it_is_confirmed(driver: RaftDriver) -> None:
-    """The gateway gets the confirmation after a heartbeat reply. A second read waits for its round as usual."""
-    driver.lead()
-    driver.persist()
-    driver.acknowledge_all()
-    driver.forget()
-    driver.turn(*(gateway_raft.RequestReads(batch_number=number, data=b"r", is_single=True) for number in (2, 3)))
-    assert [(each.kind, each.batch_number) for each in driver.sent(raft_applier.ServeReads)] == [
-        ("ServeUnconfirmedReads", 2)
-    ]
-    assert not driver.sent(gateway_raft.ReadsConfirmed)
-    ((_, heartbeat),) = driver.to_peers(peer.Heartbeat)
-    driver.forget()
-    driver.turn(peer.HeartbeatReply(term=heartbeat.term, round=heartbeat.round), sender=N3)
-    assert [each.batch_number for each in driver.sent(gateway_raft.ReadsConfirmed)] == [2]
-    assert [(each.kind, each.batch_number) for each in driver.sent(raft_applier.ServeReads)] == [("ServeReads", 3)]
-
-
 def test_unconfirmed_reads_are_refused_when_leadership_is_lost(driver: RaftDriver) -> None:
     """The refusal is sent before the leadership change."""
     driver.lead()

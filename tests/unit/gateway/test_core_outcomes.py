@@ -95,34 +95,6 @@ def test_raft_restart_fails_proposals_and_repeats_reads(gateway: GatewayCore) ->
     assert gateway.answers[1:] == [(2, 0, b"answer")]
 
 
-@pytest.mark.parametrize("order", ["USC", "UCS", "CUS"])
-def test_unconfirmed_read_is_answered_after_answer_and_confirmation(gateway: GatewayCore, order: str) -> None:
-    """Raft's confirmation can arrive before, between or after the applier's messages."""
-    ask(gateway, 1, "Range", get())
-    number = only_turn(gateway).batch_number
-    messages = {
-        "U": ("applier", applier_gateway.ReadsUnconfirmed(incarnation=INCARNATION, batch_number=number)),
-        "S": ("applier", served(number, (0, b"answer"), index=77)),
-        "C": ("raft", gateway_raft.ReadsConfirmed(batch_number=number)),
-    }
-    for letter in order:
-        assert (gateway.answers, gateway.revision == 77) == ([], False)
-        tell(gateway, *messages[letter])
-    assert (gateway.answers, gateway.revision) == ([(1, 0, b"answer")], 77)
-
-
-def test_unconfirmed_answer_is_dropped_if_raft_refuses_the_read(gateway: GatewayCore) -> None:
-    """The read is sent again, and its client gets the second answer."""
-    ask(gateway, 1, "Range", get())
-    number = only_turn(gateway).batch_number
-    tell(gateway, "applier", applier_gateway.ReadsUnconfirmed(incarnation=INCARNATION, batch_number=number))
-    tell(gateway, "applier", served(number, (0, b"stale")))
-    tell(gateway, "raft", gateway_raft.ReadsRefused(batch_number=number, code=ErrorCode.LEADER_CHANGED))
-    lead(gateway, 2, OTHER)
-    tell(gateway, "applier", served(only_turn(gateway).batch_number, (0, b"fresh")))
-    assert gateway.answers == [(1, 0, b"fresh")]
-
-
 def test_physical_compaction_is_answered_when_it_is_done(gateway: GatewayCore) -> None:
     """Other commands of the batch do not wait for it (etcd-semantics, rule 25)."""
     ask(gateway, 1, "Put", put())

@@ -27,7 +27,7 @@ from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch
 from protocol.messages import actor_lifecycle, gateway_raft
-from protocol.messages.applier_gateway import CallAnswered, DropCalls, ReadsUnconfirmed, ResumeCall, Ticket
+from protocol.messages.applier_gateway import CallAnswered, DropCalls, ResumeCall, Ticket
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, Millis, Revision
 from storage.spool import FREE_BYTES_MIN, SPOOL_DIR, SpoolUnreadable, whole
@@ -119,18 +119,6 @@ def test_applier_is_told_about_cancelled_calls_and_unknown_batches(gateway: Gate
     assert set(dropped.tickets) == {ticket, (INCARNATION, 77, 1)}
     answer(gateway, ticket, in_spool=True)
     assert gateway.answers == []
-
-
-def test_late_answer_waits_for_the_confirmation_of_its_read(gateway: GatewayCore) -> None:
-    """The leader's applier can finish a long read before raft knows that it still leads."""
-    gateway.submit(1, method("Range"), get(), Millis(0), None)
-    number = only_turn(gateway).batch_number
-    tell(gateway, "applier", ReadsUnconfirmed(incarnation=INCARNATION, batch_number=number))
-    tell(gateway, "applier", served(number, (ErrorCode.PENDING, b"")))
-    answer(gateway, (INCARNATION, number, 0), in_spool=True)
-    assert (gateway.answers, gateway.revision) == ([], 0)
-    tell(gateway, "raft", gateway_raft.ReadsConfirmed(batch_number=number))
-    assert [(call_id, whole(body)) for call_id, _, body in gateway.answers] == [(1, b"late")]
 
 
 def test_long_read_is_sent_again_after_one_restart_and_answered_after_two(gateway: GatewayCore) -> None:
