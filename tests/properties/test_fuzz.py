@@ -35,7 +35,7 @@ def test_target_accepts_seeds_and_mutations(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("path", sorted(KEPT.glob("*-*")), ids=lambda path: path.name)
 def test_input_that_once_failed_passes(path: Path, tmp_path: Path) -> None:
-    """Each file is an input that fuzzing has found; see docs/bugs-found.md."""
+    """Each file is an input that fuzzing has found."""
     InputRunner(TARGETS[path.name.partition("-")[0]], tmp_path).run(path.read_bytes())
 
 
