@@ -12,11 +12,12 @@ invariants between the topics.
 
 import random
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogPosition
+from protocol.messages import peer
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
 from protocol.types import Index, MemberId, Millis, Term
@@ -26,6 +27,7 @@ from raft.client_requests.proposals_and_forwarding import ProposalQueue
 from raft.client_requests.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
 from raft.election import Elections
 from raft.follower import Follower
+from raft.forwarding import RequestTable
 from raft.leader import Replication
 from raft.leadership_transfer import LeadershipTransfer
 from raft.log.pending_writes import NOTHING_READY, Ready
@@ -36,6 +38,8 @@ from raft.peer_message_checks import check_term_step
 
 APPLY_BYTES_MAX: Final = 8 << 20
 """Bytes of entries in one `take_committed`; the rest follows in the next turn."""
+
+Kind = TypeVar("Kind", bound=PeerMessage)
 
 
 class Raft(MemberState):
@@ -74,28 +78,31 @@ class Raft(MemberState):
         )
         self.replication = Replication(self, self.elections, self.transfer, self.reads, self.changes)
         self.follower = Follower(self, self.elections, self.proposals)
-        self._handlers: dict[str, Callable[[MemberId, PeerMessage], None]] = {
-            "RequestVote": self.elections.on_request_vote,
-            "RequestVoteReply": self.elections.on_request_vote_reply,
-            "ConfirmMembership": self.elections.on_confirm_membership,
-            "TimeoutNow": self.elections.on_timeout_now,
-            "AppendEntries": self.follower.on_append_entries,
-            "Heartbeat": self.follower.on_heartbeat,
-            "AppendEntriesReply": self.replication.on_append_entries_reply,
-            "HeartbeatReply": self.replication.on_heartbeat_reply,
-            "ForwardProposal": self.proposals.on_forward_proposal,
-            "ForwardProposalReply": self.proposals.on_forward_proposal_reply,
-            "ProbeProposal": self.proposals.on_probe_proposal,
-            "ProposalMissing": self.proposals.on_proposal_missing,
-            "ForwardLeaseRequests": self.lease_requests.on_forward_lease_requests,
-            "ForwardLeaseRequestsReply": self.lease_requests.on_forward_lease_requests_reply,
-            "ForwardMemberChange": self.changes.on_forward_member_change,
-            "ForwardMemberChangeReply": self.changes.on_forward_member_change_reply,
-            "RequestReadIndex": self.reads.on_request_read_index,
-            "ReadIndexReply": self.reads.on_read_index_reply,
-        }
+        self._tables: list[RequestTable[Any]] = [self.reads, self.lease_requests, self.changes, self.proposals]
+        self._handlers: dict[type[PeerMessage], Callable[[MemberId, Any], None]] = {}
+        self._on(peer.RequestVote, self.elections.on_request_vote)
+        self._on(peer.RequestVoteReply, self.elections.on_request_vote_reply)
+        self._on(peer.ConfirmMembership, self.elections.on_confirm_membership)
+        self._on(peer.TimeoutNow, self.elections.on_timeout_now)
+        self._on(peer.AppendEntries, self.follower.on_append_entries)
+        self._on(peer.Heartbeat, self.follower.on_heartbeat)
+        self._on(peer.AppendEntriesReply, self.replication.on_append_entries_reply)
+        self._on(peer.HeartbeatReply, self.replication.on_heartbeat_reply)
+        self._on(peer.ForwardProposal, self.proposals.on_forward_proposal)
+        self._on(peer.ForwardProposalReply, self.proposals.on_forward_proposal_reply)
+        self._on(peer.ProbeProposal, self.proposals.on_probe_proposal)
+        self._on(peer.ProposalMissing, self.proposals.on_proposal_missing)
+        self._on(peer.ForwardLeaseRequests, self.lease_requests.on_forward_lease_requests)
+        self._on(peer.ForwardLeaseRequestsReply, self.lease_requests.on_forward_lease_requests_reply)
+        self._on(peer.ForwardMemberChange, self.changes.on_forward_member_change)
+        self._on(peer.ForwardMemberChangeReply, self.changes.on_forward_member_change_reply)
+        self._on(peer.RequestReadIndex, self.reads.on_request_read_index)
+        self._on(peer.ReadIndexReply, self.reads.on_read_index_reply)
         self._pause_credited_at: Millis | None = None
         """The leader message, or quorum check, after which a pause of this process was credited last."""
+
+    def _on(self, kind: type[Kind], handler: Callable[[MemberId, Kind], None]) -> None:
+        self._handlers[kind] = handler
 
     # --- state for the owner ----------------------------------------------------------------------
 
@@ -106,13 +113,10 @@ class Raft(MemberState):
         due = self.elections.due if leading is None else leading.due(self.now)
         if self.transfer.due < due:
             due = self.transfer.due
-        if self.lease_requests.pending:
-            due = min(due, self.lease_requests.due)
-        if self.changes.pending:
-            due = min(due, self.changes.due)
-        if self.proposals.awaiting_append:
-            due = min(due, self.proposals.due)
-        return min(due, self.reads.due) if self.reads.awaiting_index else due
+        for table in self._tables:
+            if table.pending:
+                due = min(due, table.due)
+        return due
 
     # --- events -----------------------------------------------------------------------------------
 
@@ -125,7 +129,7 @@ class Raft(MemberState):
             EntriesLost: the message proves that this member's log is incomplete.
         """
         self._advance(now)
-        handler = self._handlers.get(message.kind)
+        handler = self._handlers.get(type(message))
         if handler is None:
             raise InvariantViolation(f"the core does not handle {message.kind}")
         if message.term > self.term:
@@ -133,7 +137,7 @@ class Raft(MemberState):
         handler(sender, message)
 
     def submit(self, batch_number: int, data: bytes, now: Millis) -> None:
-        """Propose a batch of this node's gateway, here or at the leader; refusals appear in `proposals.refused`."""
+        """Propose a batch, here or at the leader; refusals appear in `proposals.refused`."""
         self.note_clients(now)
         self.proposals.submit(batch_number, data)
 
@@ -152,7 +156,7 @@ class Raft(MemberState):
         self._advance(now)
         self.lease_requests.submit(batch_number, data)
 
-    def lease_requests_served(self, requester: MemberId, context: int, results: Results, now: Millis) -> None:
+    def lease_requests_served(self, requester: MemberId | None, context: int, results: Results, now: Millis) -> None:
         """Process the results that this node's lessor has for a batch of `take_lease_requests`."""
         self._advance(now)
         self.lease_requests.served(requester, context, results)
@@ -163,9 +167,14 @@ class Raft(MemberState):
         return self.proposals.propose_upkeep(term, data)
 
     def request_membership_change(self, batch_number: int, change: MemberChange, now: Millis) -> None:
-        """Change the membership, here or at the leader; the result appears in `changes.answers`."""
+        """Change the membership, here or at the leader; the result appears in `changes.answered` or `refused`."""
         self._advance(now)
         self.changes.ask(batch_number, change)
+
+    def forget_batches(self) -> None:
+        """Drop all unanswered batches, because their submitter is gone and the next one uses the same numbers."""
+        for table in self._tables:
+            table.forget_batches()
 
     def process_was_paused(self, now: Millis) -> None:
         """Restart the timeouts that expired while this process did not run: the silence of other members proves
@@ -189,10 +198,8 @@ class Raft(MemberState):
     def tick(self, now: Millis) -> None:
         """Do what is due at `now`: elections, heartbeats, quorum checks, retries."""
         self._advance(now)
-        self.reads.retry()
-        self.lease_requests.retry()
-        self.changes.retry()
-        self.proposals.retry()
+        for table in self._tables:
+            table.retry()
         self.transfer.expire()
         if self.leading is not None:
             self.replication.tick()

@@ -8,7 +8,7 @@ its term for a candidate; when the leader changes, the requests that wait for th
 import random
 
 from protocol.log_entries.entry_and_hard_state import EntryKind
-from protocol.messages.peer import ConfirmMembership, PeerMessage, RequestVote, RequestVoteReply, TimeoutNow
+from protocol.messages.peer import ConfirmMembership, RequestVote, RequestVoteReply, TimeoutNow
 from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue
 from raft.client_requests.proposals_and_forwarding import ProposalQueue
@@ -252,9 +252,8 @@ class Elections:
 
     # --- messages ---------------------------------------------------------------------------------
 
-    def on_request_vote(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_request_vote(self, sender: MemberId, message: RequestVote) -> None:
         """Vote, once a term, for a candidate whose log is at least as up to date as ours."""
-        assert isinstance(message, RequestVote), f"{message.kind} reached on_request_vote"
         state = self._state
         # The candidate need not be in our configuration: it may know a newer one (thesis, section 4.2.2).
         if not message.transfer and self._has_live_leader():
@@ -294,9 +293,8 @@ class Elections:
             and state.now - last_message_at < state.config.election_timeout_ms
         )
 
-    def on_request_vote_reply(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_request_vote_reply(self, sender: MemberId, message: RequestVoteReply) -> None:
         """Count a reply to the current campaign; step down if the reply has a higher term."""
-        assert isinstance(message, RequestVoteReply), f"{message.kind} reached on_request_vote_reply"
         state = self._state
         if message.term > state.term:
             self.become_follower(message.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
@@ -308,12 +306,11 @@ class Elections:
         if current:
             self._record_vote(sender, granted=message.granted)
 
-    def on_confirm_membership(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_confirm_membership(self, sender: MemberId, message: ConfirmMembership) -> None:
         """Do nothing: `actors.raft.peer_admission` has already answered removed members."""
 
-    def on_timeout_now(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_timeout_now(self, sender: MemberId, message: TimeoutNow) -> None:
         """Start an election immediately, without a pre-vote, if our leader asks for it (thesis, section 3.10)."""
-        assert isinstance(message, TimeoutNow), f"{message.kind} reached on_timeout_now"
         state = self._state
         from_leader = message.term == state.term and sender == state.leader and state.role is Role.FOLLOWER
         if from_leader and state.configuration.is_voter(state.member) and not state.disk_stuck:

@@ -51,9 +51,8 @@ class Follower:
         self._elections.follow(sender, message.term)
         return True
 
-    def on_append_entries(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_append_entries(self, sender: MemberId, message: AppendEntries) -> None:
         """Append the leader's entries if the logs match; the acknowledgement leaves after the fsync."""
-        assert isinstance(message, AppendEntries), f"{message.kind} reached on_append_entries"
         check_entries(message)
         check_against_committed(self._state, message)
         if not self._accept_leader(sender, message):
@@ -103,17 +102,16 @@ class Follower:
             new_entries = message.entries[position:]
             state.log.append(new_entries)
             state.configurations.appended(new_entries)
-            if self._proposals.awaiting_append:
+            if self._proposals.pending:
                 self._proposals.appended(new_entries)
             return
 
-    def on_heartbeat(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_heartbeat(self, sender: MemberId, message: Heartbeat) -> None:
         """Answer a heartbeat, unless our disk is stuck: the leader then does not count this member as active.
 
         Raises:
             EntriesLost: the commit index is beyond our log, although a leader sends none that we have not acknowledged.
         """
-        assert isinstance(message, Heartbeat), f"{message.kind} reached on_heartbeat"
         if not self._accept_leader(sender, message):
             return
         state = self._state

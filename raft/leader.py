@@ -269,9 +269,8 @@ class Replication:
             progress.last_reply_at = state.now
         return progress
 
-    def on_append_entries_reply(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_append_entries_reply(self, sender: MemberId, message: AppendEntriesReply) -> None:
         """Advance the follower's progress and commit the entries that a majority now has on disk."""
-        assert isinstance(message, AppendEntriesReply), f"{message.kind} reached on_append_entries_reply"
         state = self._state
         progress = self.follower_of(sender, message)
         if progress is None:
@@ -289,9 +288,8 @@ class Replication:
                 lazy_followers.choose_lazy_followers(state)
             self._transfer.send_timeout_now_when_caught_up()
 
-    def on_heartbeat_reply(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_heartbeat_reply(self, sender: MemberId, message: HeartbeatReply) -> None:
         """Note that the follower is active and which read round it has confirmed."""
-        assert isinstance(message, HeartbeatReply), f"{message.kind} reached on_heartbeat_reply"
         state = self._state
         progress = self.follower_of(sender, message)
         if progress is None:

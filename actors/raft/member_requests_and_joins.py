@@ -22,8 +22,6 @@ from raft.membership import configuration_changes
 
 JOIN_ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers to one joining node: anyone can send such requests."""
-OWN_BATCH_NUMBER: Final = -1
-"""The batch number of this node's own requests; a gateway's numbers are positive."""
 
 
 class MembershipRequests:
@@ -31,9 +29,8 @@ class MembershipRequests:
 
     def __init__(self, actor: ActorEffects) -> None:
         self._actor = actor
-        self._publishing = False
         self.publish_at: Millis | None = None
-        """When to publish again after a refusal."""
+        """When to look whether the member table has what this node has published."""
         self._join_answered_at: dict[MemberId, Millis] = {}
         self._log_refusal_at: dict[MemberId, Millis] = {}
 
@@ -105,18 +102,15 @@ class MembershipRequests:
         answered = gateway_raft.MembersAnswered(batch_number=batch_number, code=code, members=members)
         self._actor.emit(Send("gateway", answered))
 
-    def send_answers(self, core: Raft, now: Millis) -> None:
+    def send_answers(self, core: Raft) -> None:
         """Send the answers of the core to the gateway."""
-        for answer in core.changes.take_answers():
-            if answer.batch_number != OWN_BATCH_NUMBER:
-                self._answer(answer.batch_number, answer.code, answer.members)
-                continue
-            self._publishing = False
-            if answer.code:
-                self.publish_at = Millis(now + core.config.election_timeout_ms)
+        for batch_number, code in core.changes.take_refused():
+            self._answer(batch_number, code, ())
+        for batch_number, members in core.changes.take_answered():
+            self._answer(batch_number, ErrorCode.OK, members)
 
     def wake(self, core: Raft, now: Millis) -> None:
-        """Publish again after a refusal."""
+        """Publish again if that had no effect."""
         if self.publish_at is not None and now >= self.publish_at:
             self.publish_at = None
             self.publish(core, now)
@@ -126,10 +120,10 @@ class MembershipRequests:
         identity = self._actor.identity
         record = core.configuration.members.get(core.member)
         wanted = (identity.name, identity.client_urls)
-        if self._publishing or record is None or not identity.client_urls or core.leader == NO_MEMBER:
+        if record is None or not identity.client_urls or core.leader == NO_MEMBER:
             return
         if (record.name, record.client_urls) == wanted or record.store == NO_STORE:  # the leader would drop it
             return
-        self._publishing = True
+        self.publish_at = Millis(now + core.config.election_timeout_ms)
         change = MemberChange(ChangeKind.PUBLISH, core.member, name=identity.name, client_urls=identity.client_urls)
-        core.request_membership_change(OWN_BATCH_NUMBER, change, now)
+        core.changes.ask_without_answer(change)

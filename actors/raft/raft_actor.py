@@ -330,10 +330,7 @@ class RaftActor(ActorEffects):
 
     def _on_gateway_started(self, core: Raft) -> None:
         """Drop the requests of the previous gateway process; the new one gets the current leadership."""
-        core.reads.forget_gateway()
-        core.lease_requests.forget_gateway()
-        core.proposals.forget_gateway()
-        core.changes.forget_gateway()
+        core.forget_batches()
         self._transfer_batch_number = None
         self._last_leadership = None
         self._early_reply = None
@@ -450,8 +447,8 @@ class RaftActor(ActorEffects):
                 self.emit(Send("gateway", gateway_raft.ReadsRefused(batch_number=batch_number, code=code)))
         if core.lease_requests.answered or core.lease_requests.refused:
             self._send_lease_answers(core)
-        if core.changes.answers:
-            self.members.send_answers(core, core.now)
+        if core.changes.answered or core.changes.refused:
+            self.members.send_answers(core)
         if core.transfer.ended is not None:
             self._end_transfer(ErrorCode.OK if core.transfer.take_ended() else ErrorCode.TIMEOUT)
         last_leadership = self._last_leadership

@@ -43,7 +43,9 @@ class OwnRemoval:
         """
         if self.stop_at is None:
             self._actor.log("removed_from_cluster", {"member": f"{core.member:x}", "reason": reason})
-            is_awaited = core.changes.pending or core.changes.answers or core.member in core.configuration.removed
+            changes = core.changes
+            has_requests = changes.pending or changes.answered or changes.refused
+            is_awaited = has_requests or core.member in core.configuration.removed
             self.stop_at = Millis(now + core.config.election_timeout_ms) if is_awaited else now
             self._removal_reason = reason
 

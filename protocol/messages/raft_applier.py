@@ -55,10 +55,10 @@ class OwnLeadershipChanged(LocalMessage):
 class ServeLeaseRequests(LocalMessage):
     """Answer a batch of lease calls now. Leadership was confirmed at `confirmed_at`, after the batch had arrived.
 
-    `requester` and `context` identify the batch in the answer.
+    `requester` (None: this member) and `context` identify the batch in the answer.
     """
 
-    requester: MemberId
+    requester: MemberId | None
     context: int
     data: bytes
     confirmed_at: Millis
@@ -67,7 +67,7 @@ class ServeLeaseRequests(LocalMessage):
 class LeaseRequestsServed(LocalMessage):
     """The lessor's responses to the batch `context` of `requester`, in order; bodies have no header."""
 
-    requester: MemberId
+    requester: MemberId | None
     context: int
     results: tuple[tuple[int, bytes], ...]
 

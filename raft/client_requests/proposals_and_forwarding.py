@@ -1,6 +1,6 @@
 """How a batch of commands gets into the log, directly or through the leader, at most once.
 
-Invariants: a refused batch is in no log, and never will be unless the gateway submits it again. A follower sends a
+Invariants: a refused batch is in no log, and never will be unless the owner submits it again. A follower sends a
 forwarded batch to the same leader again until the batch is in the follower's log, because links lose messages. So the
 leader may receive copies: it decides once per context, and only in the term for which the batch was sent. A leader that
 cannot know whether it has decided does not reply. A large batch is sent again only if the leader says that it is
@@ -8,42 +8,22 @@ missing: on a slow link it is probably still on its way.
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Final
+from typing import ClassVar, Final
 
 from protocol.errors import ErrorCode
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
-from protocol.messages.peer import ForwardProposal, ForwardProposalReply, PeerMessage, ProbeProposal, ProposalMissing
-from protocol.types import NO_MEMBER, MemberId, Millis, Term
-from raft.client_requests.read_index import GIVE_UP_ELECTION_TIMEOUTS
+from protocol.messages.peer import ForwardProposal, ForwardProposalReply, ProbeProposal, ProposalMissing
+from protocol.types import NO_MEMBER, MemberId, Term
+from raft.forwarding import Request, RequestTable
 from raft.leadership_transfer import LeadershipTransfer
-from raft.member_state import FAR_FUTURE, MemberState
+from raft.member_state import MemberState
 
 SEEN_CONTEXTS: Final = 4096
 """A forwarded batch is recognised as new while fewer than this many later ones have overtaken it."""
-FORWARDS_REMEMBERED_MAX: Final = 10_000
-"""Forwarded batches whose refusal can still be passed on. Accepted ones get no reply, so the oldest are dropped."""
-
-FIRST_RETRY_HEARTBEATS: Final = 2
-"""Heartbeat intervals until a forwarded batch is sent again; the delay doubles with each retry."""
 REPEATED_BYTES_MAX: Final = 1024
 """A batch up to this size is sent again without a probe, which would take a packet as well."""
 ORIGIN_BYTES: Final = 32
-"""The first bytes of a batch contain its gateway and number, so they identify the batch."""
-
-
-@dataclass(slots=True)
-class ForwardedBatch:
-    """A forwarded batch that is not in our log yet."""
-
-    context: int
-    term: Term
-    data: bytes
-    retry_delay_ms: int
-    retry_at: Millis
-    give_up_at: Millis
-    copies: int = 0
-    """How often it was sent."""
+"""The first bytes of a batch contain its origin, so they identify the batch."""
 
 
 class SeenWindow:
@@ -71,41 +51,16 @@ class SeenWindow:
         return True
 
 
-class ProposalQueue:
-    """Forwarded batches and refusals of this node's gateway, and the contexts that this member decided as leader."""
+class ProposalQueue(RequestTable[bytes]):
+    """This member's forwarded batches that are not in its log yet, and the contexts that it decided as leader."""
+
+    is_bound_to_term: ClassVar[bool] = True
 
     def __init__(self, state: MemberState, transfer: LeadershipTransfer, first_context: int) -> None:
-        self._state = state
+        super().__init__(state, first_context)
         self._transfer = transfer
-        self._context = first_context
-        self._forwarded: dict[int, int] = {}
-        """The gateway's batch number by context; oldest first."""
-        self.awaiting_append: dict[bytes, ForwardedBatch] = {}
-        """Batches to forward again, by their first `ORIGIN_BYTES`."""
-        self.refused: list[tuple[int, ErrorCode]] = []
-        """Batch numbers that are in no log, with the reason; the owner takes them."""
         self._led_term = Term(0)
         self._decided: dict[MemberId, SeenWindow] = {}
-
-    @property
-    def due(self) -> Millis:
-        """Return when a batch must be forwarded again or given up."""
-        return min((batch.retry_at for batch in self.awaiting_append.values()), default=FAR_FUTURE)
-
-    def appended(self, entries: Iterable[Entry]) -> None:
-        """Stop the retries of batches that are in the log now."""
-        for entry in entries:
-            self.awaiting_append.pop(entry.data[:ORIGIN_BYTES], None)
-
-    def forget_gateway(self) -> None:
-        """Drop everything that belongs to the previous gateway process."""
-        self._forwarded, self.awaiting_append = {}, {}
-        self.refused = []
-
-    def take_refused(self) -> list[tuple[int, ErrorCode]]:
-        """Return the refusals since the last call."""
-        refused, self.refused = self.refused, []
-        return refused
 
     def became_leader(self, term: Term) -> None:
         """Start without decided contexts in the new `term`."""
@@ -122,69 +77,53 @@ class ProposalQueue:
             return False
         return self._decided.setdefault(sender, SeenWindow()).first_time(message.context)
 
-    # --- batches of this node's gateway -----------------------------------------------------------
+    # --- batches of this member -------------------------------------------------------------------
 
     def submit(self, batch_number: int, data: bytes) -> None:
-        """Append this node's batch, forward it to the leader, or refuse it."""
+        """Append a batch, forward it to the leader, or refuse it."""
         state = self._state
         if state.leading is None and state.leader != NO_MEMBER:
-            retry_delay_ms = FIRST_RETRY_HEARTBEATS * state.config.heartbeat_interval_ms
-            retry_at = Millis(state.now + retry_delay_ms)
-            give_up_at = Millis(state.now + GIVE_UP_ELECTION_TIMEOUTS * state.config.election_timeout_ms)
-            context = self._new_context(batch_number)
-            batch = ForwardedBatch(context, state.term, data, retry_delay_ms, retry_at, give_up_at)
-            self.awaiting_append[data[:ORIGIN_BYTES]] = batch
-            self._forward(batch)
+            self._add([batch_number], data)
             return
         code = self._propose(data)
         if code is not ErrorCode.OK:
             self.refused.append((batch_number, code))
 
-    def _new_context(self, batch_number: int) -> int:
-        """Note that `batch_number` is forwarded; return its new context."""
-        self._context += 1
-        self._forwarded[self._context] = batch_number
-        if len(self._forwarded) > FORWARDS_REMEMBERED_MAX:
-            del self._forwarded[next(iter(self._forwarded))]
-        return self._context
+    def appended(self, entries: Iterable[Entry]) -> None:
+        """End the requests whose batches are in the log now: the leader replies only to refuse one."""
+        origins = {entry.data[:ORIGIN_BYTES] for entry in entries}
+        for request in list(self.pending.values()):
+            if request.body[:ORIGIN_BYTES] in origins:
+                self._end(request.context)
 
-    def _forward(self, batch: ForwardedBatch) -> None:
-        batch.copies += 1
-        message = ForwardProposal(term=batch.term, context=batch.context, data=batch.data)
+    def _give_up(self, context: int, code: ErrorCode) -> None:
+        # No refusal: the batch may be in the leader's log, and the owner would submit it again.
+        self._end(context)
+
+    def _retry_delay_ms(self, request: Request[bytes]) -> int:
+        return super()._retry_delay_ms(request) << request.retries
+
+    def _send(self, request: Request[bytes]) -> None:
+        if request.retries and len(request.body) > REPEATED_BYTES_MAX:
+            probe = ProbeProposal(term=request.term, context=request.context, copies=request.copies)
+            self._state.send(self._state.leader, probe, bulk=True)
+        else:
+            self._send_copy(request)
+
+    def _send_copy(self, request: Request[bytes]) -> None:
+        request.copies += 1
+        message = ForwardProposal(term=request.term, context=request.context, data=request.body)
         self._state.send(self._state.leader, message, bulk=True)
 
-    def retry(self) -> None:
-        """Repeat or probe unconfirmed batches; drop those of an ended term, whose clients already have an error."""
-        state = self._state
-        for origin, batch in list(self.awaiting_append.items()):
-            if batch.term != state.term or state.leader == NO_MEMBER or state.now >= batch.give_up_at:
-                del self.awaiting_append[origin]
-            elif state.now >= batch.retry_at:
-                batch.retry_delay_ms *= 2
-                batch.retry_at = Millis(state.now + batch.retry_delay_ms)
-                if len(batch.data) <= REPEATED_BYTES_MAX:
-                    self._forward(batch)
-                else:
-                    probe = ProbeProposal(term=batch.term, context=batch.context, copies=batch.copies)
-                    state.send(state.leader, probe, bulk=True)
-
-    def on_proposal_missing(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_proposal_missing(self, sender: MemberId, message: ProposalMissing) -> None:
         """Forward a lost batch again, unless that was done since the probe."""
-        assert isinstance(message, ProposalMissing), f"{message.kind} reached on_proposal_missing"
-        if sender == self._state.leader and message.term == self._state.term:
-            for batch in self.awaiting_append.values():
-                if batch.context == message.context and batch.copies == message.copies:
-                    self._forward(batch)
+        request = self.pending.get(message.context)
+        is_current = sender == self._state.leader and message.term == self._state.term
+        if is_current and request is not None and request.copies == message.copies:
+            self._send_copy(request)
 
-    def on_forward_proposal_reply(self, _sender: MemberId, message: PeerMessage) -> None:
-        """Pass the leader's refusal on to this node's gateway; ignored if the gateway has restarted."""
-        assert isinstance(message, ForwardProposalReply), f"{message.kind} reached on_forward_proposal_reply"
-        self.awaiting_append = {
-            origin: batch for origin, batch in self.awaiting_append.items() if batch.context != message.context
-        }
-        batch_number = self._forwarded.pop(message.context, None)
-        if batch_number is not None:
-            self.refused.append((batch_number, ErrorCode(message.code)))
+    def on_forward_proposal_reply(self, _sender: MemberId, message: ForwardProposalReply) -> None:
+        self._refuse(message.context, ErrorCode(message.code))
 
     # --- the leader's log -------------------------------------------------------------------------
 
@@ -214,15 +153,13 @@ class ProposalQueue:
         state.append(kind, data)
         return ErrorCode.OK
 
-    def on_probe_proposal(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_probe_proposal(self, sender: MemberId, message: ProbeProposal) -> None:
         """Tell a follower that its batch has not arrived; do not reply if it has."""
-        assert isinstance(message, ProbeProposal), f"{message.kind} reached on_probe_proposal"
         if message.term == self._led_term and self._decided.setdefault(sender, SeenWindow()).is_new(message.context):
             self._state.send(sender, ProposalMissing(term=message.term, context=message.context, copies=message.copies))
 
-    def on_forward_proposal(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_forward_proposal(self, sender: MemberId, message: ForwardProposal) -> None:
         """Propose a follower's batch; reply only to refuse it. Copies get no reply."""
-        assert isinstance(message, ForwardProposal), f"{message.kind} reached on_forward_proposal"
         if not self._first_time(sender, message):
             return
         state = self._state

@@ -5,23 +5,23 @@ final configuration is committed. A member that is added as a voter joins as a l
 soon as it has caught up. So a machine that is not running yet does not endanger the quorum.
 
 Invariants: a request is decided once, and only by the leader of the term in which it was sent; a repeated request gets
-the first answer; every request of this node's gateway is answered, unless the gateway restarts.
+the first answer; every request of this member is answered or refused.
 """
 
 from collections import deque
-from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
-from protocol.messages.peer import ForwardMemberChange, ForwardMemberChangeReply, PeerMessage
-from protocol.types import NO_MEMBER, MemberId, Millis, Term
+from protocol.messages.peer import ForwardMemberChange, ForwardMemberChangeReply
+from protocol.types import NO_MEMBER, MemberId
+from raft.forwarding import Request, RequestTable
 from raft.leadership_transfer import LeadershipTransfer
-from raft.member_state import FAR_FUTURE, MemberState
+from raft.member_state import MemberState
 from raft.membership import configuration_changes, learner_promotion, membership_rules
 
 CHANGES_WAITING_MAX: Final = 64
-"""Limit of requests that wait at a leader, and of unanswered requests of one gateway."""
+"""Limit of requests that wait at a leader, and of unanswered requests of one member."""
 ANSWERS_REMEMBERED_MAX: Final = 256
 """Number of answers that a leader keeps for repeated requests."""
 RETRY_HEARTBEATS: Final = 5
@@ -31,122 +31,87 @@ GIVE_UP_ELECTION_TIMEOUTS: Final = 10
 
 
 class MembershipChangeRequest(NamedTuple):
-    """A request at the leader; `requester` is NO_MEMBER for this node's own gateway."""
+    """A request at the leader; `requester` is None for the leader's own."""
 
-    requester: MemberId
+    requester: MemberId | None
     context: int
     change: MemberChange
 
 
-class MembershipChangeResult(NamedTuple):
-    """The answer for this node's gateway."""
+class MembershipChangeQueue(RequestTable[MemberChange]):
+    """Unanswered requests of this member, and at the leader the requests of all members.
 
-    batch_number: int
-    code: ErrorCode
-    members: tuple[MemberView, ...]
+    After the refusals LEADER_CHANGED and TIMEOUT, the change may still be made.
+    """
 
-
-@dataclass(slots=True)
-class PendingChange:
-    """An unanswered request of this node's gateway."""
-
-    batch_number: int
-    change: MemberChange
-    term: Term
-    """The term in which the request was sent: only its leader can decide."""
-    retry_at: Millis
-    give_up_at: Millis
-
-
-class MembershipChangeQueue:
-    """Unanswered requests of this node's gateway, and at the leader the requests of all members."""
+    give_up_election_timeouts: ClassVar[int] = GIVE_UP_ELECTION_TIMEOUTS
+    is_bound_to_term: ClassVar[bool] = True
 
     def __init__(self, state: MemberState, transfer: LeadershipTransfer, first_context: int) -> None:
-        self._state = state
+        super().__init__(state, first_context)
         self._transfer = transfer
-        self._context = first_context
-        self.pending: dict[int, PendingChange] = {}
-        self.answers: list[MembershipChangeResult] = []
+        self.answered: list[tuple[int, tuple[MemberView, ...]]] = []
+        """Batch numbers of committed changes, with the members after the change."""
         self.waiting: deque[MembershipChangeRequest] = deque()
         self.in_flight: MembershipChangeRequest | None = None
         """The request whose configuration is proposed, but not committed yet."""
-        self.decided: dict[tuple[MemberId, int], tuple[ErrorCode, tuple[MemberView, ...]]] = {}
+        self.decided: dict[tuple[MemberId | None, int], tuple[ErrorCode, tuple[MemberView, ...]]] = {}
 
-    @property
-    def due(self) -> Millis:
-        """Return when a request must be sent again or given up."""
-        return min((min(pending.retry_at, pending.give_up_at) for pending in self.pending.values()), default=FAR_FUTURE)
-
-    def _answer(self, context: int, code: ErrorCode, members: tuple[MemberView, ...]) -> None:
-        """Answer a request of this node's gateway; ignored if the gateway has restarted."""
-        pending = self.pending.pop(context, None)
-        if pending is not None:
-            self.answers.append(MembershipChangeResult(pending.batch_number, code, members))
-
-    def take_answers(self) -> list[MembershipChangeResult]:
+    def take_answered(self) -> list[tuple[int, tuple[MemberView, ...]]]:
         """Return the answers since the last call."""
-        answers, self.answers = self.answers, []
-        return answers
+        answered, self.answered = self.answered, []
+        return answered
 
     def leader_changed(self) -> None:
-        """Answer LEADER_CHANGED to this node's requests, whose result is unknown; drop the state of a leader."""
-        for context in list(self.pending):
-            self._answer(context, ErrorCode.LEADER_CHANGED, ())
+        super().leader_changed()
         self.waiting.clear()
         self.in_flight = None
         self.decided.clear()
 
-    def forget_gateway(self) -> None:
-        """Drop the requests of the previous gateway process."""
-        self.pending, self.answers = {}, []
+    def forget_batches(self) -> None:
+        super().forget_batches()
+        self.answered = []
 
-    # --- requests of this node's gateway ----------------------------------------------------------
+    # --- requests of this member ------------------------------------------------------------------
 
     def ask(self, batch_number: int, change: MemberChange) -> None:
-        """Queue or forward a membership change; the answer appears in `changes.answers`."""
-        state = self._state
-        if state.leader == NO_MEMBER:
-            self.answers.append(MembershipChangeResult(batch_number, ErrorCode.NO_LEADER, ()))
-            return
-        if len(self.pending) >= CHANGES_WAITING_MAX:
-            self.answers.append(MembershipChangeResult(batch_number, ErrorCode.TOO_MANY_REQUESTS, ()))
-            return
-        give_up_at = Millis(state.now + GIVE_UP_ELECTION_TIMEOUTS * state.config.election_timeout_ms)
-        self._context += 1
-        self.pending[self._context] = PendingChange(batch_number, change, state.term, self._retry_at(), give_up_at)
-        if state.leading is not None:
-            self._enqueue(MembershipChangeRequest(NO_MEMBER, self._context, change))
-        else:
-            state.send(state.leader, ForwardMemberChange(term=state.term, context=self._context, change=change))
+        """Queue or forward a membership change; refuse it if there is no leader or the queue is full."""
+        if self._admits(batch_number, is_full=len(self.pending) >= CHANGES_WAITING_MAX):
+            self._submit([batch_number], change)
 
-    def _retry_at(self) -> Millis:
-        return Millis(self._state.now + RETRY_HEARTBEATS * self._state.config.heartbeat_interval_ms)
+    def ask_without_answer(self, change: MemberChange) -> None:
+        """Request a change whose result the owner reads from the configuration, unless it is still pending.
 
-    def retry(self) -> None:
-        """Send unanswered requests again; give up those that are too old."""
-        state = self._state
-        for context, pending in list(self.pending.items()):
-            if state.now >= pending.give_up_at:
-                self._answer(context, ErrorCode.TIMEOUT, ())
-            elif state.term != pending.term:
-                # If the same member leads again, it has lost its decisions of the previous term.
-                self._answer(context, ErrorCode.LEADER_CHANGED, ())
-            elif state.now >= pending.retry_at:
-                pending.retry_at = self._retry_at()
-                if state.leading is None and state.leader != NO_MEMBER:
-                    request = ForwardMemberChange(term=state.term, context=context, change=pending.change)
-                    state.send(state.leader, request)
+        A leader must be known.
+        """
+        if change not in [request.body for request in self.pending.values()]:
+            self._submit([], change)
 
-    def on_forward_member_change_reply(self, _sender: MemberId, message: PeerMessage) -> None:
-        """Pass the leader's answer on to this node's gateway."""
-        assert isinstance(message, ForwardMemberChangeReply), f"{message.kind} reached on_forward_member_change_reply"
+    def _submit(self, batch_numbers: list[int], change: MemberChange) -> None:
+        context = self._add(batch_numbers, change)
+        if self._state.leading is not None:
+            self._enqueue(MembershipChangeRequest(None, context, change))
+
+    def _send(self, request: Request[MemberChange]) -> None:
+        message = ForwardMemberChange(term=request.term, context=request.context, change=request.body)
+        self._state.send(self._state.leader, message)
+
+    def _retry_delay_ms(self, request: Request[MemberChange]) -> int:
+        return RETRY_HEARTBEATS * self._state.config.heartbeat_interval_ms
+
+    def on_forward_member_change_reply(self, _sender: MemberId, message: ForwardMemberChangeReply) -> None:
         self._answer(message.context, ErrorCode(message.code), message.members)
+
+    def _answer(self, context: int, code: ErrorCode, members: tuple[MemberView, ...]) -> None:
+        if code:
+            self._refuse(context, code)
+        else:
+            self.answered += [(batch_number, members) for batch_number in self._end(context)]
 
     # --- decisions of the leader ------------------------------------------------------------------
 
-    def on_forward_member_change(self, sender: MemberId, message: PeerMessage) -> None:
+    def on_forward_member_change(self, sender: MemberId, message: ForwardMemberChange) -> None:
         """Queue a follower's request, or repeat its answer; ignore requests that were sent in another term."""
-        assert isinstance(message, ForwardMemberChange), f"{message.kind} reached on_forward_member_change"
         state = self._state
         if state.leading is None or message.term != state.term:
             return
@@ -161,8 +126,8 @@ class MembershipChangeQueue:
 
     def _enqueue(self, request: MembershipChangeRequest) -> None:
         if len(self.waiting) >= CHANGES_WAITING_MAX:
-            if request.requester == NO_MEMBER:
-                self._answer(request.context, ErrorCode.TOO_MANY_REQUESTS, ())
+            if request.requester is None:
+                self._refuse(request.context, ErrorCode.TOO_MANY_REQUESTS)
             # No reply to another member: it retries, and a copy of its request may arrive when there is room.
             return
         self.waiting.append(request)
@@ -170,7 +135,7 @@ class MembershipChangeQueue:
 
     def _reply(self, request: MembershipChangeRequest, code: ErrorCode, members: tuple[MemberView, ...]) -> None:
         state = self._state
-        if request.requester == NO_MEMBER:
+        if request.requester is None:
             self._answer(request.context, code, members)
         elif request.requester != state.member:
             reply = ForwardMemberChangeReply(term=state.term, context=request.context, code=int(code), members=members)

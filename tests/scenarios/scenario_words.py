@@ -110,7 +110,7 @@ def _other_word(message: Message) -> str:
     if isinstance(message, raft_applier.OwnLeadershipChanged):
         return f"{kind} t{message.term} {'leads' if message.leads else 'does not lead'}"
     if isinstance(message, raft_applier.ServeLeaseRequests):
-        requester = "own gateway" if message.requester == NO_MEMBER else member_word(message.requester)
+        requester = "own gateway" if message.requester is None else member_word(message.requester)
         return f"{kind} {text_of(message.data)} of {requester}"
     if isinstance(message, gateway_raft.LeaseRequestsAnswered):
         return f"{kind} #{message.batch_number}"

@@ -290,8 +290,8 @@ def accepts_stale_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     original = ReadIndexQueue.ask
 
     def ask(reads: ReadIndexQueue) -> None:
-        if not reads.awaiting_index:
-            reads.context = 0
+        if not reads.pending:
+            reads._context = 0
         original(reads)
 
     monkeypatch.setattr(ReadIndexQueue, "ask", ask)

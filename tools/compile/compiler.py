@@ -68,8 +68,8 @@ COMPILED_MODULES: Final = {
     "protocol/log_entries": "command_batch plain_put_parser",
     "protocol/v2": "v2_command v2_path_rules",
     "raft": (
-        "check_quorum core election follower follower_progress invariants lazy_followers leader leader_state "
-        "leadership_transfer member_state peer_message_checks quorum_arithmetic role_transition_table"
+        "check_quorum core election follower follower_progress forwarding invariants lazy_followers leader "
+        "leader_state leadership_transfer member_state peer_message_checks quorum_arithmetic role_transition_table"
     ),
     "raft/client_requests": "forwarded_lease_requests proposals_and_forwarding read_index",
     "raft/log": "log_cuts raft_log pending_writes snapshot_install",

@@ -58,14 +58,16 @@ class CoreMembershipRequests(RandomSchedule):
 
     def _take_answers(self) -> None:
         for member in self.cluster.members.values():
-            if not member.up or not member.core.changes.answers:
+            if not member.up:
                 continue
-            for answer in member.core.changes.take_answers():
-                request = self.requests[member.member, member.incarnation, answer.batch_number]
-                assert request.code is None, f"{request.change} was answered twice: {request.code}, {answer.code}"
-                request.code = answer.code
+            changes = member.core.changes
+            committed = [(batch_number, ErrorCode.OK) for batch_number, _ in changes.take_answered()]
+            for batch_number, code in changes.take_refused() + committed:
+                request = self.requests[member.member, member.incarnation, batch_number]
+                assert request.code is None, f"{request.change} was answered twice: {request.code}, {code}"
+                request.code = code
                 shape = ChangeKind(request.change.kind).name.lower()
-                outcome = shape if answer.code is ErrorCode.OK else answer.code.name.lower()
+                outcome = shape if code is ErrorCode.OK else code.name.lower()
                 self.changed[outcome] = self.changed.get(outcome, 0) + 1
 
     # --- requests --------------------------------------------------------------------------------

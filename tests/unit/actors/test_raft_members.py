@@ -9,6 +9,7 @@ from actors.runtime.effects import UpdatePeers
 from protocol.errors import ErrorCode
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.messages import gateway_raft, peer, raft_wal
+from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.node_identity import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, StoreId, Term
@@ -54,7 +55,7 @@ def test_membership_requests_before_the_start_return_no_leader() -> None:
 
 
 def test_node_publishes_its_name_and_client_urls_until_they_are_committed() -> None:
-    """The request is sent to the leader and repeated after a refusal."""
+    """The request is sent to the leader and repeated after a refusal, also if the gateway has restarted meanwhile."""
     driver = RaftDriver()
     identity = NodeIdentity(
         ClusterId(9),
@@ -73,6 +74,7 @@ def test_node_publishes_its_name_and_client_urls_until_they_are_committed() -> N
     assert to == N2
     assert request.change == MemberChange(ChangeKind.PUBLISH, MemberId(1), name="renamed", client_urls=("http://c:1",))
     driver.forget()
+    driver.turn(ActorStarted(actor="gateway", incarnation=Incarnation(5)))
     reply = peer.ForwardMemberChangeReply(
         term=request.term, context=request.context, code=ErrorCode.TOO_MANY_REQUESTS, members=()
     )

@@ -1,18 +1,28 @@
 """Requests to change the membership: etcd's rules, promotion of new voters, and answers that come once."""
 
+from typing import NamedTuple
+
 import pytest
 
 from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode, PeerFault
-from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ConfirmMembership, ForwardMemberChange, ForwardMemberChangeReply, Heartbeat
 from protocol.types import Index, MemberId, Millis, Term
 from raft.membership.configuration import Configuration
-from raft.membership.membership_change_queue import CHANGES_WAITING_MAX, MembershipChangeResult
+from raft.membership.membership_change_queue import CHANGES_WAITING_MAX
 from raft.role_transition_table import Role
 from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
 
 N4, N5, N6 = MemberId(4), MemberId(5), MemberId(6)
+
+
+class Answer(NamedTuple):
+    """A refusal, or a committed change."""
+
+    batch_number: int
+    code: ErrorCode
+    members: tuple[MemberView, ...]
 
 
 class Members:
@@ -39,9 +49,11 @@ class Members:
         assert answer.batch_number == self.batch_number
         return answer.code
 
-    def answers(self, at: int = 1) -> list[MembershipChangeResult]:
+    def answers(self, at: int = 1) -> list[Answer]:
         """Return the answers at member `at` since the last call."""
-        return self.cluster.core(at).changes.take_answers()
+        changes = self.cluster.core(at).changes
+        refused = [Answer(number, code, ()) for number, code in changes.take_refused()]
+        return refused + [Answer(number, ErrorCode.OK, members) for number, members in changes.take_answered()]
 
     def configuration(self, at: int = 1) -> Configuration:
         """Return the configuration in force at member `at`."""

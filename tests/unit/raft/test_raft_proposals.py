@@ -8,7 +8,6 @@ from protocol.log_entries.command_batch import Origin, encode_batch
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply
 from protocol.types import Incarnation, Index, MemberId, Term
 from raft.client_requests.proposals_and_forwarding import (
-    FORWARDS_REMEMBERED_MAX,
     ORIGIN_BYTES,
     SEEN_CONTEXTS,
     SeenWindow,
@@ -156,7 +155,7 @@ def test_refusal_for_previous_gateway_is_dropped() -> None:
     cluster.elect(1)
     cluster.propose(2, b"x", 7)
     (message,) = forwards(cluster)
-    cluster.core(2).proposals.forget_gateway()
+    cluster.core(2).forget_batches()
     reply = ForwardProposalReply(term=Term(1), context=message.context, code=ErrorCode.TOO_MANY_REQUESTS)
     cluster.step(cluster[2], N1, reply)
     assert not cluster[2].refused
@@ -213,18 +212,17 @@ def test_seen_window_reports_context_as_new_once() -> None:
     assert window.first_time(11 + SEEN_CONTEXTS * 2), "new, and within the window"
 
 
-def test_proposal_queue_drops_oldest_forwarded_batch() -> None:
-    """Above the limit the oldest forwarded batch is dropped."""
+def test_unanswered_batch_is_given_up_without_a_refusal() -> None:
+    """It may be in the leader's log, and a refused batch is submitted again."""
     cluster = CoreCluster()
     cluster.elect(1)
     core = cluster.core(2)
-    for batch_number in range(FORWARDS_REMEMBERED_MAX + 1):
-        core.submit(batch_number, b"x", cluster.now)
-    contexts = [outbound.message.context for outbound in core.outbox if isinstance(outbound.message, ForwardProposal)]
-    for context in (contexts[0], contexts[-1]):
-        refusal = ForwardProposalReply(term=core.term, context=context, code=ErrorCode.NO_LEADER)
-        core.step(N1, refusal, cluster.now)
-    assert core.proposals.take_refused() == [(FORWARDS_REMEMBERED_MAX, ErrorCode.NO_LEADER)]
+    core.submit(7, b"x", cluster.now)
+    (request,) = core.proposals.pending.values()
+    core.now = request.give_up_at
+    core.proposals.retry()
+    assert not core.proposals.pending
+    assert core.proposals.take_refused() == []
 
 
 def test_refused_batch_leaves_log_unchanged() -> None:
