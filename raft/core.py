@@ -14,7 +14,6 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogPosition
 from protocol.messages import peer
@@ -35,6 +34,7 @@ from raft.member_state import MemberState, RecoveredState
 from raft.membership.configuration import Configuration
 from raft.membership.membership_change_queue import MembershipChangeQueue
 from raft.peer_message_checks import check_term_step
+from raft.settings import RaftConfig
 
 APPLY_BYTES_MAX: Final = 8 << 20
 """Bytes of entries in one `take_committed`; the rest follows in the next turn."""

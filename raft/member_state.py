@@ -7,7 +7,6 @@ the commit index never decreases and never exceeds the last index of the log.
 from collections.abc import Callable
 from typing import NamedTuple
 
-from config.cluster_settings import RaftConfig
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.messages.peer import PeerMessage
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
@@ -17,6 +16,7 @@ from raft.log.raft_log import Log
 from raft.membership.configuration import Configuration
 from raft.membership.logged_configurations import LoggedConfigurations
 from raft.role_transition_table import Cause, Role, role_after
+from raft.settings import RaftConfig
 
 FAR_FUTURE = Millis(1 << 62)
 """A deadline that is never reached."""

@@ -8,8 +8,8 @@ ROOT = Path(__file__).parent.parent
 BASE = ("protocol", "config", "storage")
 ALLOWED = {
     "protocol": (),
-    "config": ("protocol",),
-    "raft": ("protocol", "config"),
+    "raft": ("protocol",),
+    "config": ("protocol", "raft"),
     "storage": ("protocol", "config"),
     "actors": (*BASE, "raft"),
     "actors.gateway": (*BASE, "actors"),
@@ -135,6 +135,13 @@ def test_packages_import_only_allowed_packages() -> None:
         others = {package_of(name) for name in imports(path)} - {None, own, *ALLOWED[own]}
         wrong += [f"{label(path)} imports {other}" for other in others]
     assert not wrong, "\n".join(wrong)
+
+
+def test_raft_knows_nothing_about_gateways() -> None:
+    """It is a library, which talks to its owner and to other members."""
+    library = [path for path in modules() if label(path).startswith("raft/")]
+    assert library, "there is no package raft"
+    assert not [label(path) for path in library if "gateway" in path.read_text().lower()]
 
 
 def test_no_module_imports_a_module_that_imports_it() -> None:
