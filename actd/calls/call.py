@@ -7,6 +7,7 @@ Key = str | bytes
 R = TypeVar("R")
 FROM_KEY: Final = b"\0"
 """As `range_end`: all keys from `key` on."""
+WATCH_METHOD: Final = 102
 
 
 class Call(NamedTuple, Generic[R]):

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from actd.calls import Call, protobuf
+from actd.calls.call import WATCH_METHOD
 from actd.errors import ActdError
-from actd.streams.watch_events_and_resume import WATCH_METHOD
 from protocol.errors import WIRE_ERRORS, ErrorCode
 
 LOGIN_TIMEOUT_S: Final = 10.0

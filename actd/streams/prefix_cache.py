@@ -12,11 +12,11 @@ from typing import Final
 from actd import calls
 from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, shared
 from actd.calls import Key, as_bytes
-from actd.calls.call import prefix_range
+from actd.calls.call import WATCH_METHOD, prefix_range
 from actd.connection.connection_state import Session
 from actd.errors import ActdError, CallTimedOut, ClientClosed, WatchCompacted
 from actd.results import KeyValue, RangeResult
-from actd.streams.watch_events_and_resume import WATCH_METHOD, WatchQueue
+from actd.streams.watch_events_and_resume import WatchQueue
 from protocol.errors import ErrorCode
 
 PAGE_KEYS: Final = 1000

@@ -7,12 +7,12 @@ first revision that was not received completely. No event follows an error.
 from typing import Any, Final, Literal
 
 from actd.calls import Key, as_bytes, protobuf
+from actd.calls.call import WATCH_METHOD
 from actd.errors import RequestRefused, WatchCompacted
 from actd.results import KeyValue, WatchEvent
 from actd.streams.received_queue import ReceiveQueue
 from protocol.varint import varint
 
-WATCH_METHOD: Final = 102
 FILTERS: Final = {"put": 0, "delete": 1}
 Filter = Literal["put", "delete"]
 

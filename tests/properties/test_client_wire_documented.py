@@ -54,7 +54,7 @@ def test_table_has_every_message_with_its_fields(kind: str) -> None:
 
 def test_table_has_every_reason_of_refusals() -> None:
     """The table has no other reasons."""
-    source = (ROOT / "actors" / "gateway" / "zmq" / "zmq_endpoint.py").read_text()
+    source = (ROOT / "actors/gateway/zmq/zmq_endpoint.py").read_text()
     used = set(re.findall(r"_refuse\(\s*(?:\w+\.)?routing_id, \"(\w+)\"", source))
     assert used == set(re.findall(r"^\| `(\w+)` \| ", PAGE, re.MULTILINE))
 

@@ -9,7 +9,7 @@ from clusters import wait_until
 from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 
 from actd import AsyncClient, Client, ClientClosed, RequestRefused, WatchCompacted, WatchEvent, calls
-from actd.streams.watch_events_and_resume import WATCH_METHOD
+from actd.calls.call import WATCH_METHOD
 from actors.gateway.open_streams import HIGH_WATER_BYTES
 from protocol.errors import ErrorCode
 from protocol.messages.zmq_client import (

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parent.parent.parent.parent
 WHICH = """
 from tools.compile import import_compiled
 print(import_compiled.use())
-import raft.core, raft.membership.configuration_changes
+import raft.core
 print(raft.core.__file__, import_compiled.in_use())
 """
 
@@ -52,11 +52,10 @@ def test_compiled_modules_are_used_unless_variable_is_set() -> None:
 
 def test_compiled_modules_of_other_sources_are_not_used(tmp_path: Path) -> None:
     """One changed character in a source file is sufficient."""
-    for name in (*import_compiled.PACKAGES, "raft/membership", "tools", "tools/compile"):
+    for name in (*import_compiled.PACKAGES, "tools", "tools/compile"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text("")
     (tmp_path / "raft" / "core.py").write_text("x = 1\n")
-    (tmp_path / "raft" / "membership" / "configuration_changes.py").write_text("")
     for name in ("import_compiled.py", "compiler.py"):
         (tmp_path / "tools" / "compile" / name).write_text((ROOT / "tools" / "compile" / name).read_text())
 
@@ -67,8 +66,8 @@ def test_compiled_modules_of_other_sources_are_not_used(tmp_path: Path) -> None:
         return done.stdout.split()
 
     place = Path(which()[-1])
-    (place / "raft" / "membership").mkdir(parents=True)
-    for name in ("__init__", "core", "membership/__init__", "membership/configuration_changes"):
+    (place / "raft").mkdir(parents=True)
+    for name in ("__init__", "core"):
         (place / "raft" / f"{name}.py").write_text("")
     assert which()[0] == "True"
     (tmp_path / "raft" / "core.py").write_text("x = 2\n")
