@@ -39,6 +39,9 @@ class RaftConfig(BaseModel):
         True, description="refuse membership changes that could lose the quorum; etcd's strict-reconfig-check"
     )
     max_learners: int = Field(1, ge=0, description="maximum number of learners; etcd's max-learners")
+    learners_serve_clients: bool = Field(
+        False, description="a learner serves clients as a follower does, also watches and linearizable reads"
+    )
 
     @model_validator(mode="after")
     def _relations(self) -> Self:

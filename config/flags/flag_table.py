@@ -188,6 +188,14 @@ CLUSTER_FLAGS: Final = (
     Flag("pre-vote", Kind.BOOLEAN, "true", _I, "pre-vote is always enabled"),
     Flag("max-learners", Kind.NUMBER, "1", _S, "maximum number of learners"),
     Flag(
+        "learners-serve-clients",
+        Kind.BOOLEAN,
+        "false",
+        _S,
+        "as a learner, serve clients as a follower does, also watches and linearizable reads",
+        is_actd_only=True,
+    ),
+    Flag(
         "auto-compaction-retention",
         Kind.TEXT,
         "0",

@@ -11,6 +11,7 @@ from actors.gateway.rpc_table import Route
 from actors.gateway.services.cluster_service import MembershipCalls
 from protocol.types import Index, MemberId
 from raft import leader, quorum_arithmetic
+from raft.client_requests.read_index import ReadIndexQueue, ReleasedRead
 from raft.core import Raft
 from raft.membership import configuration_changes, learner_promotion, membership_rules
 from raft.membership.membership_change_queue import MembershipChangeQueue
@@ -65,6 +66,27 @@ def lists_members_from_own_state(monkeypatch: pytest.MonkeyPatch) -> None:
         return original(calls, route, 0 if route is Route.MEMBERS else kind, reads, is_caught_up=is_caught_up)
 
     monkeypatch.setattr(MembershipCalls, "route", route)
+
+
+@planted(
+    "linearizable reads at a learner without a read index",
+    UNRELIABLE_MEMBERS,
+    {"linearizable reads are fresh", "linearizable"},
+    20,
+)
+def learner_reads_locally(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A learner that serves clients answers from what it has applied."""
+    original = ReadIndexQueue.read
+
+    def read(reads: ReadIndexQueue, batch_number: int, data: bytes) -> None:
+        state = reads._state
+        views = state.configuration.views()
+        if state.config.learners_serve_clients and any(v.is_learner and v.member == state.member for v in views):
+            reads.released.append(ReleasedRead(state.applying, batch_number, data))
+        else:
+            original(reads, batch_number, data)
+
+    monkeypatch.setattr(ReadIndexQueue, "read", read)
 
 
 @planted("a learner counted in the majority", UNRELIABLE_MEMBERS, SHORT_OF_QUORUM, 20)

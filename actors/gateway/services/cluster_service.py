@@ -15,6 +15,7 @@ from actors.gateway.services.cluster_service_encoding import MembershipMessages,
 from actors.gateway.validation.learner_restrictions import restrict_streams
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
+from config.cluster_settings import ClusterConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages import gateway_raft
 from protocol.messages.membership import MemberView
@@ -29,6 +30,7 @@ FIRST_BATCH_NUMBER: Final = 1 << 62
 class Core(CallHandler, Protocol):
     """The part of `GatewayCore` that `MembershipCalls` uses."""
 
+    config: ClusterConfig
     metrics: ActorMetrics
     identity: NodeIdentity
     term: Term
@@ -58,12 +60,13 @@ class MembershipCalls:
         self._last_batch_number = FIRST_BATCH_NUMBER
 
     def update_members(self, views: tuple[MemberView, ...], *, is_caught_up: bool) -> bool:
-        """Use a new member table; return whether this member is a learner, which refuses streams.
+        """Use a new member table; return whether this member is a learner that refuses most requests.
 
         Before the node has caught up, the table may be from before a promotion, so the member counts as a voter.
         """
         self.views = views
-        self.is_learner = is_caught_up and any(
+        restricts = is_caught_up and not self._core.config.raft.learners_serve_clients
+        self.is_learner = restricts and any(
             view.is_learner for view in views if view.member == self._core.identity.member
         )
         restrict_streams(self._core.streams, is_learner=self.is_learner)

@@ -37,7 +37,11 @@ def raft_table(settings: Settings) -> dict[str, int | bool]:
         del table["snapshot_count"]  # 0 means the default, as in etcd
     if "max_learners" in table:
         table["max_learners"] = adjusted(settings, "max-learners", table["max_learners"], 0)
-    return {**table, "strict_reconfig_check": settings.boolean("strict-reconfig-check")}
+    return {
+        **table,
+        "strict_reconfig_check": settings.boolean("strict-reconfig-check"),
+        "learners_serve_clients": settings.boolean("learners-serve-clients"),
+    }
 
 
 def leases_table(settings: Settings) -> dict[str, int]:

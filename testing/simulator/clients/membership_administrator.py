@@ -114,7 +114,10 @@ class Administrator(MemberListClient):
         learners = [member for member in members if member.isLearner]
         voters = [member for member in members if not member.isLearner]
         self._node = rng.choice(self.world.endpoints)
-        if learners and rng.random() < 0.7:
+        wants_learner = self.world.config.raft.learners_serve_clients
+        if wants_learner and not learners:
+            return self._add(is_learner=True)
+        if learners and rng.random() < (0.15 if wants_learner else 0.7):
             chosen = rng.choice(learners)
             if rng.random() < 0.8:
                 return make_request("member_promote", rpc.MemberPromoteRequest(ID=chosen.ID))

@@ -1,7 +1,7 @@
 """Run one seed with membership changes: an administrator adds and removes members under load and faults.
 
 At the end the responses about members must match the log, all members must agree on the configuration, and every
-removed machine must have stopped.
+removed machine must have stopped. In some seeds learners serve clients; they then stay longer, and clients also watch.
 """
 
 import random
@@ -16,6 +16,7 @@ from protocol.types import NO_MEMBER
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration
 from raft.quorum_arithmetic import majority
+from testing.simulator.checks.log_replay import check_history
 from testing.simulator.checks.member_lists import WrittenTimes, check_members
 from testing.simulator.clients.calls_and_history import History, SimClient
 from testing.simulator.clients.membership_administrator import (
@@ -24,7 +25,8 @@ from testing.simulator.clients.membership_administrator import (
     MemberListClient,
     machine_peer_urls,
 )
-from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClients
+from testing.simulator.clients.watch_clients import WatchClient
 from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
@@ -42,6 +44,7 @@ from testing.simulator.runs.run_phases import (
 )
 from testing.simulator.runs.run_report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
+from testing.simulator.runs.watch_run import WATCHERS, check_watchers, serve_watchers
 
 FOUNDERS: Final = (1, 1, 3, 3, 3, 5)
 """A seed chooses its initial number of nodes from these."""
@@ -55,7 +58,7 @@ EXCLUDED_FAULTS: Final = ("impostor", "lost_disks")
 UNIX_S: Final = 1_700_000_000
 
 
-class MemberActorFactory(ProductionActorFactory):
+class MemberActorFactory(StreamActorFactory):
     """The production actors. The gateways get a clock, which they need for the ids of new members."""
 
     def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
@@ -72,7 +75,9 @@ def run_member_seed(seed: int, options: Options | None = None, *, show: Show | N
     options = replace(options, ticks=TICKS if options.ticks == Options().ticks else options.ticks)
     config = options.config or _draw_config(seed, options)
     fault_plan = choose_faults(seed, config, options, EXCLUDED_FAULTS)
-    world = World(seed, config, fault_plan, MemberActorFactory(config), clients_max=options.clients, show=show)
+    watchers = StreamClients(WatchClient, WATCHERS if config.raft.learners_serve_clients else 0)
+    actor_factory = MemberActorFactory(config, watchers)
+    world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients, show=show)
     for node in world.nodes:
         node.advertised_client_urls = config.node(node.name).client_urls
         node.reachable_peer_urls = machine_peer_urls(int(node.name[1:]))
@@ -96,15 +101,20 @@ def run_member_seed(seed: int, options: Options | None = None, *, show: Show | N
         check_answers(world)
         world.counts.update(check_members(history, world.logs.configurations.committed, written.by_entry))
         _check_agreement(world)
+        if watchers.clients:
+            serve_watchers(world, watchers)
+            replay = check_history(world.history, world.logs.committed.entries)
+            world.counts["watch_events_checked"] = check_watchers(watchers, replay)
     return report
 
 
 def _draw_config(seed: int, options: Options) -> ClusterConfig:
-    """Return a drawn configuration, with drawn values for `strict_reconfig_check` and `max_learners`."""
+    """Return a drawn configuration, with drawn values for the settings about members."""
     rng = random.Random(f"{seed}/members")
     initial_members = rng.choice(FOUNDERS)
     config = draw_config(seed, options.nodes or initial_members, options.extreme_settings)
     rules = {"strict_reconfig_check": rng.random() < 0.6, "max_learners": rng.choice((1, 1, 3))}
+    rules["learners_serve_clients"] = rng.random() < 0.3
     return config.model_copy(update={"raft": config.raft.model_copy(update=rules)})
 
 
