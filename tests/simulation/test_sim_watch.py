@@ -7,10 +7,9 @@ from plants_watch import tighten
 
 from protocol.protobuf.mvcc_pb2 import Event, KeyValue
 from protocol.protobuf.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
-from testing.simulator.checks.watch_guarantees import WatchRecord, changes_of, check_watch
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.checker.watches import Changes, WatchRecord, watch_faults
 from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.watch_run import run_watch_seed
+from testing.simulator.runs.watch_run import events_of, run_watch_seed
 
 SHORT = Options(nodes=3, ticks=60)
 
@@ -72,18 +71,22 @@ GOOD = [
 ]
 
 
-def check_responses(*responses: WatchResponse, is_complete: bool = True, compacted: int = -1) -> None:
-    """Check responses with the states in `PAST`."""
-    check_watch(WatchRecord("w", ALL, list(responses), is_complete), PAST, changes_of(PAST), compacted)
+def broken(*responses: WatchResponse, is_complete: bool = True, compacted: int = -1) -> list[str]:
+    """Return the rules that responses break, given the states in `PAST`."""
+    changes = Changes(events_of(PAST), lambda _response: compacted)
+    return [rule for rule, _ in watch_faults(WatchRecord("w", ALL, list(responses), is_complete), changes)]
 
 
-def test_correct_watch_responses_pass() -> None:
-    """Complete, interrupted and cancelled watches are all allowed."""
-    check_responses(*GOOD)
-    check_responses(*GOOD[:2], is_complete=False)
-    check_responses(
-        CREATED, response_with(PUT_A2), response_with(canceled=True, compact_revision=4, revision=0), compacted=4
-    )
+def test_complete_interrupted_and_cancelled_watches_pass() -> None:
+    assert not broken(*GOOD)
+    assert not broken(*GOOD[:2], is_complete=False)
+    assert not broken(*GOOD[:2], response_with(PUT_A3, fragment=True), is_complete=False)
+    assert not broken(*GOOD[:2], response_with(PUT_A3, fragment=True), response_with(PUT_B3), *GOOD[3:])
+    assert not broken(*GOOD[:2], response_with(canceled=True, compact_revision=4), is_complete=False, compacted=4)
+
+
+def test_progress_beyond_a_missing_event_is_detected() -> None:
+    assert broken(*GOOD[:2], response_with(revision=3), is_complete=False) == ["watch bookmarkable"]
 
 
 @pytest.mark.parametrize(
@@ -97,13 +100,11 @@ def test_correct_watch_responses_pass() -> None:
         ("watch reliable", GOOD[:3]),
         ("watch bookmarkable", [CREATED, response_with(PUT_A2), response_with(revision=3), *GOOD[2:]]),
         ("watch events match the store", [CREATED, response_with(Event(kv=pair(b"a", b"9", 2, 2, 1))), *GOOD[2:]]),
+        ("watch events match the store", [*GOOD, response_with(Event(kv=pair(b"c", b"1", 5, 5, 1)))]),
         ("watch prev_kv", [CREATED, GOOD[1], response_with(Event(kv=A3), PUT_B3), response_with(DELETE_A4)]),
         ("watch cancelled", [*GOOD, response_with(canceled=True, compact_revision=3, revision=0)]),
     ],
 )
 def test_wrong_watch_responses_are_detected(rule: str, responses: list[WatchResponse]) -> None:
     """Each rule detects the responses that break it."""
-    with pytest.raises(SimulationFailed) as caught:
-        check_responses(*responses, compacted=3 if rule == "watch cancelled" else -1)
-
-    assert caught.value.rule == rule
+    assert broken(*responses, compacted=3 if rule == "watch cancelled" else -1)[0] == rule

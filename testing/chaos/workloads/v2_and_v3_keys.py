@@ -14,7 +14,7 @@ from testing.chaos.clients.recording_client import ChaosClient, repeat
 from testing.chaos.clients.requests import delete, get, put, txn
 from testing.chaos.clients.v2_calls import v2_create, v2_delete, v2_get, v2_set, v2_swap, watch_event
 from testing.chaos.verdict.call_records import Record
-from testing.chaos.workloads.watching import WatchChecker
+from testing.chaos.workloads.watching import check_watchers
 from testing.chaos.workloads.workload_interface import first_faults
 
 PREFIX: Final = "/shared"
@@ -112,9 +112,11 @@ class SharedKeysWorkload:
     def _record(self, client: ChaosClient, follower: _Follower, events: Sequence[mvcc.Event]) -> None:
         if events:
             key = PREFIX.encode()
-            request = rpc.WatchCreateRequest(key=key + b"/", range_end=key + b"0", start_revision=follower.start)
+            request = rpc.WatchCreateRequest(
+                key=key + b"/", range_end=key + b"0", start_revision=follower.start, prev_kv=True
+            )
             response = rpc.WatchResponse(events=events)
-            client.received(self.name, request, [response], listener=follower.name, start=follower.start, whole=False)
+            client.received(self.name, request, [response], listener=follower.name, whole=False)
 
     def conclude(self, client: ChaosClient) -> None:
         """Write a last key, and wait until every client has received it."""
@@ -132,4 +134,4 @@ class SharedKeysWorkload:
 
     def check(self, records: Sequence[Record]) -> list[str]:
         """Check the events of every client against the writes of both APIs."""
-        return first_faults(self.name, WatchChecker(records).check())
+        return first_faults(self.name, check_watchers(records))

@@ -1,12 +1,12 @@
 """Watchers of a prefix under change: they lose their node, fall behind, and resume by revision.
 
-The check combines all received events and all successful writes into one history. Then it checks that each watcher
-received events in order, without duplicates or gaps, whole revisions, correct values and correct `prev_kv`.
+The check combines all received events and all successful writes into one history, and compares each watcher with it.
 """
 
+import sys
 import time
-from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from actd.calls import prefix_end
 from protocol.protobuf import mvcc_pb2 as mvcc
@@ -17,6 +17,7 @@ from testing.chaos.clients.transports_and_timeouts import CallFailed
 from testing.chaos.clients.watch_streams import WatchStream
 from testing.chaos.verdict.call_records import Record
 from testing.chaos.workloads.workload_interface import first_faults
+from testing.checker.watches import Changes, Place, WatchRecord, describe, place_of, watch_faults
 
 PREFIX: Final = "watch/"
 END: Final = PREFIX + "end"
@@ -32,7 +33,6 @@ class _Listener:
 
     def __init__(self, name: str, following: int) -> None:
         self.name = name
-        self.start = following
         self.following = following
         """The first revision that it has not received."""
         self.stream: WatchStream | None = None
@@ -102,19 +102,14 @@ class WatchWorkload:
         responses = stream.take(LISTEN_S)
         if responses:
             client.received(
-                self.name,
-                listener.request(),
-                responses,
-                listener=listener.name,
-                start=listener.start,
-                whole=stream.whole_revisions,
+                self.name, listener.request(), responses, listener=listener.name, whole=stream.whole_revisions
             )
         for response in responses:
             if response.events:
                 listener.following = response.events[-1].kv.mod_revision + 1
             if response.compact_revision:
                 listener.name = client.unique()
-                listener.start = listener.following = int(response.compact_revision)
+                listener.following = int(response.compact_revision)
         if stream.ended or any(response.canceled for response in responses):
             listener.close()
 
@@ -132,142 +127,80 @@ class WatchWorkload:
 
     def check(self, records: Sequence[Record]) -> list[str]:
         """Check every watcher against the combined history."""
-        return first_faults(self.name, WatchChecker(records).check())
+        return first_faults(self.name, check_watchers(records))
 
 
-class _Change(NamedTuple):
-    """An event, and the watcher that received it first."""
-
-    event: mvcc.Event
-    by: str
-
-
-class WatchChecker:
-    """Compares the received events with the recorded writes."""
-
-    def __init__(self, records: Sequence[Record]) -> None:
-        self._records = records
-        self._received: dict[str, list[Record]] = {}
-        for record in records:
-            if isinstance(record.response, rpc.WatchResponse):
-                self._received.setdefault(str(record.note["listener"]), []).append(record)
-        self._changes: dict[tuple[int, bytes], _Change] = {}
-        self._acknowledged: dict[tuple[int, bytes], bytes | None] = {}
-        self._attempted: dict[bytes, set[bytes | None]] = {}
-
-    def check(self) -> list[str]:
-        """Return the faults."""
-        self._learn_writes()
-        faults = [
+def check_watchers(records: Sequence[Record]) -> list[str]:
+    """Return the faults of all watchers in a history."""
+    watchers: dict[str, WatchRecord] = {}
+    for record in records:
+        if isinstance(record.request, rpc.WatchCreateRequest):
+            name = str(record.note["listener"])
+            watcher = watchers.setdefault(name, WatchRecord(name, record.request))
+            watcher.responses += _responses(record)
+            watcher.is_verbatim &= bool(record.note["whole"])
+    acknowledged = {
+        (write.revision, write.key): write.value
+        for record in records
+        if record.ok and record.response is not None
+        for write in writes_of(record.request, record.response)
+    }
+    changes = _known_changes(watchers.values(), acknowledged)
+    return [
+        *(
             f"{name} had not received {record} after {CAUGHT_UP_WITHIN_S:.0f} s"
-            for record in self._records
+            for record in records
             for name in _behind(record)
-        ]
-        for name, parts in self._received.items():
-            faults += self._check_events(name, parts)
-        for name, parts in self._received.items():
-            responses = [response for part in parts for response in _responses(part)]
-            faults += _ordered(name, responses)
-            if all(part.note["whole"] for part in parts):
-                faults += _whole(name, responses)
-            faults += self._no_gap(name, int(str(parts[0].note["start"])), responses)
-            faults += self._replaced_pairs(name, int(str(parts[0].note["start"])), responses)
-        return faults
+        ),
+        *_not_written(changes, acknowledged, records),
+        *(f"{name}: {rule}: {text}" for name, each in watchers.items() for rule, text in watch_faults(each, changes)),
+    ]
 
-    def _learn_writes(self) -> None:
-        for record in self._records:
-            if isinstance(record.request, rpc.WatchCreateRequest):
-                continue
-            if record.ok and record.response is not None:
-                for write in writes_of(record.request, record.response):
-                    self._acknowledged[write.revision, write.key] = write.value
-            elif record.outcome == "unknown":
-                for key in attempted_keys(record.request):
-                    self._attempted.setdefault(key, set()).update(_values(record, key))
 
-    def _check_events(self, name: str, parts: Iterable[Record]) -> list[str]:
-        """Check that all watchers received the same event for a revision, and that a client wrote it."""
-        faults = []
-        for event in _events(response for part in parts for response in _responses(part)):
-            place = (event.kv.mod_revision, event.kv.key)
-            first = self._changes.setdefault(place, _Change(event, name))
-            if (first.event.type, first.event.kv) != (event.type, event.kv):
-                faults.append(f"{name} received {_short(event)}, {first.by} {_short(first.event)}")
-            value = None if event.type == mvcc.Event.DELETE else event.kv.value
-            if place in self._acknowledged:
-                if self._acknowledged[place] != value:
-                    faults.append(f"{name} received {_short(event)}, acknowledged was {self._acknowledged[place]!r}")
-            elif value not in self._attempted.get(event.kv.key, set()):
-                faults.append(f"{name} received {_short(event)}, which no client wrote")
-        return faults
-
-    def _no_gap(self, name: str, start: int, responses: Sequence[rpc.WatchResponse]) -> list[str]:
-        """Check that no known event is missing up to the last event and up to every progress notification."""
-        received: set[tuple[int, bytes]] = set()
-        through = bookmark = 0
-        late = []
-        for response in responses:
-            for event in response.events:
-                if event.kv.mod_revision <= bookmark:
-                    late.append(f"{name} received {_short(event)} after progress to {bookmark}")
-                received.add((event.kv.mod_revision, event.kv.key))
-                through = max(through, event.kv.mod_revision)
-            if not response.events and not response.created and not response.canceled:
-                bookmark = max(bookmark, response.header.revision)
-        through = max(through, bookmark)
-        known = {*self._changes, *self._acknowledged}
-        missing = sorted(place for place in known - received if start <= place[0] <= through)
-        return [*late, *([f"{name}, from {start} to {through}, missed {missing[:3]}"] if missing else [])]
-
-    def _replaced_pairs(self, name: str, start: int, responses: Sequence[rpc.WatchResponse]) -> list[str]:
-        """Check that `prev_kv` equals the previous pair that this watcher received."""
-        faults = []
+def _known_changes(watchers: Iterable[WatchRecord], acknowledged: dict[Place, bytes | None]) -> Changes:
+    """Return each change as its first watcher got it. It has replaced what a watcher got for the key just before."""
+    events: dict[Place, mvcc.Event] = {}
+    previous_known: set[Place] = set()
+    for watcher in watchers:
         last: dict[bytes, mvcc.Event] = {}
-        for response in responses:
-            for event in response.events:
-                before = last.get(event.kv.key)
-                last[event.kv.key] = event
-                if before is None:
-                    continue
-                live = response.header.revision and response.header.revision - event.kv.mod_revision < LIVE_REVISIONS
-                if event.HasField("prev_kv"):
-                    right = before.type == mvcc.Event.PUT and event.prev_kv == before.kv
-                else:
-                    right = before.type == mvcc.Event.DELETE or not live
-                if not right:
-                    shown = " ".join(str(event.prev_kv).split())
-                    faults.append(f"{name}, from {start}: {_short(event)} replaced {_short(before)}, prev_kv: {shown}")
-        return faults
+        for event in watcher.received:
+            place, before = place_of(event), last.get(event.kv.key)
+            known = events.setdefault(place, mvcc.Event(type=event.type, kv=event.kv))
+            if before is not None and place not in previous_known:
+                previous_known.add(place)
+                if before.type == mvcc.Event.PUT:
+                    known.prev_kv.CopyFrom(before.kv)
+            last[event.kv.key] = event
+    for (revision, key), value in acknowledged.items():
+        pair = mvcc.KeyValue(key=key, value=value, mod_revision=revision)
+        events.setdefault(
+            (revision, key), mvcc.Event(type=mvcc.Event.DELETE if value is None else mvcc.Event.PUT, kv=pair)
+        )
+    return Changes(events, _compacted_by, events.keys() - previous_known)
 
 
-def _ordered(name: str, responses: Iterable[rpc.WatchResponse]) -> list[str]:
-    """Check that revisions never decrease and no event repeats, even after the watcher has resumed."""
-    faults = []
-    last = 0
-    seen: set[tuple[int, bytes]] = set()
-    for event in _events(responses):
-        place = (event.kv.mod_revision, event.kv.key)
-        if event.kv.mod_revision < last:
-            faults.append(f"{name} received {_short(event)} after revision {last}")
-        if place in seen:
-            faults.append(f"{name} received {_short(event)} twice")
-        seen.add(place)
-        last = max(last, event.kv.mod_revision)
-    return faults
+def _compacted_by(response: rpc.WatchResponse) -> int:
+    if response.canceled or not response.header.revision:
+        return sys.maxsize
+    return response.header.revision - LIVE_REVISIONS
 
 
-def _whole(name: str, responses: Iterable[rpc.WatchResponse]) -> list[str]:
-    """Check that no revision is split over two responses, except fragments of one response."""
-    faults = []
-    done = 0
-    fragment = False
-    for response in responses:
-        revisions = [event.kv.mod_revision for event in response.events]
-        if revisions and revisions[0] <= done and not fragment:
-            faults.append(f"{name} received revision {revisions[0]} in two responses")
-        done = max([done, *revisions])
-        fragment = response.fragment
-    return faults
+def _not_written(changes: Changes, acknowledged: dict[Place, bytes | None], records: Sequence[Record]) -> Iterator[str]:
+    """Yield the received changes that are neither acknowledged nor the effect of a call of unknown outcome."""
+    attempted = {
+        (key, value)
+        for record in records
+        if record.outcome == "unknown"
+        for key in attempted_keys(record.request)
+        for value in _values(record, key)
+    }
+    for place, event in changes.events.items():
+        value = None if event.type == mvcc.Event.DELETE else event.kv.value
+        if place in acknowledged:
+            if acknowledged[place] != value:
+                yield f"a watcher received {describe(event)}, acknowledged was {acknowledged[place]!r}"
+        elif (event.kv.key, value) not in attempted:
+            yield f"a watcher received {describe(event)}, which no client wrote"
 
 
 def _behind(record: Record) -> list[str]:
@@ -282,19 +215,9 @@ def _responses(record: Record) -> list[rpc.WatchResponse]:
     return responses
 
 
-def _events(responses: Iterable[rpc.WatchResponse]) -> Iterable[mvcc.Event]:
-    for response in responses:
-        yield from response.events
-
-
 def _values(record: Record, key: bytes) -> set[bytes | None]:
     """Return the values that a call of unknown outcome may have written to a key."""
     request = record.request
     operations = request.success if isinstance(request, rpc.TxnRequest) else ()
     simple = [getattr(each, str(each.WhichOneof("request"))) for each in operations] or [request]
     return {each.value if isinstance(each, rpc.PutRequest) else None for each in simple if each.key == key}
-
-
-def _short(event: mvcc.Event) -> str:
-    what = "delete" if event.type == mvcc.Event.DELETE else repr(event.kv.value)
-    return f"{event.kv.key!r}={what} at {event.kv.mod_revision}"

@@ -16,7 +16,7 @@ from protocol.protobuf.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from testing.simulator.checks.watch_guarantees import WatchRecord
+from testing.checker.watches import WatchRecord
 from testing.simulator.clients.kv_workload import PREFIX, PREFIX_END
 from testing.simulator.clients.stream_clients import StreamClient, StreamClients
 from testing.simulator.faults.read_bugs import count_failed_request

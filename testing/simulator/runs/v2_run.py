@@ -11,21 +11,17 @@ from typing import Final
 from storage.v2.v2_record_format import next_expiry
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.checks.v2_replay import V2Replay, check_waits
-from testing.simulator.clients.calls_and_history import SimClient
 from testing.simulator.clients.stream_clients import StreamClients
 from testing.simulator.clients.v2_clients import NestedKeysClient, V2ActorFactory, V2Client, V2WaitClient, V3Client
+from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.cluster.size_and_settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.runs.run_failures import SimulationFailed
 from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_phases import choose_faults, converge, heal, run_fault_phase
 from testing.simulator.runs.run_report import Report, new_report, reporting
+from testing.simulator.runs.watch_run import serve_watchers
 
 WAIT_CLIENTS: Final = 6
-FIRST_PROBE: Final = 2000
-REST_US: Final = 1_000_000
-RESTS_MAX: Final = 100
-"""Times to live must have ended, and slow readers must have read everything, after `RESTS_MAX` times `REST_US`."""
 
 
 def run_v2_seed(seed: int, options: Options | None = None, *, show: Callable[[str], None] | None = None) -> Report:
@@ -50,10 +46,8 @@ def run_v2_seed(seed: int, options: Options | None = None, *, show: Callable[[st
     with reporting(world, report):
         run_fault_phase(world, options)
         heal(world, report)
-        _rest(world, waiting)
+        serve_watchers(world, waiting, lambda: not any(_next_expiry(node) for node in world.nodes))
         converge(world, report)
-        for client in waiting.clients:
-            client.mark_complete()
         replay = V2Replay(calls=world.history.calls)
         check_history(world.history, world.logs.committed.entries, replay)
         records = [record for client in waiting.clients for record in client.records]
@@ -62,29 +56,8 @@ def run_v2_seed(seed: int, options: Options | None = None, *, show: Callable[[st
     return report
 
 
-def _rest(world: World, waiting: "StreamClients[V2WaitClient]") -> None:
-    """Wait until all times to live have ended and all waiting clients are served.
-
-    Raises:
-        SimulationFailed: a time limit has passed.
-    """
-    for number in range(RESTS_MAX):
-        # Members need traffic to notice that others are gone.
-        probe = SimClient(world, FIRST_PROBE + number, world.rng(f"rest:{number}"))
-        probe.probe(world.nodes[number % len(world.nodes)])
-        probe.begin()
-        world.run_until(world.now_us + REST_US)
-        if waiting.settled and not any(_next_expiry(world, node.name) for node in world.nodes):
-            world.run_until(world.now_us + REST_US)  # for the events of the last changes
-            if waiting.settled:
-                return
-    left = {node.name: _next_expiry(world, node.name) for node in world.nodes}
-    raise SimulationFailed("v2 clients are served", f"next expiry: {left}, all clients wait: {waiting.settled}")
-
-
-def _next_expiry(world: World, name: str) -> int:
-    """Return when the next node expires; 0: no node has a time to live, -1: the store is closed."""
-    node = next(node for node in world.nodes if node.name == name)
+def _next_expiry(node: SimNode) -> int:
+    """Return when the next key expires; 0: no key has a time to live, -1: the store is closed."""
     applier = node.processes.get("applier")
     store = applier.actor.store if applier is not None else None  # type: ignore[attr-defined]
     return -1 if store is None else next_expiry(store.engine)

@@ -1,11 +1,13 @@
 """Run one seed with watch clients: the usual run, then a check of all watch responses against the log."""
 
 import random
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from protocol.protobuf.mvcc_pb2 import Event, KeyValue
+from testing.checker.watches import Changes, Place, watch_faults
 from testing.simulator.checks.log_replay import Replay, check_history
-from testing.simulator.checks.watch_guarantees import check_watches
 from testing.simulator.clients.calls_and_history import SimClient
 from testing.simulator.clients.stream_clients import StreamActorFactory, StreamClients
 from testing.simulator.clients.watch_clients import WatchClient
@@ -49,28 +51,46 @@ def run_watch_seed(seed: int, options: Options | None = None, *, show: Show | No
     return report
 
 
-def serve_watchers(world: World, watchers: "StreamClients[Any]") -> None:
-    """Wait until every watch client has a watch and has read all its events.
+def serve_watchers(world: World, watchers: "StreamClients[Any]", is_idle: Callable[[], bool] = lambda: True) -> None:
+    """Wait until the cluster `is_idle`, and every client has a watch and has read all its events.
 
     Raises:
         SimulationFailed: a time limit has passed.
     """
     for number in range(RESTS_MAX):
-        # Puts in each round: their events must arrive, too.
+        # Puts in each round: their events must arrive too, and members need traffic to notice that others are gone.
         probe = SimClient(world, FIRST_PROBE + number, world.rng(f"rest:{number}"))
         probe.probe(world.nodes[number % len(world.nodes)])
         probe.begin()
         world.run_until(world.now_us + REST_US)
-        if watchers.settled:
+        if watchers.settled and is_idle():
             break
     world.run_until(world.now_us + REST_US)  # for the events of the last puts
-    if not world.run_until(world.now_us + REST_US, lambda: watchers.settled):
-        raise SimulationFailed("every watcher is served", "a watch client still waits although the cluster is idle")
+    if not world.run_until(world.now_us + REST_US, lambda: watchers.settled and is_idle()):
+        raise SimulationFailed("every watcher is served", f"clients are served: {watchers.settled}, idle: {is_idle()}")
     for watcher in watchers.clients:
         watcher.mark_complete()
 
 
 def check_watchers(watchers: "StreamClients[Any]", replay: Replay) -> int:
     """Check the responses of all watch clients against the log; return the number of their events."""
+    changes = Changes(events_of(replay.model.past), lambda _response: replay.model.compacted)
     records = [record for watcher in watchers.clients for record in watcher.records]
-    return check_watches(records, replay.model.past, replay.model.compacted)
+    for record in records:
+        for rule, text in watch_faults(record, changes):
+            raise SimulationFailed(rule, " ".join(f"{record.name} ({record.request}): {text}".split()))
+    return sum(len(record.received) for record in records)
+
+
+def events_of(past: Mapping[int, Mapping[bytes, KeyValue]]) -> dict[Place, Event]:
+    """Return the changes between the states in `past`, which has all live pairs after each revision."""
+    events = {}
+    for revision, after in past.items():
+        before = past.get(revision - 1, {})
+        for key in before.keys() - after.keys():
+            tombstone = KeyValue(key=key, mod_revision=revision)
+            events[revision, key] = Event(type=Event.DELETE, kv=tombstone, prev_kv=before[key])
+        for key, pair in after.items():
+            if pair != before.get(key):
+                events[revision, key] = Event(kv=pair, prev_kv=before.get(key))
+    return events

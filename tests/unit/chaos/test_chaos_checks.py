@@ -293,7 +293,10 @@ def event(key: str, value: str | None, revision: int, previous: mvcc.KeyValue | 
         return mvcc.Event(
             type=mvcc.Event.DELETE, kv=mvcc.KeyValue(key=key.encode(), mod_revision=revision), prev_kv=previous
         )
-    return mvcc.Event(kv=pair(key, value, revision), prev_kv=previous)
+    put_event = mvcc.Event(kv=pair(key, value, revision), prev_kv=previous)
+    if previous is not None:
+        put_event.kv.create_revision = previous.create_revision
+    return put_event
 
 
 def watch_response(*events: mvcc.Event, revision: int = 9) -> rpc.WatchResponse:
@@ -314,8 +317,8 @@ def watched(*listeners: tuple[rpc.WatchResponse, ...], behind: tuple[str, ...] =
     made.call(put("watch/b", "1"), put_answer(3))
     made.call(txn([], [put("watch/a", "2"), delete("watch/b")]), None, "unknown")
     for number, responses in enumerate(listeners):
-        request = rpc.WatchCreateRequest(key=b"watch/")
-        note = {"listener": f"w{number}", "start": 2, "whole": True, "responses": list(responses)}
+        request = rpc.WatchCreateRequest(key=b"watch/", range_end=b"watch0", start_revision=2, prev_kv=True)
+        note = {"listener": f"w{number}", "whole": True, "responses": [rpc.WatchResponse(created=True), *responses]}
         made.call(request, rpc.WatchResponse(), "ok", **note)
     made.call(put("watch/end", "x"), put_answer(5), final=True, behind=list(behind))
     return made
@@ -332,7 +335,7 @@ def watched(*listeners: tuple[rpc.WatchResponse, ...], behind: tuple[str, ...] =
         ("in two responses", (*RESPONSES[:2], watch_response(PUT_A4), watch_response(DELETE_B4))),
         ("after progress to 3", (RESPONSES[0], watch_response(revision=3), *RESPONSES[1:])),
         ("which no client wrote", (watch_response(event("watch/a", "9", 6)),)),
-        ("acknowledged was b'1'", (watch_response(event("watch/a", "9", 2)),)),
+        ("events match the store", (watch_response(event("watch/a", "9", 2)),)),
         ("prev_kv", (*RESPONSES[:2], watch_response(event("watch/a", "2", 4), DELETE_B4))),
         ("prev_kv", (*RESPONSES[:2], watch_response(event("watch/a", "2", 4, B3), DELETE_B4))),
     ],
@@ -340,6 +343,10 @@ def watched(*listeners: tuple[rpc.WatchResponse, ...], behind: tuple[str, ...] =
 def test_watcher_with_wrong_events_is_a_fault(fault: str, responses: tuple[rpc.WatchResponse, ...]) -> None:
     """Each violation of the watch guarantees is reported."""
     assert fault in faults("watch", watched(RESPONSES, responses))
+
+
+def test_event_that_differs_from_the_acknowledged_write_is_a_fault() -> None:
+    assert "acknowledged was b'1'" in faults("watch", watched((watch_response(event("watch/a", "9", 2)),)))
 
 
 def test_watcher_that_misses_the_last_write_is_a_fault() -> None:
