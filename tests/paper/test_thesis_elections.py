@@ -137,7 +137,7 @@ def test_candidate_with_majority_becomes_leader(size: int, granted: int, wins: b
         persist_all(member)
         cluster.wire.clear()
         for voter in range(2, 2 + granted):
-            reply = RequestVoteReply(term=Term(0), requested_term=Term(1), granted=True, pre_vote=pre_vote)
+            reply = RequestVoteReply(term=member.core.term, requested_term=Term(1), granted=True, pre_vote=pre_vote)
             cluster.step(member, MemberId(voter), reply)
     persist_all(member)
 
@@ -340,7 +340,7 @@ def test_first_leader_message_ends_short_election_timeouts(seed: int) -> None:
     cluster.isolate(2)
     cluster.advance(500)
     assert member.core.elections.attempts > 0
-    cluster.step(member, N1, heartbeat(1))
+    cluster.step(member, N1, heartbeat(9))
     assert member.core.elections.due - cluster.now >= member.core.config.election_timeout_ms
 
 

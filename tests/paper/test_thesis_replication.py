@@ -510,12 +510,13 @@ def test_snapshot_keeps_later_entries() -> None:
     donor = cluster[2]
     member = cluster[3]
     cluster.propose(1, b"x")
+    cluster.deliver_to(3)
+    cluster.isolate(3)
     cluster.settle()
     cluster.step(member, N1, append(1, (2, 1), [entry(3, 1, b"y")]))
     persist_all(member)
-    before = terms(member)
-    member.core.commit = member.core.applying = member.core.applied = Index(1)
+    assert (member.core.commit, donor.applied_index) == (1, 2)
     assert not member.install_from(donor)
 
-    assert terms(member) == before, "entry 3 was acknowledged"
+    assert terms(member) == [1, 1, 1], "entry 3 was acknowledged"
     assert member.core.commit == 2, "the entries in the snapshot are committed"

@@ -1,6 +1,6 @@
 """Clusters of Raft cores with a random schedule of messages, crashes and partitions keep all invariants of Raft.
 
-`CoreSafety` checks the invariants after every step. A seed determines the schedule.
+The cluster checks the invariants after every step. A seed determines the schedule.
 """
 
 import pytest
@@ -50,7 +50,7 @@ def test_schedules_contain_commits_crashes_snapshots_and_elections() -> None:
         scheduler = RandomSchedule(seed)
         scheduler.run(STEPS)
         members = scheduler.cluster.members.values()
-        commits += scheduler.cluster.safety.last_committed
+        commits += scheduler.cluster.safety.committed.last
         crashes += sum(each.incarnation - 1 for each in members)
         snapshots += sum(each.disk.mark.index > 0 for each in members)
         terms += max(each.core.term for each in members)

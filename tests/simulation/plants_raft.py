@@ -36,6 +36,9 @@ from testing.simulator.runs.run_options import Options
 from testing.simulator.runs.run_report import Report
 
 CORE = "core safety"
+"""An assertion in a cluster of raft cores."""
+COMPLETE = "leader completeness"
+MAJORITY = "committed is on a majority"
 BAD_NETWORK = NetworkFaults(delay_us_mean=2000, loss=0.05, duplicate=0.1, late=0.1, late_us_max=300_000, reorder=True)
 
 
@@ -90,8 +93,8 @@ class Figure:
         report = Report(seed)
         try:
             self._run_schedule(1 + seed % 3)
-        except AssertionError as error:
-            report.failure = SimulationFailed(CORE, str(error))
+        except SimulationFailed as failure:
+            report.failure = failure
         return report
 
     def _run_schedule(self, entries: int) -> None:
@@ -162,7 +165,7 @@ def _settle_without(
     raise AssertionError("the cluster does not settle")
 
 
-@planted("entries of an older term committed by counting", Figure(), CORE, 1)
+@planted("entries of an older term committed by counting", Figure(), COMPLETE, 1)
 def counts_old_terms(monkeypatch: pytest.MonkeyPatch) -> None:
     """Entries of an earlier term may still be replaced, also if a majority has them (thesis, figure 3.7)."""
 
@@ -183,7 +186,7 @@ def counts_old_terms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Replication, "advance_commit", advance_commit)
 
 
-@planted("a vote for a candidate whose log is shorter", CORES, CORE, 300, first=5)
+@planted("a vote for a candidate whose log is shorter", CORES, COMPLETE, 300, first=5)
 def votes_for_shorter_logs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The candidate's log is not compared."""
     original = Elections.on_request_vote
@@ -225,14 +228,14 @@ def truncates_always(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Follower, "_append_new_entries", append_and_truncate)
 
 
-@planted("a joint commit by the new majority alone", CORES, CORE, 60, first=4)
+@planted("a joint commit by the new majority alone", CORES, MAJORITY, 60, first=4)
 def commits_by_the_new_half(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both majorities of a joint configuration must have an entry (thesis 4.3)."""
     original = quorum_arithmetic.committed_index
     monkeypatch.setattr(leader, "committed_index", lambda voters, _outgoing, durable: original(voters, (), durable))
 
 
-@planted("membership changes that overlap", CORES_WITH_MANY_CHANGES, CORE, 200, first=55)
+@planted("membership changes that overlap", CORES_WITH_MANY_CHANGES, {COMPLETE, MAJORITY, CORE}, 200, first=55)
 def overlaps_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Overlapping changes allow two majorities without a common member (thesis 4.1)."""
     monkeypatch.setattr(configuration_changes, "change_in_flight", lambda _raft: False)

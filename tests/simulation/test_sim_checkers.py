@@ -11,7 +11,7 @@ from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
 from protocol.messages.raft_applier import ApplyEntries, StoreOpened
 from protocol.messages.raft_wal import CutLog, EntriesPersisted, LogRecovered, PersistEntries
-from protocol.types import NO_MEMBER, Index, MemberId, Revision, Term
+from protocol.types import Index, MemberId, Revision, Term
 from testing.simulator.checks.raft_safety_rules import Checkers
 from testing.simulator.checks.revision_rules import SameState, ShownRevisions
 from testing.simulator.runs.run_failures import SimulationFailed
@@ -43,10 +43,10 @@ class _Cluster:
     def send(self, name: str, message: Message, to: str = "wal") -> None:
         self.checker.on_send(_process(name), to, message)
 
-    def write(self, name: str, *entries: Entry, term: int = 1, synced: bool = True) -> None:
+    def write(self, name: str, *entries: Entry, term: int = 1, voted_for: int = 0, synced: bool = True) -> None:
         self.ticket += 1
         last = entries[-1].position
-        state = HardState(Term(term), NO_MEMBER, Index(0))
+        state = HardState(Term(term), MemberId(voted_for), Index(0))
         self.send(name, PersistEntries(ticket=self.ticket, hard_state=state, entries=entries, last=last, outbound=()))
         if synced:
             self.send(name, EntriesPersisted(ticket=self.ticket, last=last), to="raft")
@@ -165,6 +165,21 @@ def test_leader_without_committed_entry_is_detected(cluster: _Cluster) -> None:
     """Leader completeness (thesis 3.6.3)."""
     with _broken("leader completeness"):
         cluster.lead("n3", 2, 3)
+
+
+def test_leader_without_entry_that_an_earlier_term_commits_later_is_detected(cluster: _Cluster) -> None:
+    cluster.write("n3", _entry(1, 1), term=2)
+    cluster.lead("n3", 2, 3)
+    cluster.write("n1", _entry(2, 1))
+    cluster.write("n2", _entry(2, 1))
+    with _broken("leader completeness"):
+        cluster.apply("n1", _entry(2, 1))
+
+
+def test_second_persisted_vote_in_one_term_is_detected(cluster: _Cluster) -> None:
+    cluster.write("n1", _entry(2, 1), term=2, voted_for=1)
+    with _broken("one vote per term"):
+        cluster.write("n1", _entry(3, 1), term=2, voted_for=2)
 
 
 def test_decreasing_term_is_detected(cluster: _Cluster) -> None:

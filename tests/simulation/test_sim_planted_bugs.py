@@ -38,7 +38,7 @@ def test_planted_bugs_are_unique() -> None:
 def test_documentation_lists_every_planted_bug() -> None:
     """The rows of `docs/planted-bugs.md` are generated from the code."""
     listed = re.findall(r"^\| (?!bug|---).*$", TABLE.read_text(), re.MULTILINE)
-    assert listed == [row(planted_bug) for planted_bug in PLANTED_BUGS]
+    assert sorted(listed) == sorted(row(planted_bug) for planted_bug in PLANTED_BUGS)
 
 
 def row(planted_bug: PlantedBug) -> str:

@@ -132,8 +132,9 @@ class OneStepAtATime:
     """
 
     def __init__(
-        self, logs: dict[str, NodeLogs], configurations: Configurations, majority: CommittedByMajority
+        self, logs: dict[str, NodeLogs], configurations: Configurations, majority: CommittedByMajority, any_change: bool
     ) -> None:
+        self._any_change = any_change
         self._logs = logs
         self._configurations = configurations
         self._majority = majority
@@ -163,7 +164,7 @@ class OneStepAtATime:
             new, old = (_describe_configuration(self._configurations, each) for each in (after, before))
             raise SimulationFailed("one step at a time", f"{process!r} appends {new} at {placed.index} after {old}")
         for member in after.voters:
-            if not before.is_voter(member):
+            if not (before.is_voter(member) or self._any_change):
                 self._check_caught_up(process, member, placed)
 
     def _check_caught_up(self, process: CheckedProcess, member: MemberId, placed: PlacedConfiguration) -> None:

@@ -1,7 +1,8 @@
 """Raft's safety rules, one per class, which see only the messages between actors.
 
 They check what Raft promises (thesis, figure 3.2), and that persisted entries are recovered. A rule raises
-`SimulationFailed` at the event that breaks it, and changes nothing but its own state.
+`SimulationFailed` at the event that breaks it, and changes nothing but its own state. A cluster of raft cores without
+actors reports the same messages.
 """
 
 from collections.abc import Callable
@@ -53,8 +54,15 @@ class OneVote:
     does not, other rules are broken.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, logs: dict[str, NodeLogs]) -> None:
+        self._logs = logs
         self._votes: dict[tuple[int, int, int], int] = {}
+
+    def before_write(self, process: CheckedProcess, message: PersistEntries) -> None:
+        """Check a vote that is about to be written, which may be that of a candidate for itself."""
+        old, new = self._logs[process.node.name].memory.hard_state, message.hard_state
+        if new is not None and new.term == old.term and old.voted_for not in (NO_MEMBER, new.voted_for):
+            raise SimulationFailed("one vote per term", f"{process!r} persists {new} after {old}")
 
     def on_vote(self, process: CheckedProcess, voter: MemberId, store: int, message: RequestVoteReply) -> None:
         """Check a vote that a candidate receives. Pre-votes do not count."""
@@ -122,10 +130,8 @@ class CommittedLog:
     def __init__(self) -> None:
         self.entries: dict[int, Entry] = {}
         self.last = 0
-        self.last_term = 0
-        """The term of the node that applied `last` first. The entry's own term may be older."""
 
-    def add(self, process: CheckedProcess, entry: Entry, term: int) -> bool:
+    def add(self, process: CheckedProcess, entry: Entry) -> bool:
         """Record an applied entry; return whether it was applied for the first time."""
         known = self.entries.get(entry.index)
         if known is not None:
@@ -134,8 +140,7 @@ class CommittedLog:
                 raise SimulationFailed("state machine safety", text)
             return False
         self.entries[entry.index] = entry
-        if entry.index > self.last:
-            self.last, self.last_term = entry.index, term
+        self.last = max(self.last, entry.index)
         return True
 
 
@@ -170,18 +175,33 @@ class CommittedStay:
 class LeaderCompleteness:
     """A leader has all entries that were committed in earlier terms (thesis 3.6.3)."""
 
-    def __init__(self, logs: dict[str, NodeLogs], committed: CommittedLog) -> None:
+    def __init__(self, logs: dict[str, NodeLogs]) -> None:
         self._logs = logs
-        self._committed = committed
+        self._newest: dict[int, Entry] = {}
+        """By term: the last entry that a node in this term was the first to apply. Its own term may be older."""
+        self._leaders: dict[str, int] = {}
+        """The term that each node has led last since its start."""
+
+    def on_group(self, node: str) -> None:
+        self._leaders.pop(node, None)
 
     def on_leadership(self, process: CheckedProcess, message: LeadershipChanged) -> None:
         """Check the log of a node that has become leader."""
-        committed = self._committed
-        last = committed.entries.get(committed.last)
-        if message.leader != process.node.member or last is None or committed.last_term >= message.term:
-            return
-        if not self._logs[process.node.name].memory.holds(last.index, last.term):
-            text = f"{process!r} leads term {message.term} without committed {_describe_entry(last)}"
+        if message.leader == process.node.member:
+            self._leaders[process.node.name] = message.term
+            for term, entry in self._newest.items():
+                self._check(process.node.name, entry, term)
+
+    def on_committed(self, entry: Entry, term: int) -> None:
+        """Check the leaders that were elected before an entry of an earlier term was applied."""
+        self._newest[term] = entry
+        for node, led in self._leaders.items():
+            if self._logs[node].memory.hard_state.term == led:
+                self._check(node, entry, term)
+
+    def _check(self, node: str, entry: Entry, term: int) -> None:
+        if term < self._leaders[node] and not self._logs[node].memory.holds(entry.index, entry.term):
+            text = f"{node} leads term {self._leaders[node]} without committed {_describe_entry(entry)}"
             raise SimulationFailed("leader completeness", text)
 
 
@@ -244,34 +264,41 @@ class ApplyWhatIsDurable:
             if not self._logs[name].durable.holds(entry.index, entry.term):
                 raise SimulationFailed("apply what is durable here", f"{process!r} applies {_describe_entry(entry)}")
             term = self._logs[name].memory.hard_state.term
-            if self._committed.add(process, entry, term):
+            if self._committed.add(process, entry):
                 self._on_first(process, entry, term)
 
 
 class Checkers:
     """All rules about logs and leaders, in the order in which they check a message."""
 
-    def __init__(self, members: dict[str, MemberId], founding: Configuration | None = None) -> None:
-        """Without `founding` all of `members` are voters."""
+    def __init__(
+        self, members: dict[str, MemberId], founding: Configuration | None = None, *, any_change: bool = False
+    ) -> None:
+        """Without `founding` all of `members` are voters.
+
+        `any_change` is for raft cores without the checks of requests, which promote any learner and reuse ids.
+        """
+        self._any_change = any_change
         self.logs = {name: NodeLogs() for name in members}
         self.committed = CommittedLog()
         self.configurations = Configurations(members, founding or Configuration(tuple(sorted(members.values()))))
-        self._elections = ElectionSafety()
-        self._votes = OneVote()
+        self.elections = ElectionSafety()
+        self._votes = OneVote(self.logs)
         self._recovery = PersistedIsRecovered(self.logs)
         self._replaced_logs: dict[str, NodeLogs] = {}
         self._applies = ApplyWhatIsDurable(self.logs, self.committed, self._on_first_applied)
         self._majority = CommittedByMajority(self.logs, self._replaced_logs, self.configurations)
         self._elected = ElectedByMajority(self.configurations)
         self._gone = RemovedMembersStayOut(self.configurations)
-        steps = OneStepAtATime(self.logs, self.configurations, self._majority)
+        steps = OneStepAtATime(self.logs, self.configurations, self._majority, any_change)
         terms, matching = TermsGrow(self.logs), LogMatching(self.logs)
         stay = CommittedStay(self.logs, self.committed)
-        complete = LeaderCompleteness(self.logs, self.committed)
+        self._complete = LeaderCompleteness(self.logs)
         self._rules: dict[type[Message], tuple[Callable[[CheckedProcess, Any], None], ...]] = {
             PersistEntries: (
                 stay.before_write,
                 terms.before_write,
+                self._votes.before_write,
                 matching.before_write,
                 steps.before_write,
                 self._follow_write,
@@ -282,16 +309,18 @@ class Checkers:
             LogCut: (self._follow_persisted,),
             CutLog: (stay.before_cut, self._follow_cut, self.configurations.on_cut),
             LogRecovered: (self._recovery.on_recovered, self.configurations.on_recovered),
-            ApplyEntries: (self._applies.on_apply, self._elected.on_apply, self._gone.on_apply),
+            ApplyEntries: (self._applies.on_apply, self._elected.on_apply),
             SnapshotInstalled: (lambda process, message: self._applies.on_store(process, message.index),),
             LeadershipChanged: (
-                self._elections.on_leadership,
-                complete.on_leadership,
+                self.elections.on_leadership,
+                self._complete.on_leadership,
                 self._elected.on_leadership,
                 self._majority.on_leadership,
-                self._gone.on_leadership,
             ),
         }
+        if not any_change:
+            self._rules[ApplyEntries] += (self._gone.on_apply,)
+            self._rules[LeadershipChanged] += (self._gone.on_leadership,)
 
     def add_log(self, node: str) -> None:
         """Add a machine with an empty disk that has not joined."""
@@ -303,8 +332,10 @@ class Checkers:
 
     def _on_first_applied(self, process: CheckedProcess, entry: Entry, term: int) -> None:
         self.configurations.commit(entry)
-        self._gone.on_committed(entry)
+        if not self._any_change:
+            self._gone.on_committed(entry)
         self._majority.check(process, entry, term)
+        self._complete.on_committed(entry, term)
 
     def replace_log(self, node: str) -> None:
         """Handle an empty disk in place of a node's own. The own log still counts for majorities."""
@@ -339,6 +370,7 @@ class Checkers:
         self._recovery.on_group(node)
         self.configurations.on_group(node)
         self._applies.on_group(node)
+        self._complete.on_group(node)
 
     def _follow_write(self, process: CheckedProcess, message: PersistEntries) -> None:
         self.logs[process.node.name].handed(message)

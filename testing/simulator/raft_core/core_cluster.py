@@ -1,7 +1,8 @@
 """A cluster of `raft.core.Raft` objects in one process, with a simulated network and disks.
 
-For tests of consensus alone. Messages and writes wait until the test delivers or persists them. After every turn the
-invariants of the core and of the cluster are checked; a broken one raises `AssertionError`.
+For tests of consensus alone. Messages and writes wait until the test delivers or persists them. Each member reports to
+the simulator's rules what its raft actor would send; a broken rule raises `SimulationFailed`. After every turn the
+invariants of the core, its configuration and its reads are asserted.
 """
 
 import random
@@ -11,9 +12,13 @@ from typing import NamedTuple
 
 from config.cluster_settings import RaftConfig
 from protocol.log_entries.entry_and_hard_state import Entry, LogMark, LogPosition
+from protocol.message import Message
+from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import PeerMessage
+from protocol.messages.raft_applier import ApplyEntries, StoreOpened
+from protocol.messages.raft_wal import CutLog, EntriesPersisted, LogCut, LogRecovered, PersistEntries
 from protocol.node_identity import InitialMember
-from protocol.types import Index, MemberId, Millis
+from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis, Revision, Term
 from raft import invariants
 from raft.client_requests.read_index import ReleasedRead
 from raft.core import Raft
@@ -22,8 +27,8 @@ from raft.log.pending_writes import PersistBatch
 from raft.member_state import RecoveredState
 from raft.membership.configuration import Configuration, founding_configuration
 from raft.role_transition_table import Role
+from testing.simulator.checks.raft_safety_rules import Checkers
 from testing.simulator.raft_core.core_disk import DiskImage
-from testing.simulator.raft_core.core_safety import CoreSafety
 
 
 class WireMessage(NamedTuple):
@@ -40,6 +45,7 @@ class CoreMember:
     def __init__(self, cluster: "CoreCluster", member: MemberId) -> None:
         self.cluster = cluster
         self.member = member
+        self.name = f"n{member}"
         self.disk = DiskImage()
         self.writes: deque[PersistBatch | LogMark] = deque()
         self.applied: list[Entry] = []
@@ -50,9 +56,20 @@ class CoreMember:
         self.refused_reads: list[tuple[int, int]] = []
         self.refused: list[tuple[int, int]] = []
         self.events: list[tuple[str, dict[str, object]]] = []
-        self.incarnation = 0
+        self.incarnation = Incarnation(0)
         self.up = False
         self.core: Raft = None  # type: ignore[assignment]  # set by `start`
+        self._leadership = (Term(0), NO_MEMBER)
+        self.read_floors: dict[int, int] = {}
+        """By the number of a read: what was committed at its begin."""
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def node(self) -> "CoreMember":
+        """For the rules, a member is both a process and its node."""
+        return self
 
     @property
     def applied_index(self) -> Index:
@@ -62,10 +79,13 @@ class CoreMember:
     def start(self) -> None:
         """Start the core with the contents of the disk."""
         cluster, disk = self.cluster, self.disk
-        self.incarnation += 1
+        self.incarnation = Incarnation(self.incarnation + 1)
         self.up = True
         self.unapplied.clear()
         self.writes.clear()
+        cluster.safety.on_group(self.name)
+        self._report(LogRecovered(mark=disk.mark, hard_state=disk.hard_state, entries=tuple(disk.entries), final=True))
+        self._report(StoreOpened(applied=self.applied_index, revision=Revision(1)))
         recovered = RecoveredState(disk.mark, disk.hard_state, tuple(disk.entries), self.applied_index)
         rng = random.Random(f"{cluster.seed}/{self.member}/{self.incarnation}")
         self.core = Raft(self.member, cluster.config, cluster.founding, recovered, rng, cluster.now, self.incarnation)
@@ -83,16 +103,39 @@ class CoreMember:
         ready = core.end_turn(cluster.now)
         for outbound in ready.messages:
             cluster.send(self.member, outbound.to, outbound.message)
-        self.writes.extend(ready.writes)
+        if self._leadership != (core.term, core.leader):
+            self._leadership = (core.term, core.leader)
+            self._report(LeadershipChanged(term=core.term, leader=core.leader, members=()))
+        for write in ready.writes:
+            self._write(write)
         entries = core.take_committed()
         if entries:
-            cluster.safety.on_committed(self, entries)
+            self._report(ApplyEntries(entries=entries, commit=core.commit))
             self.unapplied.append(entries)
-        self.reads.extend(core.take_reads())
+        for read in core.take_reads():
+            floor = self.read_floors.pop(read.batch_number, 0)
+            assert read.index >= floor, f"read {read.batch_number} at {read.index} misses {floor}"
+            self.reads.append(read)
         self.refused_reads.extend(core.reads.take_refused())
         self.refused.extend(core.proposals.take_refused())
         invariants.check(core)
-        cluster.safety.on_turn(self)
+        mine = core.configurations.at(core.commit)
+        first = cluster.configurations.setdefault(core.commit, mine)
+        assert first == mine, f"{self} has {mine} at {core.commit}, others had {first}"
+
+    def _report(self, message: Message) -> None:
+        self.cluster.safety.on_send(self, "raft", message)
+
+    def _write(self, item: PersistBatch | LogMark) -> None:
+        self.writes.append(item)
+        if isinstance(item, LogMark):
+            self._report(CutLog(ticket=item.index, mark=item))
+        else:
+            self._report(
+                PersistEntries(
+                    ticket=item.ticket, hard_state=item.hard_state, entries=item.entries, last=item.last, outbound=()
+                )
+            )
 
     def persist(self) -> bool:
         """Finish one write; return False if there is none."""
@@ -101,9 +144,11 @@ class CoreMember:
         item = self.writes.popleft()
         self.disk.write(item)
         if isinstance(item, LogMark):
+            self._report(LogCut(ticket=item.index))
             if item.stage:
                 snapshot_install.mark_durable(self.core)
             return True
+        self._report(EntriesPersisted(ticket=item.ticket, last=item.last))
         for outbound in item.held:
             self.cluster.send(self.member, outbound.to, outbound.message)
         self.core.persisted(item.ticket, item.last, self.cluster.now)
@@ -123,7 +168,7 @@ class CoreMember:
         """Cut the log up to the applied index, if the core allows it."""
         mark = log_cuts.cut(self.core, self.applied_index)
         if mark is not None:
-            self.writes.append(mark)
+            self._write(mark)
 
     def install_from(self, donor: "CoreMember") -> bool:
         """Install the donor's store as a snapshot; return False if this member does not need it."""
@@ -139,13 +184,14 @@ class CoreMember:
             snapshot_install.report_position(self.core)
             self.turn()
             return False
-        self.writes.append(mark)
+        self._write(mark)
         self.unapplied.clear()
         # The mark and the new store become durable together, or not at all.
         while self.writes:
             self.persist()
         self.applied = list(donor.applied)
         self.snapshot_index = donor.snapshot_index
+        self._report(StoreOpened(applied=index, revision=Revision(1)))
         snapshot_install.report_position(self.core)
         self.turn()
         return True
@@ -173,7 +219,10 @@ class CoreCluster:
         voters = tuple(each for each in ids if each not in learner_ids)
         self.founding = Configuration(voters, learners=learner_ids, members=all_members.members)
         self.members = {each: CoreMember(self, each) for each in ids}
-        self.safety = CoreSafety(self.members)
+        names = {member.name: each for each, member in self.members.items()}
+        self.safety = Checkers(names, self.founding, any_change=True)
+        self.configurations: dict[Index, Configuration] = {}
+        """The configuration at each commit index, which all members must have, from the log or from a snapshot."""
         for member in self.members.values():
             member.start()
 
@@ -187,6 +236,8 @@ class CoreCluster:
     def add_member(self, number: int) -> CoreMember:
         """Start an empty member that is not in a configuration yet."""
         member = self.members[MemberId(number)] = CoreMember(self, MemberId(number))
+        self.safety.add_log(member.name)
+        self.safety.join(member.name, member.member, self.founding)
         member.start()
         return member
 
@@ -218,6 +269,7 @@ class CoreCluster:
 
     def step(self, member: CoreMember, sender: MemberId, message: PeerMessage) -> None:
         """Deliver a message to a member, and end its turn."""
+        self.safety.on_peer(member, sender, message)
         member.core.step(sender, message, self.now)
         member.turn()
 
@@ -311,7 +363,7 @@ class CoreCluster:
     def read(self, number: int, batch_number: int) -> None:
         """Request a linearizable read at member `number`."""
         member = self[number]
-        self.safety.on_read(member, batch_number)
+        member.read_floors[batch_number] = self.safety.committed.last
         member.core.read(batch_number, b"", self.now)
         member.turn()
 

@@ -30,15 +30,17 @@ def run_core_seed(seed: int, *, steps: int = STEPS, schedule: RandomSchedule | N
     try:
         schedule.run(steps)
         _check_histories(schedule)
+    except SimulationFailed as failure:
+        report.failure = failure
     except (AssertionError, InvariantViolation, PeerFault) as error:
         report.failure = SimulationFailed("core safety", str(error))
     members = cluster.members.values()
     report.virtual_us = (cluster.now - began) * 1000
     report.calls = schedule.batch_number
-    report.entries = cluster.safety.last_committed
+    report.entries = cluster.safety.committed.last
     report.acknowledged = len(cluster.commands(max(members, key=lambda each: each.applied_index).member))
     report.counts = {f"membership_{shape}": count for shape, count in sorted(schedule.changed.items())}
-    report.counts["leaders"] = len(cluster.safety.leaders)
+    report.counts["leaders"] = len(cluster.safety.elections.leaders)
     report.counts["fault_power_cut"] = sum(each.incarnation - 1 for each in members)
     outcome = [(each.member, each.core.term, each.core.log.last, each.applied) for each in members]
     report.digest = hashlib.sha256(repr(outcome).encode()).hexdigest()

@@ -1,7 +1,7 @@
 """A random schedule for a cluster of raft cores, with faults and membership changes.
 
 Faults are lost, duplicated and reordered messages, power cuts and cut links. Other steps are client requests, log cuts,
-snapshots, and changes of voters and learners. Invariant: one seed is one schedule; `CoreSafety` checks every turn.
+snapshots, and changes of voters and learners. Invariant: one seed is one schedule.
 """
 
 import random
