@@ -217,9 +217,7 @@ def test_entry_that_cannot_be_applied_halts_the_node_fatally(tmp_path: Path) -> 
     assert "actd skip-entry" in halt.reason
 
 
-def test_memory_error_is_raised_and_entry_applied_after_retry(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A `MemoryError` is not fatal: the entry can be applied after a restart."""
-
+def test_memory_error_is_raised_and_entry_applied_after_restart(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_arguments: object) -> None:
         raise MemoryError
 
@@ -228,7 +226,9 @@ def test_memory_error_is_raised_and_entry_applied_after_retry(node: Node, monkey
         patched.setattr("storage.mvcc.mvcc_store.decode_kinds_and_bodies", fail)
         with pytest.raises(MemoryError):
             node.apply(entry)
-    node.apply(entry)
+    assert sent(node.restart(), StoreOpened) == [StoreOpened(applied=Index(0), revision=1)]
+    (answer,) = sent(node.turn(ApplyEntries(entries=(entry,), commit=entry.index)), CommandsApplied)
+    assert (answer.applied, answer.revision, answer.results[0][0]) == (1, 2, ErrorCode.OK)
 
 
 def test_repeated_batch_only_advances_the_applied_index(node: Node) -> None:
@@ -254,9 +254,10 @@ def test_two_apply_messages_in_one_turn_give_one_report(node: Node) -> None:
 def test_noop_and_configuration_entries_only_advance_the_applied_index(node: Node) -> None:
     """They create no revision and are not answered."""
     node.index += 2
-    node.apply(
+    effects = node.apply(
         Entry(Term(1), Index(1), EntryKind.NOOP, b""), Entry(Term(1), Index(2), EntryKind.CONFIGURATION, b"opaque")
     )
+    assert sent(effects, CommandsApplied) == []
     assert node.actor.store is not None
     assert (node.actor.store.applied, node.actor.store.revision) == (2, 1)
 
@@ -564,6 +565,7 @@ def test_same_entries_give_the_same_hash_on_two_members(node: Node, tmp_path: Pa
     body = HashKVRequest().SerializeToString()
     (mine,), (theirs,) = (sent(each.read(ReadKind.HASH_KV, body), ReadsServed) for each in (node, other))
     assert mine.results == theirs.results
+    assert (mine.results[0][0], mine.revision) == (ErrorCode.OK, 101)
     other.stop()
 
 

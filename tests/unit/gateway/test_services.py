@@ -1,5 +1,7 @@
 """etcd's lock and election services in a node."""
 
+import ctypes
+import gc
 import random
 import tracemalloc
 
@@ -257,6 +259,31 @@ def test_observers_share_one_copy_of_a_large_value(world: ServiceWorld) -> None:
     finally:
         tracemalloc.stop()
     assert {len(world.observed[observer][-1].kv.value) for observer in observers} == {500_000}
+
+
+class _MallocInfo(ctypes.Structure):
+    _fields_ = (("_", ctypes.c_size_t * 4), ("mapped", ctypes.c_size_t), ("__", ctypes.c_size_t * 2),
+                ("in_use", ctypes.c_size_t), ("___", ctypes.c_size_t * 2))  # fmt: skip
+
+
+def allocated_bytes() -> int:
+    """Return what glibc's malloc has handed out. tracemalloc does not see the arenas of parsed protobuf messages."""
+    mallinfo = getattr(ctypes.CDLL(None), "mallinfo2", None) or pytest.skip("needs glibc 2.33")
+    mallinfo.restype = _MallocInfo
+    gc.collect()
+    info = mallinfo()
+    return int(info.mapped + info.in_use)
+
+
+def test_waiting_observers_keep_no_parsed_value(world: ServiceWorld) -> None:
+    """Neither the value that they find at their start, nor a later one."""
+    leader = world.do(campaign(world.grant(), bytes(500_000))).leader
+    before = allocated_bytes()
+    observers = [world.observe(b"e") for _ in range(40)]
+    for size in (500_000, 500_001):
+        assert {len(world.observed[observer].pop().kv.value) for observer in observers} == {size}
+        assert allocated_bytes() - before < 20 * size
+        world.do(election.ProclaimRequest(leader=leader, value=bytes(size + 1)))
 
 
 def test_second_campaign_changes_the_value(world: ServiceWorld) -> None:
