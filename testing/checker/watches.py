@@ -100,9 +100,9 @@ def watch_faults(record: WatchRecord, changes: Changes) -> Iterator[Fault]:
 
 
 def _ordered_and_unique(record: WatchRecord) -> Iterator[Fault]:
-    """Revisions never decrease, and no event comes twice."""
+    """Revisions never decrease, beginning with the start, and no event comes twice."""
     seen: set[Place] = set()
-    last = 0
+    last = record.start
     for event in record.received:
         if event.kv.mod_revision < last:
             yield Fault("watch ordered", f"{describe(event)} after revision {last}")

@@ -45,7 +45,7 @@ def hides_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchHub, "_skip", lambda hub, revision: setattr(hub, "live", max(hub.live, revision)) or ())
 
 
-@planted("an event sent twice after a pause", WATCHERS, {"watch unique", "watch ordered", "watch atomic"}, 4)
+@planted("an event sent twice after a pause", WATCHERS, {"watch unique", "watch ordered", "watch atomic"}, 4, first=2)
 def tells_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slow watcher reads the log from one revision too early (etcd#15271, etcd#17247)."""
     original = WatchHub._enqueue

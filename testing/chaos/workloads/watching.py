@@ -172,10 +172,9 @@ def _known_changes(watchers: Iterable[WatchRecord], acknowledged: dict[Place, by
                     known.prev_kv.CopyFrom(before.kv)
             last[event.kv.key] = event
     for (revision, key), value in acknowledged.items():
-        pair = mvcc.KeyValue(key=key, value=value, mod_revision=revision)
-        events.setdefault(
-            (revision, key), mvcc.Event(type=mvcc.Event.DELETE if value is None else mvcc.Event.PUT, kv=pair)
-        )
+        kind = mvcc.Event.DELETE if value is None else mvcc.Event.PUT
+        pair = mvcc.KeyValue(key=key, value=value or b"", mod_revision=revision)
+        events.setdefault((revision, key), mvcc.Event(type=kind, kv=pair))
     return Changes(events, _compacted_by, events.keys() - previous_known)
 
 
