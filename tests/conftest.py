@@ -67,7 +67,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Select the sockets between the processes of a node."""
     if sockets := config.getoption("--link-sockets"):
-        DEFAULT_LINKS["sockets"] = f'"{sockets}"'
+        DEFAULT_LINKS["sockets"] = sockets
 
 
 @pytest.fixture(scope="session")

@@ -5,12 +5,13 @@ import os
 import shutil
 import signal
 import socket
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from clusters import free_ports, wait_until
+from clusters import wait_until
+
+from testing.launcher.cluster import EtcdCluster
 
 ETCD = shutil.which("etcd")
 START_S = 60.0
@@ -38,17 +39,13 @@ def running_etcd(
 ) -> Iterator[str]:
     """Start a single etcd; return a context with its client address, `host:port`. `last_signal` ends it."""
     assert binary is not None, "call `need_etcd` first"
-    client, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-    command = [binary, "--data-dir", str(directory / "data"), "--log-level", "error", *options]
-    command += ["--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"]
-    command += ["--listen-peer-urls", f"http://{peer}", "--initial-advertise-peer-urls", f"http://{peer}"]
-    command += ["--initial-cluster", f"default=http://{peer}"]
-    with Path(directory, "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
-        try:
-            wait_until(lambda: serves(client), START_S, "etcd is healthy")
-            yield client
-        finally:
-            process.send_signal(last_signal)
+    with contextlib.closing(EtcdCluster(directory, [binary], 1, {"data-dir": directory / "data"})) as cluster:
+        cluster.flags["n1"] |= {"name": "default", "initial-cluster": f"default={cluster.peer_url('n1')}"}
+        process = cluster.launch("n1", "--log-level=error", *options)
+        wait_until(lambda: serves(cluster.client_address("n1")), START_S, lambda: f"etcd is healthy: {process.log}")
+        yield cluster.client_address("n1")
+        process.send_signal(last_signal)
+        process.wait(START_S)
 
 
 def serves(address: str) -> bool:

@@ -3,12 +3,9 @@
 import contextlib
 import json
 import os
-import shutil
-import signal
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +13,9 @@ from typing import Any
 import psutil
 from clusters import START_S, wait_until
 
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from testing.launcher.machine import free_ports
+from testing.launcher.process import Process
+from testing.launcher.proxy import Listener, Network
 
 ACTD = Path(sys.executable).with_name("actd")
 READY = "ready to serve client requests"
@@ -41,19 +40,12 @@ class FlagNode:
         self.log_file = directory / f"{name}.log"
         self._environment = {key: value for key, value in os.environ.items() if not key.startswith(("ETCD_", "ACTD_"))}
         self._environment.update(environment or {})
-        self._log_begins = 0
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Process | None = None
 
     def start(self) -> None:
         """Start the node and return immediately."""
-        # The kernel stops the node if the test run is killed.
-        follow = ["setpriv", "--pdeathsig=KILL"] if shutil.which("setpriv") else []
-        self._log_begins = self.log_file.stat().st_size if self.log_file.exists() else 0
-        with self.log_file.open("ab") as log:
-            self.process = subprocess.Popen(
-                [*follow, *self._command, *self.arguments],
-                cwd=self.directory, env=self._environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+        command = [*self._command, *self.arguments]
+        self.process = Process(command, self.log_file, cwd=self.directory, environment=self._environment)
 
     def await_ready(self) -> None:
         """Wait until the log reports that the node is ready."""
@@ -87,7 +79,7 @@ class FlagNode:
     @property
     def log(self) -> str:
         """The log since the last start."""
-        return self.log_file.read_bytes()[self._log_begins :].decode(errors="replace")
+        return self.process.log if self.process else ""
 
     @property
     def lines(self) -> list[dict[str, Any]]:
@@ -110,10 +102,8 @@ class FlagNode:
 
     def close(self) -> None:
         """Kill the node, even if it is stopped."""
-        if self.process is not None and self.process.poll() is None:
-            self.process.send_signal(signal.SIGCONT)
-            self.process.kill()
-            self.process.wait(START_S)
+        if self.process is not None:
+            self.process.kill_tree()
 
 
 def etcdctl(endpoints: str, *arguments: str, timeout: str = "50s") -> str:
@@ -137,71 +127,12 @@ def single_node(directory: Path, **options: Any) -> FlagNode:
     return FlagNode(directory, "s1", [f"--{name}={value}" for name, value in flags.items()], **options)
 
 
-class Forwarder:
-    """A TCP proxy between members: it listens on one port and forwards to another."""
-
-    def __init__(self, to: int) -> None:
-        self.to = to
-        self.accepted = 0
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port: int = self._listener.getsockname()[1]
-        self._ends: list[socket.socket] = []
-        self._carriers: list[threading.Thread] = []
-        self._lock = threading.Lock()
-        self._acceptor = threading.Thread(target=self._accept, daemon=True)
-        self._acceptor.start()
-
-    def _accept(self) -> None:
-        while True:
-            try:
-                near, _ = self._listener.accept()
-            except OSError:
-                return
-            self.accepted += 1
-            carrier = threading.Thread(target=self._carry, args=(near,), daemon=True)
-            self._carriers.append(carrier)
-            carrier.start()
-
-    def _carry(self, near: socket.socket) -> None:
-        """Forward bytes in both directions until both ends are closed."""
-        with near, contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.to), 5) as far:
-            far.settimeout(None)
-            with self._lock:
-                self._ends += [near, far]
-            back = threading.Thread(target=self._pass_on, args=(far, near), daemon=True)
-            back.start()
-            self._pass_on(near, far)
-            back.join()
-
-    @staticmethod
-    def _pass_on(source: socket.socket, target: socket.socket) -> None:
-        with contextlib.suppress(OSError):
-            while data := source.recv(65_536):
-                target.sendall(data)
-        for end in (source, target):
-            with contextlib.suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)
-
-    def close(self) -> None:
-        """Close all connections and the listener."""
-        with contextlib.suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
-        with self._lock:
-            for end in self._ends:
-                with contextlib.suppress(OSError):
-                    end.shutdown(socket.SHUT_RDWR)
-        for thread in [self._acceptor, *self._carriers]:
-            thread.join(60)
-
-
 class FlagCluster:
     """Three nodes that are started with flags. The other members reach the third one through a proxy."""
 
     def __init__(self, directory: Path) -> None:
         self.client, self.peer, self.metrics = (free_ports(3) for _ in range(3))
-        self.forwarder = Forwarder(self.peer[2])
-        self.dialled = [*self.peer[:2], self.forwarder.port]
+        self.dialled = [*self.peer[:2], *free_ports(1)]
         self.initial = ",".join(f"s{at + 1}=http://127.0.0.1:{port}" for at, port in enumerate(self.dialled))
         self.token = f"token-of-{directory.name}"
         self.nodes = [FlagNode(directory, f"s{at + 1}", self.arguments(directory, at)) for at in range(3)]
@@ -227,6 +158,7 @@ class FlagCluster:
     @contextlib.contextmanager
     def running(self) -> Iterator["FlagCluster"]:
         """Start all nodes; return a context with the cluster, and kill them at the end."""
+        proxy = Network([Listener("s3", self.dialled[2], self.peer[2])], {})
         try:
             for node in self.nodes:
                 node.start()
@@ -240,7 +172,7 @@ class FlagCluster:
         finally:
             for node in self.nodes:
                 node.close()
-            self.forwarder.close()
+            proxy.close()
 
 
 def http_get(address: tuple[str, int] | str, path: str, *fields: str) -> bytes:

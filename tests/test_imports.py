@@ -18,15 +18,16 @@ ALLOWED = {
     "testing.browser": (),
     "testing.bursts": ("protocol",),
     "testing.small_limits": (),
+    "testing.launcher": (),
     "testing.checker": ("protocol",),
     "testing.injected_error": (),
     "testing.simulator": (*BASE, "raft", "actors", "actors.gateway", "testing.checker", "testing.injected_error",
                           "testing.bursts"),
     "testing.chaos": (*BASE, "actors", "actors.gateway", "actd", "testing.checker", "testing.injected_error",
-                      "testing.bursts", "testing.small_limits"),
+                      "testing.bursts", "testing.small_limits", "testing.launcher"),
     "testing.fuzz": (*BASE, "actors", "actors.gateway", "actd", "testing.simulator"),
     "tools": (*BASE, "raft", "actors", "actors.gateway", "actd", "dashboard", "testing.checker", "testing.simulator",
-              "testing.chaos", "testing.fuzz", "testing.browser", "testing.small_limits"),
+              "testing.chaos", "testing.fuzz", "testing.browser", "testing.small_limits", "testing.launcher"),
 }  # fmt: skip
 """The packages that each package is allowed to import. A package inside another one has its own rules."""
 EDGE = {"time", "random", "os", "socket", "asyncio", "zmq", "threading", "subprocess"}

@@ -29,11 +29,11 @@ from typing import Annotated, Final
 import typer
 from rich.console import Console
 
-from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
 from testing.chaos.random_requests import burst_load, survival_under_kills
 from testing.chaos.random_requests.comparison_with_etcd import compare, replay, shorten, start_node_pair
 from testing.chaos.random_requests.requests_to_all_rpcs import Step
 from testing.chaos.random_requests.survival_under_kills import command
+from testing.launcher.process import ClusterFailed
 from tools.command import Command
 
 PARTS: Final = ("comparison", "survival", "bursts")
@@ -71,7 +71,7 @@ def main(
                     failures = _compare(console, number, steps, directory, totals)
                 else:
                     failures = _survive(console, name, number, min(SURVIVAL_S, minutes * 60), directory, totals)
-            except TargetFailed as error:
+            except ClusterFailed as error:
                 console.print(f"not run: {error}", style="red")
                 raise typer.Exit(2) from error
             if failures:
@@ -91,7 +91,7 @@ def _compare(console: Console, seed: int, steps: int, directory: Path, totals: C
 
     Return the shortest sequence with different responses, or an empty list.
     """
-    with start_node_pair(directory, seed) as pair:
+    with start_node_pair(directory) as pair:
         found = compare(pair, seed, steps)
     totals["requests compared"] += len(found.steps)
     console.print(f"comparison {seed}: {len(found.steps)} requests, {len(found.answers)} kinds of responses")
@@ -103,7 +103,7 @@ def _compare(console: Console, seed: int, steps: int, directory: Path, totals: C
     until = time.monotonic() + SHORTEN_S
 
     def fails(fewer: Sequence[Step]) -> bool:
-        with start_node_pair(Path(mkdtemp(dir=directory)), seed) as pair:
+        with start_node_pair(Path(mkdtemp(dir=directory))) as pair:
             return replay(pair, fewer).difference is not None
 
     shortest = [command(step) for step in shorten(found.steps, fails, lambda: time.monotonic() < until)]

@@ -5,12 +5,7 @@ gateway and applier for each request, and the longest delay of another client.
 """
 
 import contextlib
-import functools
-import os
-import signal
 import socket
-import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -24,9 +19,8 @@ import zmq
 
 from actd import Client
 from actors.gateway.http2 import frames as wire
-from actors.supervisor.child_process import die_with_parent
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
 from testing.fuzz.expensive_requests import EXPENSIVE_REQUESTS, REQUEST_BYTES, ExpensiveRequest
+from testing.launcher.cluster import ActdCluster
 from tools.command import Command
 
 START_S: Final = 60.0
@@ -42,18 +36,10 @@ class Node:
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="actd-costs-")
-        directory = Path(self._directory.name)
-        self.client, peer, self.zmq = free_ports(3)
-        file = directory / "cluster.toml"
-        file.write_text(
-            f'data_dir = "{directory}/data"\n[[nodes]]\nname = "n1"\nclient = "127.0.0.1:{self.client}"\n'
-            f'peer = "127.0.0.1:{peer}"\nzmq = "127.0.0.1:{self.zmq}"\n'
-        )
-        command = [sys.executable, "-m", "tools.launch", str(file)]
-        with (directory / "log").open("w") as log:
-            follow = functools.partial(die_with_parent, os.getpid(), signal.SIGTERM)
-            self.launcher = subprocess.Popen(command, stdout=log, stderr=log, preexec_fn=follow)
-        with Client(f"tcp://127.0.0.1:{self.zmq}", timeout_s=START_S) as client:
+        self._cluster = ActdCluster(Path(self._directory.name), 1)
+        self.client, _, self.zmq = self._cluster.ports["n1"]
+        self._cluster.launch()
+        with Client(self._cluster.zmq("n1"), timeout_s=START_S) as client:
             client.put("a", "b")
             client.auth.user_add("root", "secret")
             client.auth.user_grant_role("root", "root")
@@ -61,16 +47,12 @@ class Node:
 
     def pid(self, actor: str) -> int:
         """Return the process id of an actor, or 0 if it does not run."""
-        for process in psutil.Process(self.launcher.pid).children(recursive=True):
-            with contextlib.suppress(psutil.Error, IndexError):
-                if process.cmdline()[0] == f"actd: n1 {actor}":
-                    return process.pid
-        return 0
+        process = self._cluster.processes_of("n1").get(actor)
+        return process.pid if process else 0
 
     def stop(self) -> None:
         """Stop the node and delete its data."""
-        self.launcher.terminate()
-        self.launcher.wait()
+        self._cluster.close()
         self._directory.cleanup()
 
 

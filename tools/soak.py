@@ -16,8 +16,8 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
 from testing.chaos.soak.load_and_measurements import Measurements, run
+from testing.launcher.process import ClusterFailed
 from tools.command import Command
 
 app = Command("soak", __doc__)
@@ -38,7 +38,7 @@ def main(
     console.print(f"nodes run in {directory}")
     try:
         found = run(minutes * 60, seed, connections, directory, console.print)
-    except TargetFailed as error:
+    except ClusterFailed as error:
         console.print(f"not run: {error}", style="red", markup=False)
         raise typer.Exit(2) from error
     shutil.rmtree(directory)

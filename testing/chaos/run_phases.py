@@ -17,9 +17,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.all_keys_watcher import FeedWatcher
 from testing.chaos.clients.recording_client import ChaosClient, repeat
 from testing.chaos.clients.transports_and_timeouts import GrpcTransport, Transport, ZmqTransport, call_once
-from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
-from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
 from testing.chaos.cluster.host_pauses import HostPauseMonitor
+from testing.chaos.cluster.target import ActdTarget, make_target, small_disks
 from testing.chaos.faults.disk_and_clock_faults import ClockJump
 from testing.chaos.faults.fault_interface import Fault, start_stopped_nodes
 from testing.chaos.faults.fault_table import FAULTS
@@ -31,6 +30,8 @@ from testing.chaos.verdict.store_hashes import store_hashes
 from testing.chaos.workloads.leases import record_clock_jump
 from testing.chaos.workloads.workload_interface import Workload
 from testing.chaos.workloads.workload_table import ACTD_WORKLOADS, WORKLOADS
+from testing.launcher.cluster import Cluster
+from testing.launcher.machine import cluster_slot
 
 HEAL_S: Final = 60.0
 """Time in which a healed cluster must serve on every node and have equal stores."""
@@ -47,20 +48,19 @@ def run(settings: Settings, directory: Path, print_line: Callable[[str], None] =
         print_line: receives one line of text for each event.
 
     Raises:
-        TargetFailed: the cluster did not start.
+        ClusterFailed: the cluster did not start.
     """
-    with cluster_slot(), HostPauseMonitor() as watch:
-        scenario = settings.scenario
-        target = make_target(settings.target, directory, scenario.nodes, settings.seed, scenario.settings)
-        try:
-            if scenario.small_disks:
-                target.mount_small_disks()
-            target.start()
-            await_leader(target, START_S)
-            verdict = _Run(settings, target, watch, print_line).run()
-            verdict.logs = target.logs()
-        finally:
-            target.close()
+    scenario = settings.scenario
+    with (
+        cluster_slot(),
+        HostPauseMonitor() as watch,
+        contextlib.closing(make_target(settings.target, directory, scenario.nodes, scenario.settings)) as target,
+        small_disks(target) if scenario.small_disks else contextlib.nullcontext(),
+    ):
+        target.launch_separately()
+        target.await_leader()
+        verdict = _Run(settings, target, watch, print_line).run()
+        verdict.logs = target.logs()
     verdict.safety += broken_invariants(verdict.logs)
     verdict.host_pauses = list(watch.host_pauses)
     return verdict
@@ -70,7 +70,7 @@ class _Run:
     """One run on a started cluster."""
 
     def __init__(
-        self, settings: Settings, target: Target, watch: HostPauseMonitor, print_line: Callable[[str], None]
+        self, settings: Settings, target: Cluster, watch: HostPauseMonitor, print_line: Callable[[str], None]
     ) -> None:
         self._settings = settings
         self._target = target
@@ -85,7 +85,7 @@ class _Run:
             if target.kind == "actd" or name not in ACTD_WORKLOADS
         ]
         self._client_errors: list[str] = []
-        endpoints = [target.grpc(name) for name in target.names]
+        endpoints = [target.client_address(name) for name in target.names]
         self._feed = FeedWatcher(endpoints, lambda: self._history.newest_revision)
 
     def run(self) -> RunVerdict:
@@ -144,7 +144,7 @@ class _Run:
     def _clients(self) -> Iterator[list[ChaosClient]]:
         """Yield the clients; they use all transports, and each starts at a different node."""
         settings = self._settings
-        transports = self._target.transports
+        transports = ("grpc", "zmq") if self._target.kind == "actd" else ("grpc",)
         main = settings.transport or transports[0]
         pause_s = settings.clients / settings.calls_per_s if settings.calls_per_s else 0.0
         with contextlib.ExitStack() as stack:
@@ -168,7 +168,7 @@ class _Run:
         return GrpcTransport(self._endpoints(index))
 
     def _endpoints(self, index: int) -> list[str]:
-        return [self._target.grpc(node) for node in self._nodes_from(index)]
+        return [self._target.client_address(node) for node in self._nodes_from(index)]
 
     def _nodes_from(self, index: int) -> list[str]:
         names = self._target.names
@@ -183,7 +183,7 @@ class _Run:
 
     def _compact(self) -> None:
         """Compact repeatedly to `REVISIONS_KEPT` revisions behind the newest one."""
-        transport = GrpcTransport([self._target.grpc(name) for name in self._target.names])
+        transport = GrpcTransport([self._target.client_address(name) for name in self._target.names])
         client = ChaosClient(-1, self._settings.seed, transport, self._history, self._stopping)
         while not self._stopping.wait(COMPACTION_INTERVAL_S):
             revision = self._feed.compactable(self._history.newest_revision - REVISIONS_KEPT)
@@ -235,17 +235,20 @@ class _Run:
         """End every fault; wait until each node serves a linearizable read and each client gets an answer."""
         self._note("healing")
         target = self._target
-        target.heal_network()
-        for name in target.names:
-            switches = target.switches(name)
-            if switches is not None:
+        target.network.heal()
+        if isinstance(target, ActdTarget):
+            for switches in target.switches.values():
                 switches.clear()
         until = self._watch.running_s() + HEAL_S
         first = len(self._history.records)
         waiting = set(target.names)
         while waiting and self._watch.running_s() < until:
             start_stopped_nodes(target, target.names)
-            waiting = {name for name in waiting if call_once(target.grpc(name), rpc.RangeRequest(key=b"ready")) is None}
+            waiting = {
+                name
+                for name in waiting
+                if call_once(target.client_address(name), rpc.RangeRequest(key=b"ready")) is None
+            }
         if waiting:
             self._verdict.liveness.append(f"{sorted(waiting)} did not serve {HEAL_S:.0f} s after everything was healed")
             return
@@ -261,7 +264,9 @@ class _Run:
     def _compare_stores(self) -> None:
         """Check that all members have the same store at one revision, history included."""
         target = self._target
-        client = ChaosClient(-2, 0, GrpcTransport([target.grpc(target.names[0])]), self._history, threading.Event())
+        client = ChaosClient(
+            -2, 0, GrpcTransport([target.client_address(target.names[0])]), self._history, threading.Event()
+        )
         with contextlib.closing(client):
             mark = repeat(lambda: client.record("end", rpc.PutRequest(key=b"end", value=b"end")), ATTEMPTS_MAX)
         if not mark.ok:

@@ -176,11 +176,11 @@ def missing(cluster: Cluster, count: int, node: str, prefix: str = "k") -> list[
 def refused(cluster: Cluster, data: Path, prefix: tuple[str, ...] = ()) -> str:
     """Launch n2 on `data`, which must fail while the others serve; return the last line with the reason."""
     launcher = cluster.launch("n2", data=data, prefix=prefix)
-    assert launcher.wait(60) == 1, cluster.log_of(launcher)
-    log = cluster.log_of(launcher)
+    assert launcher.wait(60) == 1, launcher.log
+    log = launcher.log
     [reason] = [line for line in log.splitlines() if line.startswith("actd: n2 stopped: ")]
     assert "Traceback" not in log, log
-    assert not cluster.survivors_of("n2")
+    assert not cluster.processes_of("n2")
     write(cluster, 1, "meanwhile")
     return reason
 
@@ -260,11 +260,11 @@ def test_full_disk_stops_its_node_until_space_is_free(
         cluster.await_serving("n2")
         filled = fill_until(cluster, lambda: launcher.poll() is not None)
         assert launcher.returncode == 1
-        [reason] = [line for line in cluster.log_of(launcher).splitlines() if line.startswith("actd: n2 stopped: ")]
+        [reason] = [line for line in launcher.log.splitlines() if line.startswith("actd: n2 stopped: ")]
         assert re.search(f"{names}: No space left on device.*the disk is full: make room, then start this node", reason)
         again = cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)
         assert again.wait(60) == 1, "still full"
-        assert re.search(f"{tmp_path}/small/n2/.*No space left on device", cluster.log_of(again))
+        assert re.search(f"{tmp_path}/small/n2/.*No space left on device", again.log)
         write(cluster, 20)
         disk.remount("size=400m")
         cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)

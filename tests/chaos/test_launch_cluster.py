@@ -37,8 +37,8 @@ REFUSED, FAILED = 2, 1
 def refused(cluster: Cluster, *names: str, status: int = REFUSED, **options: Path) -> str:
     """Start a launcher that must exit with a failure; return its output."""
     launcher = cluster.launch(*names, **options)
-    assert launcher.wait(60) == status, cluster.log_of(launcher)
-    return cluster.log_of(launcher)
+    assert launcher.wait(60) == status, launcher.log
+    return launcher.log
 
 
 def write(cluster: Cluster, count: int, prefix: str = "k") -> None:
@@ -81,8 +81,8 @@ def test_start_elects_leader_and_prints_cluster(
     launcher = cluster.launch()
     leader = cluster.await_leader()
     record_property("leader_after_s", round(time.monotonic() - began, 2))
-    wait_until(lambda: "print(Client(" in cluster.log_of(launcher), 30, "the launcher reports that the cluster is up")
-    output = cluster.log_of(launcher)
+    wait_until(lambda: "print(Client(" in launcher.log, 30, "the launcher reports that the cluster is up")
+    output = launcher.log
     assert output.count("actd is up") == 1
     for name in cluster.names:
         [row] = [line.split() for line in output.splitlines() if line.startswith(name)]
@@ -120,7 +120,7 @@ def test_nodes_stop_cleanly_after_launcher_is_killed(cluster: Cluster) -> None:
     write(cluster, 20)
     cluster.launchers[0].send_signal(signal.SIGKILL)
     cluster.launchers[0].wait(60)
-    wait_until(lambda: not cluster.survivors(), 30, "no process is left")
+    wait_until(lambda: not cluster.all_processes(), 30, "no process is left")
     assert not run_sockets(cluster)
     cluster.start()
     assert not missing(cluster, 20, "n1")
@@ -161,7 +161,7 @@ def test_sigterm_stops_cleanly(cluster: Cluster) -> None:
             applied[name] = client.status().raft_applied_index
     assert run_sockets(cluster)
     assert cluster.stop() == [0]
-    assert not cluster.survivors()
+    assert not cluster.all_processes()
     assert not run_sockets(cluster)
     for name in cluster.names:
         assert flushed_index(cluster, name) >= applied[name] > 20
@@ -174,7 +174,7 @@ def test_ctrl_c_stops_cleanly(make_cluster: MakeCluster) -> None:
     cluster.start()
     os.killpg(cluster.launchers[0].pid, signal.SIGINT)
     assert cluster.launchers[0].wait(60) == 0
-    assert not cluster.survivors()
+    assert not cluster.all_processes()
     assert not run_sockets(cluster)
     assert "Traceback" not in cluster.log
 
@@ -206,9 +206,9 @@ def test_actor_that_always_dies_stops_its_node_with_a_reason(make_cluster: MakeC
 
     wait_until(killed_until_it_ended, 60, "the node gives up")
     assert launcher.wait(30) == FAILED
-    assert not cluster.survivors()
+    assert not cluster.all_processes()
     assert not run_sockets(cluster)
-    lines = cluster.log_of(launcher).splitlines()
+    lines = launcher.log.splitlines()
     assert "actd: n1 stopped: wal died 3 times in a row, last: killed by signal 9" in lines[-1]
     events = [json.loads(line) for line in lines if line.startswith("{")]
     assert {"actor_died", "node_failed", "raft_started"} <= {event["event"] for event in events}
@@ -238,5 +238,5 @@ def test_log_level_warning_prints_nothing_for_a_normal_start(make_cluster: MakeC
     cluster = make_cluster(nodes=1)
     launcher = cluster.launch(options=("--log-level", "warning"))
     cluster.await_leader()
-    wait_until(lambda: "print(Client(" in cluster.log_of(launcher), 30, "the launcher reports that the cluster is up")
-    assert cluster.log_of(launcher).startswith("actd is up")
+    wait_until(lambda: "print(Client(" in launcher.log, 30, "the launcher reports that the cluster is up")
+    assert launcher.log.startswith("actd is up")

@@ -10,7 +10,8 @@ from clusters import Cluster, put_until_acknowledged, running, wait_until
 
 from actd.errors import ActdError
 from actd.results import Member
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from testing.launcher.cluster import Ports
+from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -24,21 +25,19 @@ class GrowingCluster:
         """`node_lines` are added to the table of each node; `{name}` in them is replaced by its name."""
         self.directory = directory
         self.node_lines = node_lines
-        self.election_timeout_ms = election_timeout_ms
         raft: dict[str, object] = {"election_timeout_ms": election_timeout_ms}
         self.first = Cluster(directory / "first", nodes, node_lines=node_lines, raft=raft)
-        self.ports = dict(self.first.ports)
         self.ids = {name: self.first.member(name) for name in self.first.names}
 
     @property
     def peer_urls(self) -> dict[str, str]:
         """Return the peer URL of each node."""
-        return {name: f"http://127.0.0.1:{ports[1]}" for name, ports in self.ports.items()}
+        return {name: f"http://127.0.0.1:{ports[1]}" for name, ports in self.first.ports.items()}
 
     def add(self, name: str, *, learner: bool = False) -> int:
         """Add a member to the cluster; return its id."""
-        a, b, c = free_ports(3)
-        self.ports[name] = (a, b, c)
+        self.first.ports[name] = Ports(*free_ports(3))
+        self.first.node_lines[name] = [line.format(name=name) for line in self.node_lines]
         with self.first.client(*self.serving()) as client:
             member = client.member_add([self.peer_urls[name]], learner=learner)
         assert (member.name, member.peer_urls, member.is_learner) == ("", (self.peer_urls[name],), learner)
@@ -53,18 +52,10 @@ class GrowingCluster:
         """Start a node with a configuration file for joining an existing cluster."""
         known = self.first
         file = self.directory / f"{name}{data}.toml"
-        lines = [f'token = "{known.directory.name}"', 'initial_cluster_state = "existing"']
-        lines += ["[raft]", f"election_timeout_ms = {self.election_timeout_ms}"]
-        lines += ["[supervision]", "max_restarts = 1000"]
-        for each, (client, peer, zmq) in self.ports.items():
-            lines += ["[[nodes]]", f'name = "{each}"', f'client = "127.0.0.1:{client}"']
-            lines += [f'peer = "127.0.0.1:{peer}"', f'zmq = "127.0.0.1:{zmq}"']
-            lines += [line.format(name=each) for line in self.node_lines]
-        file.write_text("\n".join(lines) + "\n")
+        known.write_file(file, initial_cluster_state="existing")
         known.launch(name, file=file, data=self.directory / f"data{data}")
         if name not in known.names:
             known.names.append(name)
-        known.ports[name] = self.ports[name]
 
     def members(self) -> dict[int, Member]:
         """Return the members by id."""
@@ -102,7 +93,7 @@ class GrowingCluster:
         launcher = self.first.launcher_of(name)
         wait_until(lambda: launcher.poll() is not None, 45, f"{name} stops")
         assert launcher.returncode == 1
-        return re.sub(r"\s+", " ", self.first.log_of(launcher))
+        return re.sub(r"\s+", " ", launcher.log)
 
 
 @pytest.fixture

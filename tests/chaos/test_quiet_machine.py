@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from clusters import Cluster
 
-from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, cpu_seconds
+from tools.bench.target import Actd, Etcd, Target, cpu_seconds
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(300)]
 Record = Callable[[str, object], None]

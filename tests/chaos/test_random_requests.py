@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from testing.chaos.cluster.actd_and_etcd_clusters import etcd_binary
+from testing.chaos.cluster.target import etcd_binary
 from testing.chaos.random_requests import survival_under_kills
 from testing.chaos.random_requests.comparison_with_etcd import compare, start_node_pair
 from testing.chaos.random_requests.survival_under_kills import command
@@ -25,7 +25,7 @@ def test_responses_equal_those_of_etcd(seed: int, tmp_path: Path) -> None:
     """A new node of actd and one of etcd get the same requests, and no process ends."""
     if etcd_binary() is None:
         pytest.skip("etcd is not installed (apt-get install etcd-server)")
-    with start_node_pair(tmp_path, seed) as pair:
+    with start_node_pair(tmp_path) as pair:
         found = compare(pair, seed, STEPS)
     assert found.difference is None, (
         f"{command(found.difference.step)}\n{found.difference}\n{AGAIN.format('comparison', seed)}"

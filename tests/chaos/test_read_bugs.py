@@ -5,27 +5,27 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from clusters import wait_until
+from clusters import START_S, wait_until
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.actd_and_etcd_clusters import START_S, await_leader, make_target
 from testing.chaos.cluster.actors_with_faults import FAILING_KEY
-from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
+from testing.chaos.cluster.target import make_target
 from testing.chaos.random_requests.requests_to_all_rpcs import NO_MEMBER, Step
 from testing.chaos.random_requests.rpc_list import RPCS
 from testing.chaos.random_requests.rpc_transports import Endpoint
 from testing.chaos.random_requests.shared_keys import INTERNAL_TEXT, send_v2
 from testing.chaos.random_requests.v2_requests import V2HttpRequest
 from testing.chaos.verdict.node_log_checks import ended_processes
+from testing.launcher.machine import cluster_slot
 
 pytestmark = pytest.mark.processes
 
 
 def test_bug_in_a_read_fails_only_that_read_and_is_counted_and_logged(tmp_path: Path, internal_errors: Path) -> None:
     """The tests' own file of internal errors gets it too, so every other such bug fails its test."""
-    with cluster_slot(), closing(make_target("actd", tmp_path, 1, 1, {})) as target:
-        target.start()
-        address = target.grpc(name := await_leader(target, START_S))
+    with cluster_slot(), closing(make_target("actd", tmp_path, 1, {})) as target:
+        target.launch_separately()
+        address = target.client_address(name := target.await_leader())
         with closing(Endpoint(address, target.zmq(name))) as endpoint:
             for transport in ("grpc", "json", "zmq"):
                 for key, outcome in ((FAILING_KEY, ("INTERNAL", INTERNAL_TEXT)), (b"other", ("OK", ""))):

@@ -39,8 +39,8 @@ def test_cluster_survives_death_of_every_kind_of_actor(apart: Cluster) -> None:
         launcher = apart.launcher_of(leader)
         apart.kill("supervisor", leader)
         assert launcher.wait(60) == 1, "the launcher exits when its node has ended"
-        assert f"actd: {leader} ended unexpectedly: killed by signal 9" in apart.log_of(launcher)
-        assert not apart.survivors_of(leader)
+        assert f"actd: {leader} ended unexpectedly: killed by signal 9" in launcher.log
+        assert not apart.processes_of(leader)
         apart.launch(leader)
         apart.await_serving(leader)
         load.await_more(30)
@@ -139,7 +139,7 @@ def test_follower_behind_the_log_gets_a_snapshot(make_cluster: MakeCluster) -> N
         launcher = cluster.launch(behind)
         kill_helper(cluster, "snapshot_receiver", [behind])
         kill_helper(cluster, "snapshot_sender", [name for name in cluster.names if name != behind])
-        wait_until(lambda: "snapshot_installed" in cluster.log_of(launcher), 60, "a snapshot is installed")
+        wait_until(lambda: "snapshot_installed" in launcher.log, 60, "a snapshot is installed")
         assert len(load.acknowledged) > began, "writes must continue"
         cluster.await_serving(behind)
         load.await_more(30)

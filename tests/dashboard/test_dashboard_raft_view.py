@@ -31,7 +31,7 @@ COUNT_NEW_TIMERS = """{
 def page(tmp_path: Path) -> Iterator[Page]:
     """Return the Raft view of a demo with three nodes."""
     (port,) = free_ports(1)
-    dashboard = {"listen": f'"127.0.0.1:{port}"'}
+    dashboard = {"listen": f"127.0.0.1:{port}"}
     cluster = Cluster(tmp_path, raft={"election_timeout_ms": 3000, "heartbeat_interval_ms": 300}, dashboard=dashboard)
     command = [sys.executable, "-m", "tools.demo.controlled_launcher", str(cluster.file)]
     output = tmp_path / "demo.log"

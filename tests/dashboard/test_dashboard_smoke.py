@@ -57,7 +57,7 @@ def test_cluster_serves_while_its_dashboard_hangs_and_dies(
 ) -> None:
     """The launcher prints the address. The dashboard stops while it watches all keys."""
     (port,) = free_ports(1)
-    cluster = make_cluster(raft=STABLE_LEADER, dashboard={"listen": f'"127.0.0.1:{port}"'})
+    cluster = make_cluster(raft=STABLE_LEADER, dashboard={"listen": f"127.0.0.1:{port}"})
     cluster.start()
     url = f"http://127.0.0.1:{port}/"
     wait_until(lambda: url in cluster.log, START_S, "the launcher prints the address")

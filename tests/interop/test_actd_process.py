@@ -45,7 +45,8 @@ def test_etcdctl_lists_and_uses_three_nodes(three: FlagCluster) -> None:
     }  # fmt: skip
     assert etcdctl(three.endpoint(0), "put", "greeting", "hello") == "OK\n"
     assert etcdctl(three.endpoint(2), "get", "greeting") == "greeting\nhello\n"
-    assert three.forwarder.accepted >= 2, "the peers use the advertised URL"
+    ports = [each.raddr.port for each in three.nodes[0].actors()["raft"].net_connections("tcp") if each.raddr]
+    assert three.dialled[2] in ports, "the peers use the advertised URL"
 
 
 def test_ids_equal_those_of_etcd_with_the_same_flags(three: FlagCluster, tmp_path: Path) -> None:

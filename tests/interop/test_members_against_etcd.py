@@ -13,8 +13,9 @@ from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
 from grpc_endpoint import GrpcEndpoint
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.actd_and_etcd_clusters import Target, await_leader, make_target
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from testing.chaos.cluster.target import make_target
+from testing.launcher.cluster import Cluster as AnyCluster
+from testing.launcher.machine import free_ports
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -169,11 +170,11 @@ def test_follower_forwards_membership_changes(cluster: Cluster) -> None:
 class Repair:
     """An operator who replaces a dead member of three, on actd or etcd; all responses are recorded."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: AnyCluster) -> None:
         self.target = target
         self.answers: list[str] = []
-        leader = await_leader(target, START_S)
-        self._endpoint = GrpcEndpoint(target.grpc(leader))
+        leader = target.await_leader()
+        self._endpoint = GrpcEndpoint(target.client_address(leader))
         self._ids = {member.name: member.ID for member in self._members()}
         self._followers = [name for name in target.names if name != leader]
 
@@ -205,7 +206,7 @@ class Repair:
             if added:
                 self.remove(added)
         other, dead = self._followers
-        self.target.kill(dead)
+        self.target.kill_node(dead)
         self.await_healthy(healthy=False)
         self.add()
         self.add(learner=True)
@@ -224,10 +225,10 @@ def test_dead_member_is_removed_before_a_new_one_is_added(tmp_path: Path) -> Non
     replaced = [unhealthy, unhealthy, unhealthy, "OK", "OK", few_started]
     expected = ["OK", "OK", "OK", "OK", *replaced]
     with contextlib.ExitStack() as stack:
-        targets = [make_target(kind, tmp_path / kind, 3, 1, {}) for kind in ("actd", "etcd")]
+        targets = [make_target(kind, tmp_path / kind, 3, {}) for kind in ("actd", "etcd")]
         for target in targets:
             stack.callback(target.close)
-            target.start()
+            target.launch_separately()
         ours, theirs = (Repair(target).play() for target in targets)
     assert ours == expected
     # Before 3.5.30 and 3.6.11, etcd refused additions while any voter was missing, even a new one.

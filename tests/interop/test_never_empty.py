@@ -9,7 +9,7 @@ import pytest
 from clusters import START_S, wait_until
 from flag_nodes import ACTD, READY, FlagNode, etcdctl
 
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 BOOTSTRAPPED = "has already been bootstrapped"

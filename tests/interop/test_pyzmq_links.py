@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One node with `links.sockets = "pyzmq"`."""
-    with running(Cluster(tmp_path_factory.mktemp("pyzmq"), 1, links={"sockets": '"pyzmq"'})) as made:
+    with running(Cluster(tmp_path_factory.mktemp("pyzmq"), 1, links={"sockets": "pyzmq"})) as made:
         made.start()
         yield made
 

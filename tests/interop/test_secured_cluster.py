@@ -211,7 +211,7 @@ def test_follower_behind_the_log_gets_a_snapshot_over_tls(secured: Secured) -> N
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(cluster.client(leader))
         os.kill(cluster.pid("supervisor", follower) or 0, 9)
-        wait_until(lambda: not cluster.survivors_of(follower), WAIT_S)
+        wait_until(lambda: not cluster.processes_of(follower), WAIT_S)
         client.put("missed/first", "x")
         missed = client.status().raft_index
 
@@ -219,7 +219,7 @@ def test_follower_behind_the_log_gets_a_snapshot_over_tls(secured: Secured) -> N
             """Return whether the follower's next entry is truncated; a recently active follower delays this."""
             for number in range(20):
                 client.put(f"missed/{number}", "x")
-            log = cluster.log_of(cluster.launcher_of(leader))
+            log = cluster.launcher_of(leader).log
             return any(int(index) > missed for index in re.findall(rf"log_cut .* index=(\d+) node={leader}", log))
 
         wait_until(log_was_cut, WAIT_S)
@@ -227,4 +227,4 @@ def test_follower_behind_the_log_gets_a_snapshot_over_tls(secured: Secured) -> N
         cluster.launch(follower)
         cluster.await_serving(follower, 60)
         wait_until(lambda: len(set(cluster.hashes(revision).values())) == 1, WAIT_S)
-    assert "snapshot_installed" in cluster.log_of(cluster.launcher_of(follower))
+    assert "snapshot_installed" in cluster.launcher_of(follower).log

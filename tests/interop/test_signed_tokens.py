@@ -128,7 +128,7 @@ def signed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Signed]:
     directory = tmp_path_factory.mktemp("signed")
     keys = signer(directory, "RS256")
     option = keys.option(ttl=f"{TTL_S}s")
-    sections: dict[str, dict[str, object]] = {"auth": {"token": f'"{option}"', "bcrypt_cost": 4}, "raft": STABLE_LEADER}
+    sections: dict[str, dict[str, object]] = {"auth": {"token": option, "bcrypt_cost": 4}, "raft": STABLE_LEADER}
     with (
         running_etcd(directory, "--auth-token", option, "--bcrypt-cost", "4") as address,
         running(Cluster(directory / "actd", 3, **sections)) as cluster,

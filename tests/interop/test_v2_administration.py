@@ -23,7 +23,7 @@ def send(cluster: Cluster, method: str, path: str, **fields: str) -> tuple[int, 
 
 def test_api_can_be_turned_off(tmp_path: Path) -> None:
     """Other pages remain."""
-    with running(Cluster(tmp_path, nodes=1, http={"v2_api": "false"})) as cluster:
+    with running(Cluster(tmp_path, nodes=1, http={"v2_api": False})) as cluster:
         cluster.start()
         paths = ("/v2/keys/", "/v2/members", "/version")
         assert [send(cluster, "GET", path)[0] for path in paths] == [404, 404, 200]
@@ -31,7 +31,7 @@ def test_api_can_be_turned_off(tmp_path: Path) -> None:
 
 def test_hosts_origins_and_quota_are_checked(tmp_path: Path) -> None:
     """Empty directories fill the quota as values do, and can be deleted afterwards."""
-    allowed: dict[str, object] = {"allowed_hosts": '["127.0.0.1"]', "allowed_origins": '["http://a"]'}
+    allowed: dict[str, object] = {"allowed_hosts": ["127.0.0.1"], "allowed_origins": ["http://a"]}
     with running(Cluster(tmp_path, nodes=1, http=allowed, storage={"quota_bytes": 1 << 20})) as cluster:
         cluster.start()
         assert send(cluster, "GET", "/v2/keys/", host="other")[0] == 421
@@ -66,7 +66,7 @@ def test_etcdctl_adds_updates_and_removes_a_member(tmp_path: Path) -> None:
 
 def test_pages_of_foreign_origins_do_not_write(tmp_path: Path) -> None:
     """They can read, because `*` is allowed. Pages of the member's own origin and of a named one can write."""
-    with running(Cluster(tmp_path, nodes=1, http={"allowed_origins": '["*", "http://named"]'})) as cluster:
+    with running(Cluster(tmp_path, nodes=1, http={"allowed_origins": ["*", "http://named"]})) as cluster:
         cluster.start()
         for origin in ("http://foreign", "null", "http://127.0.0.1"):
             for method in ("POST", "PUT", "DELETE"):

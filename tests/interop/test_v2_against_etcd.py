@@ -122,7 +122,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def test_random_requests_have_equal_responses_in_a_separate_key_space(tmp_path: Path) -> None:
     """With the setting `v2_key_space`, the v2 keys are separate from those of v3, as in etcd."""
     need_etcd()
-    separate = Cluster(tmp_path / "separate", nodes=1, http={"v2_key_space": '"two"'})
+    separate = Cluster(tmp_path / "separate", nodes=1, http={"v2_key_space": "two"})
     with running_etcd(tmp_path, "--enable-v2") as etcd, running(separate):
         separate.start()
         with separate.client() as client:

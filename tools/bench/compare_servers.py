@@ -19,12 +19,12 @@ import typer
 from rich.console import Console
 
 from tools.bench import load_runners, million_keys
-from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, Tls, cpu_seconds, pss_bytes
 from tools.bench.clients.api_server import start_api_server
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import default_etcd, has_go
 from tools.bench.load_table import BUSY_PROCESSES, CASES, Case
 from tools.bench.report import Report, million_table, table_of, write
+from tools.bench.target import Actd, Etcd, Sockets, Target, Tls, cpu_seconds, pss_bytes
 from tools.command import Command
 
 app = Command("bench", __doc__)
@@ -129,7 +129,7 @@ def run_rounds(cases: list[Case], targets: list[Target], report: Report, api_ser
                 for target in targets if number % 2 == 0 else targets[::-1]:
                     measure_case(target, case, report, api_server_urls.get(target, ""))
                     if with_zmq and target.name == "actd" and not (case.busy or case.in_go):
-                        endpoint = target.zmq[target.clients.index(target.leader())]
+                        endpoint = target.zmq(target.leader())
                         report.add("actd zmq", case, load_runners.zmq(endpoint, case))
             console.print(f"measured {case.name}")
     for target in targets:
@@ -159,6 +159,7 @@ def bench(
     etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.1, built with Go, or the one on PATH")] = "",
     baseline: Annotated[Path | None, typer.Option(help="another checkout of actd, to measure a change")] = None,
     tls: Annotated[Tls, typer.Option(help="the connections that use TLS")] = Tls.NONE,
+    sockets: Annotated[Sockets, typer.Option(help="the sockets inside a node of actd")] = Sockets.DIRECT,
     kube_apiserver: Annotated[str, typer.Option(help="kube-apiserver binary, for the loads of Kubernetes")] = "",
     skip_etcd: Annotated[bool, typer.Option("--skip-etcd", help="measure only actd")] = False,
     skip_zmq: Annotated[bool, typer.Option("--skip-zmq", help="omit the ZeroMQ client")] = False,
@@ -182,16 +183,16 @@ def bench(
     directory = directory.resolve()
     try:
         binary = "" if skip_etcd else etcd or default_etcd()
-        found = Report(rounds if cases else 0, version_of(binary) if binary else "", os.cpu_count() or 0, tls)
+        found = Report(rounds if cases else 0, version_of(binary) if binary else "", os.cpu_count() or 0, tls, sockets)
         if cases:
-            targets: list[Target] = [Actd(directory / "actd", tls)]
+            targets: list[Target] = [Actd(directory / "actd", tls, sockets=sockets)]
             targets += [Etcd(directory / "etcd", binary, tls)] if binary else []
-            targets += [Actd(directory / "baseline", tls, baseline.resolve())] if baseline else []
+            targets += [Actd(directory / "baseline", tls, baseline.resolve(), sockets)] if baseline else []
             run_rounds(cases, targets, found, kube_apiserver, with_zmq=not skip_zmq and tls is Tls.NONE)
             console.print(table_of(cases, found))
         if million_only or not (only or skip_million):
             found.fdatasync_us.append(fdatasync_p50_us(directory))
-            found.million = million_keys.compare(directory, binary, keys, console)
+            found.million = million_keys.compare(directory, binary, keys, console, sockets)
             console.print(million_table(keys, found))
     except BenchFailed as failed:
         console.print(f"{failed}\ndata and logs are in {directory}", style="red", markup=False)

@@ -24,11 +24,11 @@ import typer
 from actd import AsyncClient
 from dashboard.logins import SESSION_HEADER
 from testing.browser import Page, running_browser
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
-from tools.bench.actd_and_etcd_clusters import Actd, cpu_seconds
+from testing.launcher.machine import free_ports
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.load_runners import PUT_PATH, body_of
 from tools.bench.load_table import Case
+from tools.bench.target import Actd, cpu_seconds
 from tools.command import Command
 
 CONNECTIONS: Final = 64
@@ -191,24 +191,24 @@ async def compare_with_pauses(endpoint: str, open_view: OpenView, viewers: list[
 
 
 @contextlib.contextmanager
-def running_cluster(directory: Path) -> Iterator[tuple[Actd, int]]:
-    """Return a context with three nodes, and the port of their dashboard, which is the last of their processes."""
+def running_cluster(directory: Path) -> Iterator[tuple[Actd, int, int]]:
+    """Return a context with three nodes, and the port and the process id of their dashboard."""
     with contextlib.ExitStack() as stack:
         cluster = Actd(directory)
-        stack.callback(cluster.kill)
+        stack.callback(cluster.stop)
         cluster.start()
         (port,) = free_ports(1)
         # The worse case: the dashboard begins at a follower.
-        endpoints = sorted(cluster.zmq, key=leader_endpoint(cluster).__eq__)
+        endpoints = sorted(map(cluster.zmq, cluster.clients), key=leader_endpoint(cluster).__eq__)
         options = ["--listen", f"127.0.0.1:{port}", "--endpoints", ",".join(endpoints)]
-        cluster.spawn([sys.executable, "-m", "tools.dashboard", *options])
+        dashboard = cluster.spawn([sys.executable, "-m", "tools.dashboard", *options])
         time.sleep(WARM_UP_S)
-        yield cluster, port
+        yield cluster, port, dashboard.pid
 
 
 def leader_endpoint(cluster: Actd) -> str:
     """Return the leader's address for ZeroMQ clients."""
-    return cluster.zmq[cluster.clients.index(cluster.leader())]
+    return cluster.zmq(cluster.leader())
 
 
 def start_load(cluster: Actd) -> None:
@@ -236,8 +236,7 @@ def measure(
         raise typer.BadParameter(f"there is no view {min(unknown)}")
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster, port = stack.enter_context(running_cluster(directory / "cluster"))
-        dashboard = cluster.processes[-1].pid
+        cluster, port, dashboard = stack.enter_context(running_cluster(directory / "cluster"))
         page, viewers = None, [dashboard]
         start_load(cluster)
         if browser:

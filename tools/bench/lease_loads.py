@@ -8,9 +8,9 @@ import time
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench.actd_and_etcd_clusters import Target
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
+from tools.bench.target import Target
 
 GRANTS: Final = 6_000
 LEASES: Final = 100_000

@@ -20,10 +20,10 @@ import uvloop
 from rich.console import Console
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, pss_bytes
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.load_runners import PUT_PATH, RANGE_PATH
+from tools.bench.target import Actd, Etcd, Sockets, Target, pss_bytes
 from tools.command import Command
 
 KEYS: Final = 1_000_000
@@ -148,13 +148,13 @@ def measure(target: Target, keys: int) -> dict[str, float]:
         target.start()
         measurements = {"PSS of a node when empty, MiB": _pss_of_a_node(target, SETTLE_S)}
         measurements |= _loading(target, keys)
-        used = sum(file.stat().st_blocks * 512 for file in target.directory.rglob("*") if file.is_file())
+        used = sum(file.stat().st_blocks * 512 for file in target.cluster.data.rglob("*") if file.is_file())
         measurements["disk of a node, MiB"] = used / NODES / 2**20
         measurements |= _paging(target.leader())
         target.stop()
         measurements["restart to serving, s"] = restart_s(target, keys)
         load_keys(target.leader(), keys // OVERWRITTEN_SHARE)
-        target.kill()
+        target.cluster.kill_everything()
         measurements["restart after SIGKILL to serving, s"] = restart_s(target, keys)
         measurements["PSS of a node after the restart, MiB"] = _pss_of_a_node(target, SETTLE_S)
     finally:
@@ -193,11 +193,11 @@ def _paging(leader: str) -> dict[str, float]:
     return measurements
 
 
-def compare(directory: Path, etcd: str, keys: int, console: Console) -> dict[str, dict[str, float]]:
+def compare(directory: Path, etcd: str, keys: int, console: Console, sockets: Sockets) -> dict[str, dict[str, float]]:
     """Measure one server after the other. Return the measurements by server name."""
     results: dict[str, dict[str, float]] = {}
     targets: list[Target] = [Etcd(directory / "etcd-million", etcd)] if etcd else []
-    for target in (*targets, Actd(directory / "actd-million")):
+    for target in (*targets, Actd(directory / "actd-million", sockets=sockets)):
         began = time.monotonic()
         results[target.name] = measure(target, keys)
         console.print(f"{keys:,} keys, {target.name}: {time.monotonic() - began:.0f} s")

@@ -13,12 +13,12 @@ import psutil
 import typer
 
 from tools.bench import load_runners
-from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, Tls
 from tools.bench.clients.api_server import start_api_server
 from tools.bench.compare_servers import measure_case, possible_cases, wanted_cases
 from tools.bench.go_programs import default_etcd
 from tools.bench.load_table import Case
 from tools.bench.report import Report
+from tools.bench.target import Actd, Etcd, Target, Tls
 from tools.command import Command
 
 LEADER_ACTORS: Final = ("gateway", "raft", "wal", "applier")
@@ -29,7 +29,7 @@ app = Command("bench.process_profile")
 
 def scheduler_counts(target: Target) -> tuple[Counter[str], Counter[str]]:
     """Return the CPU time in ns and the number of time slices, for each of `LEADER_ACTORS` and for all others."""
-    leader = f"actd: n{target.clients.index(target.leader()) + 1} "
+    leader = f"actd: {target.name_of(target.leader())} "
     time_ns: Counter[str] = Counter()
     slices: Counter[str] = Counter()
     for pid in target.pids():

@@ -9,9 +9,9 @@ from typing import Any
 
 from rich.table import Table
 
-from tools.bench.actd_and_etcd_clusters import Tls
 from tools.bench.load_runners import Measurement
 from tools.bench.load_table import Case
+from tools.bench.target import Sockets, Tls
 
 TARGETS = ("etcd", "actd", "actd zmq")
 COLUMNS = ("case, in flight", "etcd/s", "actd/s", "ratio", "etcd p50/p99 ms", "actd p50/p99 ms", "etcd CPU µs",
@@ -42,6 +42,7 @@ class Report:
     etcd: str
     cores: int
     tls: Tls = Tls.NONE
+    sockets: Sockets = Sockets.DIRECT
     fdatasync_us: list[float] = field(default_factory=list)
     measurements: dict[str, dict[str, list[Measurement]]] = field(default_factory=dict)
     """By server, then by case: one measurement per round."""
@@ -70,7 +71,8 @@ class Report:
     def title(self) -> str:
         """The conditions of the measurement."""
         parts = [f"median of {self.rounds} interleaved rounds"] if self.rounds else []
-        parts += [self.etcd, f"{self.cores} cores", "" if self.tls is Tls.NONE else f"TLS: {self.tls}"]
+        parts += [self.etcd, f"{self.cores} cores", f"{self.sockets} sockets"]
+        parts += [] if self.tls is Tls.NONE else [f"TLS: {self.tls}"]
         if self.fdatasync_us:
             parts.append(f"fdatasync p50 {statistics.median(self.fdatasync_us):.0f} µs")
         return ", ".join(part for part in parts if part)

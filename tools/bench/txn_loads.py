@@ -6,8 +6,8 @@
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench.actd_and_etcd_clusters import Target
 from tools.bench.clients import grpc_load
+from tools.bench.target import Target
 
 TXNS: Final = 12_000
 VALUE: Final = b"v" * 256

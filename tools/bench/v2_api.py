@@ -19,8 +19,8 @@ from rich.console import Console
 from rich.table import Table
 
 from storage.v2.v2_index import INDEXES_PER_REVISION
-from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, cpu_seconds
 from tools.bench.clients.grpc_load import BenchFailed
+from tools.bench.target import Actd, Etcd, Target, cpu_seconds
 from tools.command import Command
 
 PATH: Final = "/v2/keys/bench/fixed-key"
@@ -51,13 +51,6 @@ class Turn(NamedTuple):
 
     per_s: float
     cpu_us: float
-
-
-class EtcdWithV2(Etcd):
-    """Three members of etcd that serve the v2 API."""
-
-    def _command(self, number: int) -> list[str]:
-        return [*super()._command(number), "--enable-v2"]
 
 
 app = Command("bench.v2_api", __doc__)
@@ -133,7 +126,7 @@ def bench(
     if not (shutil.which(etcd) and shutil.which("h2load")):
         raise typer.BadParameter("etcd and h2load are needed (Debian: apt-get install etcd-server nghttp2-client)")
     directory = directory.resolve()
-    targets = Actd(directory / "actd"), EtcdWithV2(directory / "etcd", etcd)
+    targets = Actd(directory / "actd"), Etcd(directory / "etcd", etcd, more_flags={"enable-v2": "true"})
     with ExitStack() as running:
         for target in targets:
             target.wipe()

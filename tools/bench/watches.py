@@ -20,12 +20,12 @@ import uvloop
 from rich.console import Console
 
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.bench.actd_and_etcd_clusters import Actd, Etcd, Target, pss_bytes
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.clients.watch_connection import WatchConnection
 from tools.bench.go_programs import default_etcd
 from tools.bench.lease_loads import expiry, lease
+from tools.bench.target import Actd, Etcd, Target, pss_bytes
 from tools.bench.txn_loads import kubernetes, txn
 from tools.command import Command
 

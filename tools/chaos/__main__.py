@@ -16,11 +16,11 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from testing.chaos.cluster.actd_and_etcd_clusters import TargetFailed
 from testing.chaos.run_phases import run
 from testing.chaos.scenarios import SCENARIOS, Settings
 from testing.chaos.verdict.report_and_plot import HISTORY, PLOT, summary, write
 from testing.chaos.verdict.run_verdict import RunVerdict
+from testing.launcher.process import ClusterFailed
 from tools.command import Command
 
 app = Command("chaos", __doc__)
@@ -52,7 +52,7 @@ def main(
     began = time.monotonic()
     try:
         verdict = run(settings, directory, lambda line: console.print(line, markup=False, soft_wrap=True))
-    except TargetFailed as error:
+    except ClusterFailed as error:
         console.print(f"not run: {error}", style="red", markup=False, soft_wrap=True)
         raise typer.Exit(2) from error
     write(verdict, report_directory)

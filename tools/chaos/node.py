@@ -1,4 +1,4 @@
-"""Starts a node with injectable faults of disk, clock and peer links, for `python -m tools.chaos`.
+"""Starts a node with injectable faults of disk and clock, for `python -m tools.chaos`.
 
 Only for tests. `tools.launch` does not support these faults.
 """
@@ -34,7 +34,6 @@ def run(
     switches: Annotated[
         Path, typer.Option(help="file with the node's fault switches, see testing/chaos/cluster/fault_switches.py")
     ],
-    proxy: Annotated[list[str] | None, typer.Option(help="NODE=HOST:PORT: proxy for the link to another node")] = None,
     _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
 ) -> None:
     """Start one node and keep it running."""
@@ -43,8 +42,7 @@ def run(
     check_ports([mine])
     configure_logs("console", "info")
     preload()
-    proxies = dict(each.split("=", 1) for each in proxy or [])
-    raise typer.Exit(Launcher(config, [mine], data_dir, faulty_roles(switches, proxies)).run())
+    raise typer.Exit(Launcher(config, [mine], data_dir, faulty_roles(switches)).run())
 
 
 if __name__ == "__main__":

@@ -1,14 +1,14 @@
-"""The actors of a node with fault injection: the production actors with a faulty disk, clock and network.
+"""The actors of a node with fault injection: the production actors with a faulty disk and clock.
 
-Replaced are the system calls of `storage.engine.posix_disk`, the actors' clock, the addresses of peers, and the read of
-`FAILING_KEY`. Production cannot enable any of this: only `tools.chaos.node` passes these roles to the launcher.
+Replaced are the system calls of `storage.engine.posix_disk`, the actors' clock, and the read of `FAILING_KEY`.
+Production cannot enable any of this: only `tools.chaos.node` passes these roles to the launcher.
 """
 
 import dataclasses
 import errno
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -85,9 +85,8 @@ class JumpingClock:
 
 @dataclass(frozen=True, kw_only=True)
 class FaultInjectingContext(ProcessContext):
-    """A context with a faulty clock and disk, which connects to each peer through this node's proxy."""
+    """A context with a faulty clock and disk."""
 
-    proxies: Mapping[str, str]
     switches: FaultSwitches
 
     def clock(self) -> Callable[[], Millis]:
@@ -115,31 +114,19 @@ class FaultInjectingContext(ProcessContext):
         engine.get = get_or_fail
         return engine
 
-    def dial(self, peer_url: str) -> str:
-        """Return the address of the proxy for a peer URL, or the peer's own address if there is no proxy."""
-        for node in self.config.nodes:
-            if node.name in self.proxies and peer_url in node.peer_urls:
-                return f"{super().dial(peer_url).partition('://')[0]}://{self.proxies[node.name]}"
-        return super().dial(peer_url)
-
 
 PLAIN_ROLES: Final[dict[str, Role]] = {**ROLES, "gateway": run_gateway}
 
 
-def faulty_roles(switches: Path, proxies: Mapping[str, str]) -> dict[str, Role]:
-    """Return the roles of one node.
-
-    Args:
-        switches: the file of the node's fault switches.
-        proxies: by the name of another node, the `host:port` at which this node reaches it.
-    """
-    return {name: _with_faults(role, switches, proxies) for name, role in PLAIN_ROLES.items()}
+def faulty_roles(switches: Path) -> dict[str, Role]:
+    """Return the roles of one node; `switches` is the file of its fault switches."""
+    return {name: _with_faults(role, switches) for name, role in PLAIN_ROLES.items()}
 
 
-def _with_faults(role: Role, switches_path: Path, proxies: Mapping[str, str]) -> Callable[[ProcessContext], int]:
+def _with_faults(role: Role, switches_path: Path) -> Role:
     def run(context: ProcessContext) -> int:
         switches = FaultSwitches(switches_path)
         fields = {field.name: getattr(context, field.name) for field in dataclasses.fields(context)}
-        return role(FaultInjectingContext(**fields, proxies=proxies, switches=switches))
+        return role(FaultInjectingContext(**fields, switches=switches))
 
     return run

@@ -22,6 +22,7 @@ class FaultSwitches:
     """
 
     def __init__(self, path: Path) -> None:
+        self.path = path
         if not path.exists():
             path.write_bytes(bytes(_SIZE))
         with path.open("r+b") as file:

@@ -4,12 +4,19 @@ import contextlib
 import random
 from typing import Final
 
-from testing.chaos.cluster.actd_and_etcd_clusters import Target
+from testing.chaos.cluster.fault_switches import FaultSwitches
+from testing.chaos.cluster.target import ActdTarget
 from testing.chaos.faults.fault_interface import choose_node, start_stopped_nodes
+from testing.launcher.cluster import Cluster
 
 FILLER: Final = "filler"
 FSYNC_DELAYS_MS: Final = (20, 200, 1000)
 """The fault `fsync-delay` chooses one of these."""
+
+
+def _switches(target: Cluster, node: str) -> FaultSwitches:
+    assert isinstance(target, ActdTarget), "plans for other targets exclude this fault"
+    return target.switches[node]
 
 
 class DiskFault:
@@ -20,20 +27,16 @@ class DiskFault:
         self._values = values
         self._node = ""
 
-    def begin(self, target: Target, rng: random.Random) -> str:
+    def begin(self, target: Cluster, rng: random.Random) -> str:
         """Set the switch."""
         self._node = choose_node(target, rng)
         value = rng.choice(self._values)
-        switches = target.switches(self._node)
-        assert switches is not None, "plans for targets without switches exclude this fault"
-        switches.set(self._switch, value)
+        _switches(target, self._node).set(self._switch, value)
         return f"{self._switch}={value} on {self._node}"
 
-    def end(self, target: Target) -> None:
+    def end(self, target: Cluster) -> None:
         """Reset the switch."""
-        switches = target.switches(self._node)
-        assert switches is not None, "`begin` has found the switches"
-        switches.set(self._switch, 0)
+        _switches(target, self._node).set(self._switch, 0)
         start_stopped_nodes(target, [self._node])
 
 
@@ -43,10 +46,10 @@ class FullFileSystem:
     def __init__(self) -> None:
         self._node = ""
 
-    def begin(self, target: Target, rng: random.Random) -> str:
+    def begin(self, target: Cluster, rng: random.Random) -> str:
         """Fill the file system."""
         self._node = choose_node(target, rng)
-        filler = target.data_dir(self._node) / FILLER
+        filler = target.data / self._node / FILLER
         with filler.open("wb", buffering=0) as file:
             for size in (1 << 20, 4096):
                 with contextlib.suppress(OSError):
@@ -55,9 +58,9 @@ class FullFileSystem:
             written = file.tell()
         return f"file system of {self._node} filled with {written >> 20} MiB"
 
-    def end(self, target: Target) -> None:
+    def end(self, target: Cluster) -> None:
         """Free the space; start the node if it stopped."""
-        (target.data_dir(self._node) / FILLER).unlink(missing_ok=True)
+        (target.data / self._node / FILLER).unlink(missing_ok=True)
         start_stopped_nodes(target, [self._node])
 
 
@@ -68,12 +71,11 @@ class ClockJump:
         self.lease_time_lost_ms = 0
         """How much earlier leases are allowed to end; 0 if the node is no leader: leases use the leader's clock."""
 
-    def begin(self, target: Target, rng: random.Random) -> str:
+    def begin(self, target: Cluster, rng: random.Random) -> str:
         """Change the clock's offset."""
         node = choose_node(target, rng)
         leaders = {target.leader()}
-        switches = target.switches(node)
-        assert switches is not None, "scenarios for targets without switches have none of these"
+        switches = _switches(target, node)
         by_ms = rng.choice((-4000, -1000, 500, 2000, 10_000, 60_000))
         switches.set("clock_ahead_ms", switches.get("clock_ahead_ms") + by_ms)
         leaders.add(target.leader())
@@ -81,5 +83,5 @@ class ClockJump:
             self.lease_time_lost_ms = max(0, by_ms)
         return f"clock of {node} jumps by {by_ms} ms"
 
-    def end(self, target: Target) -> None:
+    def end(self, target: Cluster) -> None:
         """Do nothing: the offset remains."""

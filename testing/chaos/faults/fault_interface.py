@@ -8,29 +8,29 @@ import random
 from collections.abc import Iterable
 from typing import Protocol
 
-from testing.chaos.cluster.actd_and_etcd_clusters import Target
+from testing.launcher.cluster import Cluster
 
 
 class Fault(Protocol):
     """One occurrence of a fault."""
 
-    def begin(self, target: Target, rng: random.Random) -> str:
+    def begin(self, target: Cluster, rng: random.Random) -> str:
         """Inject the fault; return a description with the node's name."""
         ...
 
-    def end(self, target: Target) -> None:
+    def end(self, target: Cluster) -> None:
         """End the fault, and start the nodes that have stopped."""
         ...
 
 
-def start_stopped_nodes(target: Target, names: Iterable[str]) -> None:
+def start_stopped_nodes(target: Cluster, names: Iterable[str]) -> None:
     """Start those of the nodes that do not run."""
     for name in names:
         if not target.running(name):
             target.launch(name)
 
 
-def choose_node(target: Target, rng: random.Random) -> str:
+def choose_node(target: Cluster, rng: random.Random) -> str:
     """Return a node; with a probability of one half it is the leader, if there is one."""
     leader = target.leader() if rng.random() < 0.5 else None
     return leader or rng.choice(target.names)

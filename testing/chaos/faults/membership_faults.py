@@ -2,17 +2,18 @@
 
 They use the API as an operator does: update a member's peer URL, remove a member, delete its data directory, add it
 under a new id, and start it. Invariant: after `end`, every node is a member with its original peer URL; otherwise the
-run fails with `TargetFailed`.
+run fails with `ClusterFailed`.
 """
 
 import random
-import time
 from collections.abc import Callable
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.transports_and_timeouts import call_once
-from testing.chaos.cluster.actd_and_etcd_clusters import ActdTarget, Target, TargetFailed
+from testing.chaos.cluster.target import ActdTarget, status_of
+from testing.launcher.cluster import Cluster
+from testing.launcher.process import wait_for
 
 STEP_S: Final = 120.0
 """Time limit of one step, retries included."""
@@ -33,7 +34,7 @@ class ShrinkAndGrow:
         """Members that do not have their original peer URL."""
         self._rng = random.Random()
 
-    def begin(self, target: Target, rng: random.Random) -> str:
+    def begin(self, target: Cluster, rng: random.Random) -> str:
         """Remove the members."""
         self._rng = rng
         self._move(target, rng.choice(target.names))
@@ -48,11 +49,11 @@ class ShrinkAndGrow:
             self._remove(target, victim)
         return f"moved {' '.join(self._readdressed)}, removed {' '.join(self._removed)}"
 
-    def _remove(self, target: Target, victim: str) -> None:
+    def _remove(self, target: Cluster, victim: str) -> None:
         others = [name for name in target.names if name not in self._removed]
         _until(lambda: _remove(target, others, victim), f"{victim} is removed")
 
-    def end(self, target: Target) -> None:
+    def end(self, target: Cluster) -> None:
         """Add the members under new ids and start them with empty disks."""
         assert isinstance(target, ActdTarget), "plans for other targets exclude this fault"
         while self._removed:
@@ -68,7 +69,7 @@ class ShrinkAndGrow:
     def _move_back(self, target: ActdTarget, name: str) -> None:
         _until(lambda: _update(target, name, target.peer_url(name)), f"{name} has its original peer URL")
 
-    def _move(self, target: Target, name: str) -> None:
+    def _move(self, target: Cluster, name: str) -> None:
         assert isinstance(target, ActdTarget), "plans for other targets exclude this fault"
         self._readdressed.append(name)
         _until(lambda: _update(target, name, target.other_peer_url(name)), f"{name} has another peer URL")
@@ -91,14 +92,14 @@ class ReplaceMember:
         self._add_first = add_first
         self._lost = ""
 
-    def begin(self, target: Target, rng: random.Random) -> str:
+    def begin(self, target: Cluster, rng: random.Random) -> str:
         """Kill the node."""
         leader = target.leader() if rng.random() < 0.5 else None
         self._lost = leader or rng.choice(target.names)
-        target.kill(self._lost)
+        target.kill_node(self._lost)
         return f"{self._lost} is lost"
 
-    def end(self, target: Target) -> None:
+    def end(self, target: Cluster) -> None:
         """Replace the node."""
         assert isinstance(target, ActdTarget), "plans for other targets exclude this fault"
         lost = self._lost
@@ -115,15 +116,11 @@ class ReplaceMember:
 
 
 def _until(done: Callable[[], bool], what: str) -> None:
-    give_up_at = time.monotonic() + STEP_S
-    while not done():
-        if time.monotonic() > give_up_at:
-            raise TargetFailed(f"not within {STEP_S:.0f} s: {what}")
-        time.sleep(0.1)
+    wait_for(done, what, STEP_S)
 
 
-def _members(target: Target, asked: str) -> list[rpc.Member] | None:
-    answer = call_once(target.grpc(asked), rpc.MemberListRequest(linearizable=True), 5.0)
+def _members(target: Cluster, asked: str) -> list[rpc.Member] | None:
+    answer = call_once(target.client_address(asked), rpc.MemberListRequest(linearizable=True), 5.0)
     if answer is None:
         return None
     assert isinstance(answer, rpc.MemberListResponse), "MemberList returns a MemberListResponse"
@@ -139,13 +136,16 @@ def _join(target: ActdTarget, others: list[str], name: str, url: str, *, learner
     _until(lambda: _started(target, others, name), f"{name} has joined")
 
 
-def _remove(target: Target, others: list[str], name: str) -> bool:
+def _remove(target: Cluster, others: list[str], name: str) -> bool:
     """Ask the other nodes to remove the member with this name or peer URL; return whether it is removed."""
     for other in others:
         members = _members(target, other)
         if members is not None:
             known = [member.ID for member in members if name in (member.name, *member.peerURLs)]
-            if not known or call_once(target.grpc(other), rpc.MemberRemoveRequest(ID=known[0]), 10.0) is not None:
+            if (
+                not known
+                or call_once(target.client_address(other), rpc.MemberRemoveRequest(ID=known[0]), 10.0) is not None
+            ):
                 return True
     return False
 
@@ -156,7 +156,7 @@ def _add(target: ActdTarget, others: list[str], url: str, *, learner: bool) -> b
         members = _members(target, other)
         if members is not None:
             known = any(url in member.peerURLs for member in members)
-            if known or call_once(target.grpc(other), request, 10.0) is not None:
+            if known or call_once(target.client_address(other), request, 10.0) is not None:
                 return True
     return False
 
@@ -168,7 +168,7 @@ def _promote(target: ActdTarget, others: list[str], url: str) -> bool:
             if url in member.peerURLs:
                 if not member.isLearner:
                     return True
-                call_once(target.grpc(other), rpc.MemberPromoteRequest(ID=member.ID), 10.0)
+                call_once(target.client_address(other), rpc.MemberPromoteRequest(ID=member.ID), 10.0)
     return False
 
 
@@ -183,21 +183,21 @@ def _update(target: ActdTarget, name: str, url: str) -> bool:
         if known is None:
             continue
         if list(known.peerURLs) != [url]:
-            call_once(target.grpc(asked), rpc.MemberUpdateRequest(ID=known.ID, peerURLs=[url]), 10.0)
+            call_once(target.client_address(asked), rpc.MemberUpdateRequest(ID=known.ID, peerURLs=[url]), 10.0)
         else:
             shown.append(asked)
     return name in shown and len(shown) > 1
 
 
-def _started(target: Target, others: list[str], name: str) -> bool:
+def _started(target: Cluster, others: list[str], name: str) -> bool:
     """Return whether the member has published its name and serves."""
     shown = (member.name == name for other in others for member in _members(target, other) or ())
-    return any(shown) and call_once(target.grpc(name), rpc.RangeRequest(key=b"ready"), 5.0) is not None
+    return any(shown) and call_once(target.client_address(name), rpc.RangeRequest(key=b"ready"), 5.0) is not None
 
 
-def _leads(target: Target, name: str) -> bool:
+def _leads(target: Cluster, name: str) -> bool:
     """Transfer the leadership to a node; return whether the node leads."""
-    leader, status = target.leader(), target.status(name)
+    leader, status = target.leader(), status_of(target, name)
     if leader not in (None, name) and status is not None:
-        call_once(target.grpc(leader), rpc.MoveLeaderRequest(targetID=status.header.member_id), 10.0)
+        call_once(target.client_address(leader), rpc.MoveLeaderRequest(targetID=status.header.member_id), 10.0)
     return leader == name

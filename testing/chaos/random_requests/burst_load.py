@@ -13,7 +13,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, Final
 
 import grpc
@@ -23,13 +23,15 @@ from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2.v2_command import V2Read
 from testing.bursts import PREFIX, PREFIX_END, REQUEST_BYTES_MAX, Burst, Bursts
-from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, TargetFailed, await_leader, make_target
-from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
+from testing.chaos.cluster.target import make_target, status_of
 from testing.chaos.random_requests.requests_to_all_rpcs import NO_MEMBER, Step
 from testing.chaos.random_requests.rpc_list import RPCS
 from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint
 from testing.chaos.random_requests.survival_under_kills import SurvivalVerdict
 from testing.chaos.verdict.node_log_checks import ended_processes
+from testing.launcher.cluster import Cluster
+from testing.launcher.machine import cluster_slot
+from testing.launcher.process import wait_for
 
 CALL_S: Final = 60.0
 """Time limit of a call, and for the last events. Nothing is killed, so only a fault reaches it."""
@@ -50,16 +52,13 @@ def run(seed: int, seconds: float, directory: Path) -> SurvivalVerdict:
     """Start a cluster, send bursts for `seconds`, and return the verdict.
 
     Raises:
-        TargetFailed: the cluster did not start.
+        ClusterFailed: the cluster did not start.
     """
-    with cluster_slot(), closing(make_target("actd", directory, 3, seed, SETTINGS)) as target:
-        target.start()
-        await_leader(target, START_S)
-        until = monotonic() + START_S
-        while not all(map(target.status, target.names)):  # a late member would refuse the connection of its watch
-            if monotonic() > until:
-                raise TargetFailed(f"not all members answer; see {directory}")
-            sleep(0.1)
+    with cluster_slot(), closing(make_target("actd", directory, 3, SETTINGS)) as target:
+        target.launch_separately()
+        target.await_leader()
+        # A late member would refuse the connection of its watch.
+        wait_for(lambda: all(status_of(target, name) for name in target.names), f"all members answer; see {directory}")
         with closing(_Run(target, Random(seed))) as load:
             load.run(monotonic() + seconds)
             load.verdict.failures[:0] = ended_processes(target)
@@ -107,11 +106,11 @@ class _Watcher(threading.Thread):
 class _Run:
     """One run on a started cluster."""
 
-    def __init__(self, target: Target, rng: Random) -> None:
+    def __init__(self, target: Cluster, rng: Random) -> None:
         self.verdict = SurvivalVerdict()
         self._target = target
         self._rng = rng
-        self._endpoints = {name: Endpoint(target.grpc(name), target.zmq(name)) for name in target.names}
+        self._endpoints = {name: Endpoint(target.client_address(name), target.zmq(name)) for name in target.names}
         self._pool = ThreadPoolExecutor(CALLS_AT_ONCE)
         self._watchers: list[_Watcher] = []
         self._refused_values: dict[bytes, str] = {}
@@ -132,7 +131,7 @@ class _Run:
         self._watch()  # These catch up.
         until = monotonic() + CALL_S
         while self._call("n1", "grpc", rpc.PutRequest(key=END)).status != "OK" and monotonic() < until:
-            await_leader(self._target, CALL_S)
+            self._target.await_leader(CALL_S)
         self._check_watchers()
         snapshot = Step(RPCS["etcdserverpb.Maintenance/Snapshot"], (rpc.SnapshotRequest(),), NO_MEMBER)
         if (answer := self._endpoints["n1"].send(snapshot, CALL_S)).status != "OK":
@@ -148,7 +147,9 @@ class _Run:
 
     def _watch(self) -> None:
         for name, (prev_kv, fragment) in zip(self._target.names, ((1, 0), (1, 1), (0, 0)), strict=True):
-            self._watchers.append(_Watcher(self._target.grpc(name), prev_kv=bool(prev_kv), fragment=bool(fragment)))
+            self._watchers.append(
+                _Watcher(self._target.client_address(name), prev_kv=bool(prev_kv), fragment=bool(fragment))
+            )
 
     def _send(self, burst: Burst, name: str) -> None:
         transport = self._rng.choice(("grpc", "grpc", "zmq", "json"))
@@ -169,7 +170,7 @@ class _Run:
     def _call(self, name: str, transport: str, request: Message | V2Read) -> CallResult:
         if not isinstance(request, V2Read):
             return self._endpoints[name].send(Step(_RPC_OF[type(request)], (request,), NO_MEMBER, transport), CALL_S)
-        with closing(http.client.HTTPConnection(self._target.grpc(name), timeout=CALL_S)) as connection:
+        with closing(http.client.HTTPConnection(self._target.client_address(name), timeout=CALL_S)) as connection:
             try:
                 connection.request("GET", f"/v2/keys{request.path.decode()}?recursive={request.recursive}")
                 response = connection.getresponse()

@@ -15,13 +15,14 @@ from typing import Final, NamedTuple
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.watch_streams import GrpcWatch
-from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
+from testing.chaos.cluster.target import make_target
 from testing.chaos.random_requests.known_differences import are_equivalent, skip_reason
 from testing.chaos.random_requests.requests_to_all_rpcs import ROOT, RequestGenerator, Step, is_logged, with_member_ids
 from testing.chaos.random_requests.response_normalization import comparable_part
 from testing.chaos.random_requests.rpc_list import RPCS
 from testing.chaos.random_requests.rpc_transports import Endpoint
 from testing.chaos.verdict.node_log_checks import ended_processes
+from testing.launcher.cluster import Cluster
 
 CALL_S: Final = 30.0
 SETTINGS: Final[dict[str, dict[str, object]]] = {"auth": {"bcrypt_cost": 4}}
@@ -57,11 +58,11 @@ class Comparison:
 class NodePair:
     """A new node of etcd and one of actd, which receive the same requests."""
 
-    def __init__(self, etcd: Target, actd: Target) -> None:
+    def __init__(self, etcd: Cluster, actd: Cluster) -> None:
         (name,) = actd.names
         self._actd = actd
-        self._addresses = etcd.grpc(name), actd.grpc(name)
-        self.sides = Endpoint(etcd.grpc(name)), Endpoint(actd.grpc(name), actd.zmq(name))
+        self._addresses = etcd.client_address(name), actd.client_address(name)
+        self.sides = Endpoint(etcd.client_address(name)), Endpoint(actd.client_address(name), actd.zmq(name))
         self._initial_members: list[list[int]] = []
         self._added = [0, 0]
         for side in self.sides:
@@ -150,21 +151,21 @@ def _transcript(responses: Sequence[rpc.WatchResponse]) -> dict[int, list[object
 
 
 @contextmanager
-def start_node_pair(directory: Path, seed: int) -> Iterator[NodePair]:
+def start_node_pair(directory: Path) -> Iterator[NodePair]:
     """Start one node of etcd and one of actd; both stop when the context ends.
 
     Raises:
-        TargetFailed: there is no etcd, or a node did not start.
+        ClusterFailed: there is no etcd, or a node did not start.
     """
     with ExitStack() as stack:
         targets = []
         for kind in ("etcd", "actd"):
-            target = make_target(kind, directory / kind, 1, seed, SETTINGS)
+            target = make_target(kind, directory / kind, 1, SETTINGS)
             stack.callback(target.close)
-            target.start()
+            target.launch_separately()
             targets.append(target)
         for target in targets:
-            await_leader(target, START_S)
+            target.await_leader()
         yield stack.enter_context(closing(NodePair(*targets)))
 
 

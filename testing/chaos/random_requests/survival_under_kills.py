@@ -18,9 +18,8 @@ from typing import Final, TypeVar
 from google.protobuf.message import Message
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
-from testing.chaos.cluster.cluster_slots_and_ports import cluster_slot
 from testing.chaos.cluster.host_pauses import HostPauseMonitor
+from testing.chaos.cluster.target import make_target
 from testing.chaos.faults.fault_interface import start_stopped_nodes
 from testing.chaos.faults.process_faults import KillNodes
 from testing.chaos.random_requests.requests_to_all_rpcs import (
@@ -37,6 +36,8 @@ from testing.chaos.random_requests.v2_requests import V2HttpRequest
 from testing.chaos.run_phases import HEAL_S
 from testing.chaos.verdict.node_log_checks import ended_processes
 from testing.chaos.verdict.store_hashes import store_hashes
+from testing.launcher.cluster import Cluster
+from testing.launcher.machine import cluster_slot
 
 CALL_S: Final = 3.0
 STREAM_S: Final = 0.5
@@ -83,13 +84,13 @@ def run(
     """Start a cluster, send requests for `seconds`, and return the verdict.
 
     Raises:
-        TargetFailed: the cluster did not start.
+        ClusterFailed: the cluster did not start.
     """
     with cluster_slot(), HostPauseMonitor() as watch:
-        target = make_target("actd", directory, 3, seed, SETTINGS)
+        target = make_target("actd", directory, 3, SETTINGS)
         try:
-            target.start()
-            await_leader(target, START_S)
+            target.launch_separately()
+            target.await_leader()
             return _Run(seed, target, watch, print_line).run(seconds)
         finally:
             target.close()
@@ -141,7 +142,7 @@ class _SharedKeysClient(_Client):
             if isinstance(request, Step):
                 answer = endpoints[name].send(request, CALL_S)
             else:
-                answer = send_v2(self._run.target.grpc(name), request, CALL_S)
+                answer = send_v2(self._run.target.client_address(name), request, CALL_S)
             self._run.count(request, answer)
             if self._run.stopping.is_set() or not self._run.target.running(name):
                 return
@@ -150,7 +151,7 @@ class _SharedKeysClient(_Client):
 class _Run:
     """One run on a started cluster."""
 
-    def __init__(self, seed: int, target: Target, watch: HostPauseMonitor, print_line: Callable[[str], None]) -> None:
+    def __init__(self, seed: int, target: Cluster, watch: HostPauseMonitor, print_line: Callable[[str], None]) -> None:
         self.seed = seed
         self.stopping = threading.Event()
         self.verdict = SurvivalVerdict()
@@ -163,7 +164,7 @@ class _Run:
 
     def endpoints(self) -> dict[str, Endpoint]:
         """Return new connections to every member; the caller closes them."""
-        return {name: Endpoint(self.target.grpc(name), self.target.zmq(name)) for name in self.target.names}
+        return {name: Endpoint(self.target.client_address(name), self.target.zmq(name)) for name in self.target.names}
 
     def count(self, step: Step | V2HttpRequest, answer: CallResult) -> None:
         """Count a response, and check that exactly the reads that meet the injected bug fail because of it."""
@@ -259,7 +260,7 @@ class _Run:
             self._ask(first_endpoint, undo, rpc.AlarmResponse)
         self._compare(first_endpoint)
         for name in self.target.names:
-            self.target.kill(name)
+            self.target.kill_node(name)
         start_stopped_nodes(self.target, self.target.names)
         self._compare(first_endpoint)
         self._has_ended_processes()

@@ -26,9 +26,10 @@ from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients import requests
 from testing.chaos.clients.transports_and_timeouts import CallFailed, GrpcTransport, Transport, ZmqTransport, call_once
 from testing.chaos.clients.watch_streams import GrpcWatch
-from testing.chaos.cluster.actd_and_etcd_clusters import START_S, Target, await_leader, make_target
+from testing.chaos.cluster.target import make_target, status_of
 from testing.chaos.faults.fault_interface import start_stopped_nodes
 from testing.chaos.soak.trends_and_tolerances import TOLERANCES, Trend, trend_of
+from testing.launcher.cluster import Cluster
 
 SAMPLE_S: Final = 10.0
 CLIENTS: Final = 8
@@ -80,7 +81,7 @@ class Measurements:
 class _Load:
     """Clients that make calls, watch, or keep idle connections."""
 
-    def __init__(self, target: Target, seed: int, connections: int) -> None:
+    def __init__(self, target: Cluster, seed: int, connections: int) -> None:
         self._target = target
         self._seed = seed
         self._stopping = threading.Event()
@@ -119,7 +120,7 @@ class _Load:
             for connection in connections[:IDLE_REPLACED]:
                 connection.close()
             connections[:] = [connection for connection in connections[IDLE_REPLACED:] if _is_open(connection)]
-            host, port = self._target.grpc(name).split(":")
+            host, port = self._target.client_address(name).split(":")
             with contextlib.suppress(OSError):  # a restarting member gets its connections with the next sample
                 while len(connections) < self._connections // len(self._idle):
                     connection = socket.create_connection((host, int(port)), 5)
@@ -132,7 +133,7 @@ class _Load:
         names = self._target.names
         request = rpc.WatchCreateRequest(key=b"k/%d" % (number % 10), range_end=b"k/%d" % (number % 10) + b"\xff")
         while not self._stopping.is_set():
-            watch = GrpcWatch(self._target.grpc(names[number % len(names)]), request)
+            watch = GrpcWatch(self._target.client_address(names[number % len(names)]), request)
             with contextlib.closing(watch):
                 while not watch.ended and not self._stopping.is_set():
                     watch.take(0.5)
@@ -145,7 +146,7 @@ class _Load:
         transport: Transport = (
             ZmqTransport([self._target.zmq(name) for name in order])
             if number % 2
-            else GrpcTransport([self._target.grpc(name) for name in order])
+            else GrpcTransport([self._target.client_address(name) for name in order])
         )
         with contextlib.closing(transport):
             for request in _requests(random.Random(f"{self._seed} {number}")):
@@ -203,15 +204,15 @@ def run(
     """Run the load for `seconds`; return the measurements.
 
     Raises:
-        TargetFailed: the cluster did not start.
+        ClusterFailed: the cluster did not start.
     """
     _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
-    target = make_target("actd", directory, 3, seed, SETTINGS)
+    target = make_target("actd", directory, 3, SETTINGS)
     found = Measurements()
     try:
-        target.start()
-        await_leader(target, START_S)
+        target.launch_separately()
+        target.await_leader()
         began = time.monotonic()
         with _Load(target, seed, connections) as load:
             number = 0
@@ -227,32 +228,35 @@ def run(
     return found
 
 
-def _maintain(target: Target, number: int, at: float, found: Measurements, print_line: Callable[[str], None]) -> None:
+def _maintain(target: Cluster, number: int, at: float, found: Measurements, print_line: Callable[[str], None]) -> None:
     """Compact, defragment and restart members at their intervals; the first member never restarts."""
-    if number % COMPACT_EVERY == 0 and (status := target.status(target.names[0])) is not None:
-        call_once(target.grpc(target.names[0]), rpc.CompactionRequest(revision=max(1, status.header.revision - KEYS)))
+    if number % COMPACT_EVERY == 0 and (status := status_of(target, target.names[0])) is not None:
+        call_once(
+            target.client_address(target.names[0]),
+            rpc.CompactionRequest(revision=max(1, status.header.revision - KEYS)),
+        )
     if number % DEFRAGMENT_EVERY == 0:
         for name in target.names:
-            call_once(target.grpc(name), rpc.DefragmentRequest(), 30.0)
+            call_once(target.client_address(name), rpc.DefragmentRequest(), 30.0)
     if number % RESTART_EVERY == 0:
         others = target.names[1:]
         name = others[number // RESTART_EVERY % len(others)]
         print_line(f"{at:6.0f} s: {name} is killed and restarted")
         found.restarts.append(at)
-        target.kill(name)
+        target.kill_node(name)
         start_stopped_nodes(target, [name])
 
 
-def _measure(target: Target, at: float, load: _Load, found: Measurements) -> None:
+def _measure(target: Cluster, at: float, load: _Load, found: Measurements) -> None:
     for kind, took_ms in load.latencies().items():
         found.add("latency, ms", kind, at, took_ms)
     for name in target.names:
         mark = "" if name == target.names[0] else " (restarted)"
-        for role, process in target.processes(name).items():
+        for role, process in target.processes_of(name).items():
             with contextlib.suppress(psutil.Error):
                 found.add("memory, MiB", f"{name} {role}{mark}", at, _memory_mib(process.pid))
                 found.add("descriptors", f"{name} {role}{mark}", at, process.num_fds())
-        if (status := target.status(name)) is not None:
+        if (status := status_of(target, name)) is not None:
             found.add("store, MiB", name, at, status.dbSize / 2**20)
 
 

@@ -3,8 +3,8 @@
 import re
 from typing import Final
 
-from testing.chaos.cluster.actd_and_etcd_clusters import Target
 from testing.injected_error import InjectedError
+from testing.launcher.cluster import Cluster
 
 _INTERNAL_ERROR: Final = rf"\binternal_error\b(?!.*{InjectedError.__name__})"
 _BROKEN_INVARIANT: Final = re.compile(rf"InvariantViolation|AssertionError|Corruption|{_INTERNAL_ERROR}")
@@ -23,7 +23,7 @@ def broken_invariants(logs: dict[str, str]) -> list[str]:
     return faults
 
 
-def ended_processes(target: Target) -> list[str]:
+def ended_processes(target: Cluster) -> list[str]:
     """Return the log lines about unexpected process ends and internal errors, at most one for each log."""
     found = []
     for name, text in target.logs().items():

@@ -5,12 +5,12 @@ from collections.abc import Callable
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.transports_and_timeouts import call_once
-from testing.chaos.cluster.actd_and_etcd_clusters import Target
+from testing.launcher.cluster import Cluster
 
 Hashes = dict[str, tuple[int, int] | None]
 
 
-def store_hashes(target: Target, revision: int, clock: Callable[[], float], timeout_s: float) -> Hashes:
+def store_hashes(target: Cluster, revision: int, clock: Callable[[], float], timeout_s: float) -> Hashes:
     """Return each member's hash of its history up to a revision, and the compaction revision of the hash.
 
     Wait up to `timeout_s` until every member answers and all have the same compaction revision.
@@ -24,7 +24,7 @@ def store_hashes(target: Target, revision: int, clock: Callable[[], float], time
         time.sleep(0.2)
 
 
-def _hash(target: Target, name: str, revision: int) -> tuple[int, int] | None:
-    answer = call_once(target.grpc(name), rpc.HashKVRequest(revision=revision), 5.0)
+def _hash(target: Cluster, name: str, revision: int) -> tuple[int, int] | None:
+    answer = call_once(target.client_address(name), rpc.HashKVRequest(revision=revision), 5.0)
     assert answer is None or isinstance(answer, rpc.HashKVResponse), "HashKV returns a HashKVResponse"
     return (answer.hash, answer.compact_revision) if answer is not None else None

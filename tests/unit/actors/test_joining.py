@@ -25,7 +25,7 @@ from protocol.messages.membership import MemberView
 from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader, is_from_joining_node
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.urls import parse_listen_url, parse_url
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from testing.launcher.machine import free_ports
 
 NEW, OLD = MemberId(7), MemberId(1)
 

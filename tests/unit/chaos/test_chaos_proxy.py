@@ -1,18 +1,15 @@
 """The network proxy delays, stalls and cuts real connections."""
 
 import contextlib
-import json
 import socket
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from testing.launcher.machine import free_ports
+from testing.launcher.proxy import Listener, Network
 
 pytestmark = pytest.mark.processes
 WAIT_S = 60.0
@@ -42,34 +39,13 @@ class Echo:
         self._server.close()
 
 
-class Network:
+class TwoNodes(Network):
     """Two nodes with the proxy between them; node b is an echo server."""
 
-    def __init__(self, directory: Path, *, members: dict[str, str] | None = None) -> None:
+    def __init__(self, a_is_known_as: str = "127.0.0.1") -> None:
         self.listen, to, back = free_ports(3)
         self.echo = Echo(to)
-        source = "" if members else "a"
-        listeners = [
-            {"source": source, "target": "b", "listen": self.listen, "to": to},
-            {"source": "b", "target": "a", "listen": back, "to": to},
-        ]
-        config = {"seed": 1, "listeners": listeners, "members": members or {}, "zmtp": False}
-        file = directory / "proxy.json"
-        file.write_text(json.dumps(config))
-        command = [sys.executable, "-m", "testing.chaos.cluster.network_proxy", str(file)]
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self._expect_line("ready")
-
-    def _expect_line(self, word: str) -> None:
-        assert self._process.stdout is not None
-        assert self._process.stdout.readline().strip() == word
-
-    def shape(self, source: str, target: str, **changes: object) -> None:
-        """Change a link."""
-        assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps([[source, target, changes]]) + "\n")
-        self._process.stdin.flush()
-        self._expect_line("ok")
+        super().__init__([Listener("b", self.listen, to), Listener("a", back, to)], {a_is_known_as: "a"})
 
     def connect(self) -> socket.socket:
         """Connect to b as a."""
@@ -77,20 +53,15 @@ class Network:
 
     def close(self) -> None:
         """Stop the proxy and the echo server."""
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.close()
-        assert self._process.wait(WAIT_S) == 0, "the proxy exits at the end of its input"
-        self._process.stdout.close()
+        super().close()
         self.echo.close()
 
 
 @pytest.fixture
-def network(tmp_path: Path) -> Iterator[Network]:
+def network() -> Iterator[TwoNodes]:
     """A network without faults."""
-    made = Network(tmp_path)
-    yield made
-    made.close()
+    with contextlib.closing(TwoNodes()) as made:
+        yield made
 
 
 def echoed(connection: socket.socket, data: bytes, wait_s: float = WAIT_S) -> bytes:
@@ -104,7 +75,7 @@ def echoed(connection: socket.socket, data: bytes, wait_s: float = WAIT_S) -> by
     return answer
 
 
-def test_bytes_pass_in_order(network: Network) -> None:
+def test_bytes_pass_in_order(network: TwoNodes) -> None:
     """One MiB returns unchanged."""
     data = bytes(range(256)) * 4096
     with network.connect() as connection:
@@ -119,35 +90,35 @@ def test_bytes_pass_in_order(network: Network) -> None:
 
 
 @pytest.mark.parametrize(("source", "target"), [("a", "b"), ("b", "a")])
-def test_stalled_link_delivers_after_it_opens(network: Network, source: str, target: str) -> None:
+def test_stalled_link_delivers_after_it_opens(network: TwoNodes, source: str, target: str) -> None:
     """No data passes while the link is stalled, in either direction."""
     with network.connect() as connection:
         assert echoed(connection, b"one") == b"one"
-        network.shape(source, target, mode="stall")
+        network.shape([(source, target)], mode="stall")
         assert echoed(connection, b"two", 0.3) == b""
-        network.shape(source, target, mode="open")
+        network.shape([(source, target)], mode="open")
         assert echoed(connection, b"") == b""
         connection.settimeout(WAIT_S)
         assert connection.recv(100) == b"two"
 
 
-def test_cut_link_resets_connections_and_refuses_new_ones(network: Network) -> None:
+def test_cut_link_resets_connections_and_refuses_new_ones(network: TwoNodes) -> None:
     """Both ends see the reset immediately; after the link opens, connections work."""
     with network.connect() as connection:
         assert echoed(connection, b"one") == b"one"
-        network.shape("a", "b", mode="cut")
+        network.shape([("a", "b")], mode="cut")
         with pytest.raises(ConnectionError):
             connection.recv(100)
     with contextlib.suppress(ConnectionError), network.connect() as refused:
         assert refused.recv(100) == b""
-    network.shape("a", "b", mode="open")
+    network.shape([("a", "b")], mode="open")
     with network.connect() as connection:
         assert echoed(connection, b"two") == b"two"
 
 
-def test_delayed_link_keeps_the_order(network: Network) -> None:
+def test_delayed_link_keeps_the_order(network: TwoNodes) -> None:
     """The delay applies to one direction."""
-    network.shape("a", "b", delay_ms=300.0, jitter_ms=50.0)
+    network.shape([("a", "b")], delay_ms=300.0, jitter_ms=50.0)
     with network.connect() as connection:
         began = time.monotonic()
         assert echoed(connection, b"one") == b"one"
@@ -155,11 +126,11 @@ def test_delayed_link_keeps_the_order(network: Network) -> None:
         assert echoed(connection, b"0123456789") == b"0123456789"
 
 
-def test_connection_of_etcd_member_belongs_to_the_link_in_its_header(tmp_path: Path) -> None:
+def test_connection_of_etcd_member_belongs_to_the_link_in_its_header() -> None:
     """All peers of an etcd member use one port, so the proxy reads the sender from the request."""
-    network = Network(tmp_path, members={"abc123": "a"})
-    request = b"GET /raft/stream HTTP/1.1\r\nX-Server-From: abc123\r\n\r\n"
-    network.shape("a", "b", mode="stall")
+    network = TwoNodes("http://abc123")
+    request = b"GET /raft/stream HTTP/1.1\r\nX-Peerurls: http://abc123\r\n\r\n"
+    network.shape([("a", "b")], mode="stall")
     with network.connect() as known, network.connect() as unknown:
         assert echoed(known, request, 0.3) == b""
         assert echoed(unknown, request.replace(b"abc123", b"ffffff")) == request.replace(b"abc123", b"ffffff")

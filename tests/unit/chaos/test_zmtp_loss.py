@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from testing.chaos.cluster.zmq_message_loss import GREETING_BYTES, MessageLoss
+from testing.launcher.proxy import GREETING_BYTES, MessageLoss
 
 GREETING = b"\xff" + bytes(GREETING_BYTES - 1)
 READY = b"\x04\x05READY"

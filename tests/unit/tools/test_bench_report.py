@@ -82,8 +82,10 @@ def test_missing_measurement_is_a_dash() -> None:
 def test_title_contains_conditions_of_measurement() -> None:
     """These are rounds, etcd's version, number of CPUs and the disk's sync time."""
     alone = Report(rounds=0, etcd="etcd Version: 1", cores=2)
-    assert alone.title == "etcd Version: 1, 2 cores"
-    assert report().title == "median of 3 interleaved rounds, etcd Version: 1, 2 cores, fdatasync p50 200 µs"
+    assert alone.title == "etcd Version: 1, 2 cores, direct sockets"
+    assert report().title == (
+        "median of 3 interleaved rounds, etcd Version: 1, 2 cores, direct sockets, fdatasync p50 200 µs"
+    )
 
 
 def test_report_is_written_as_json_markdown_and_plot(tmp_path: Path) -> None:

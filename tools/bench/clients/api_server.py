@@ -6,9 +6,10 @@ import urllib.request
 from contextlib import suppress
 from typing import Final
 
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
-from tools.bench.actd_and_etcd_clusters import START_TIMEOUT_S, Target
+from testing.launcher.machine import free_ports
+from testing.launcher.process import WAIT_S
 from tools.bench.clients.grpc_load import BenchFailed
+from tools.bench.target import Target
 
 TOKEN: Final = "bench"  # noqa: S105 - `go_client/kubernetes_loads.go` sends it
 
@@ -37,11 +38,11 @@ def start_api_server(program: str, target: Target) -> str:
         "service-account-signing-key-file": key,
         "service-cluster-ip-range": "10.96.0.0/16",
     }
-    target.spawn([program, *(f"--{name}={value}" for name, value in flags.items())], is_client=True)
+    target.spawn([program, *(f"--{name}={value}" for name, value in flags.items())])
     url = f"https://127.0.0.1:{port}"
     context = ssl.create_default_context(cafile=certificate)
     ready = urllib.request.Request(f"{url}/readyz", headers={"Authorization": f"Bearer {TOKEN}"})  # noqa: S310
-    until = time.monotonic() + START_TIMEOUT_S
+    until = time.monotonic() + WAIT_S
     while time.monotonic() < until:
         with suppress(OSError), urllib.request.urlopen(ready, timeout=5, context=context):  # noqa: S310
             return url

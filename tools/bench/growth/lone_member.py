@@ -1,9 +1,5 @@
 """A cluster of one member of actd or etcd. Both take the same flags, and keep their data between runs."""
 
-import contextlib
-import functools
-import os
-import signal
 import subprocess
 import time
 from pathlib import Path
@@ -12,13 +8,11 @@ from typing import Final
 import grpc
 import psutil
 
-from actors.supervisor.child_process import die_with_parent
-from actors.supervisor.sigstop_and_sigcont import state_of
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
-from tools.bench.actd_and_etcd_clusters import cpu_seconds
+from testing.launcher.cluster import EtcdCluster
 from tools.bench.clients.grpc_load import BenchFailed, unary
 from tools.bench.load_runners import RANGE_PATH
+from tools.bench.target import cpu_seconds
 
 START_TIMEOUT_S: Final = 600.0
 POLL_S: Final = 0.01
@@ -38,28 +32,19 @@ class LoneMember:
     """One server as a context manager. The end of the block kills it with SIGKILL, so the next start has to recover."""
 
     def __init__(self, command: list[str], directory: Path, quota_bytes: int) -> None:
-        client, peer = free_ports(2)
-        self.address = f"127.0.0.1:{client}"
+        flags = {"data-dir": directory / "data", "quota-backend-bytes": quota_bytes, "log-level": "warn"}
+        self._cluster = EtcdCluster(directory, command, 1, flags)
+        self.address = self._cluster.client_address("n1")
         self.start_s = 0.0
         """Time from the start of the process to the first response to a linearizable read."""
-        self._directory = directory
-        self._command = [
-            *command,
-            *("--data-dir", str(directory / "data"), "--quota-backend-bytes", str(quota_bytes)),
-            *("--listen-client-urls", f"http://{self.address}", "--advertise-client-urls", f"http://{self.address}"),
-            *("--listen-peer-urls", f"http://127.0.0.1:{peer}", "--log-level", "warn"),
-        ]
 
     def __enter__(self) -> "LoneMember":
-        self._directory.mkdir(parents=True, exist_ok=True)
         began = time.monotonic()
-        follow = functools.partial(die_with_parent, os.getpid(), signal.SIGKILL)
-        with (self._directory / "log").open("ab") as log:
-            self._process = subprocess.Popen(self._command, stdout=log, stderr=log, preexec_fn=follow)
+        self._process = self._cluster.launch("n1")
         while not self._serves():
             if self._process.poll() is not None or time.monotonic() > began + START_TIMEOUT_S:
-                self._process.kill()
-                raise BenchFailed(f"the server did not start; see {self._directory / 'log'}")
+                self._cluster.close()
+                raise BenchFailed(f"the server did not start; see {self._process.log_file}")
             time.sleep(POLL_S)
         self.start_s = time.monotonic() - began
         self.channel = grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)])
@@ -68,14 +53,7 @@ class LoneMember:
 
     def __exit__(self, *_: object) -> None:
         self.channel.close()
-        processes = self.processes()
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
-        self._process.wait()
-        # The store stays locked until the last of them has closed its files.
-        while any(state_of(process.pid) not in ("", "Z") for process in processes):
-            time.sleep(POLL_S)
+        self._cluster.close()
 
     def _serves(self) -> bool:
         try:
@@ -90,8 +68,7 @@ class LoneMember:
 
     def processes(self) -> list[psutil.Process]:
         """Return all processes of the server."""
-        main = psutil.Process(self._process.pid)
-        return [main, *main.children(recursive=True)]
+        return self._process.tree()
 
     def cpu_s(self) -> float:
         """Return the CPU time of the server, with that of helper processes that have ended."""
@@ -108,5 +85,5 @@ class LoneMember:
     def disk_mib(self) -> float:
         """Return the space that the data directory uses."""
         # Unlike a walk in Python, `du` continues if a file is deleted meanwhile.
-        done = subprocess.run(["du", "-sk", self._directory / "data"], capture_output=True, check=False)
+        done = subprocess.run(["du", "-sk", self._cluster.data], capture_output=True, check=False)
         return int(done.stdout.split()[0]) / 1024
