@@ -1,6 +1,6 @@
 """Compares the speed of actd and etcd under the same load on this machine: `python -m tools.bench`.
 
-A cluster of three nodes of each server runs on the same disk. They get each load in turns, because the speed of a
+A cluster of three nodes of each server runs on the same disk. They get each load alternately, because the speed of a
 shared machine changes within minutes. The results are medians of all rounds, as JSON, a Markdown table and a plot.
 """
 

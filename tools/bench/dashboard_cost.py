@@ -1,6 +1,6 @@
 """Measures what an open page of the dashboard costs: `python -m tools.bench.dashboard_cost raft keys`.
 
-h2load writes to three nodes all the time, while a view is closed and open in alternating turns. A browser on this
+h2load writes to three nodes all the time, while a view is closed and open in alternating rounds. A browser on this
 machine takes CPU time from the nodes. Without `--browser`, a cheap client makes the page's requests instead, as a
 browser on another machine does.
 """
@@ -33,7 +33,7 @@ from tools.command import Command
 
 CONNECTIONS: Final = 64
 WARM_UP_S: Final = 2.0
-SHORT_TURN_S: Final = 0.13
+SHORT_ROUND_S: Final = 0.13
 """Not a divisor of the intervals of the pages and the nodes."""
 PAGE_LOAD_S: Final = 1.0
 """The time after the first picture in which the browser still works on the new page."""
@@ -130,21 +130,21 @@ def with_descendants(pids: list[int]) -> list[int]:
     return [*pids, *(child.pid for pid in pids for child in psutil.Process(pid).children(recursive=True))]
 
 
-async def compare(endpoint: str, open_view: OpenView, viewers: list[int], turns: int, turn_s: float) -> str:
-    """Return the rate with the open view, as a part of the rate in the turns between.
+async def compare(endpoint: str, open_view: OpenView, viewers: list[int], rounds: int, round_s: float) -> str:
+    """Return the rate with the open view, as a part of the rate in the rounds between.
 
     The text also has the CPU time of the processes `viewers` while the view is open.
     """
     async with AsyncClient(endpoint) as client:
 
         async def rate() -> float:
-            await asyncio.sleep(turn_s / 5)  # streams begin or end
+            await asyncio.sleep(round_s / 5)  # streams begin or end
             first, began = (await client.status()).revision, time.monotonic()
-            await asyncio.sleep(turn_s)
+            await asyncio.sleep(round_s)
             return ((await client.status()).revision - first) / (time.monotonic() - began)
 
         closed, opened, shares = [], [], []
-        for _ in range(turns):
+        for _ in range(rounds):
             async with open_view():
                 pids = with_descendants(viewers)
                 used_s, began = cpu_seconds(pids), time.monotonic()
@@ -153,21 +153,21 @@ async def compare(endpoint: str, open_view: OpenView, viewers: list[int], turns:
             closed.append(await rate())
     if not all(closed):
         raise BenchFailed("the load has stopped")
-    # One divisor for all turns: the mean of quotients of two noisy rates is too high.
+    # One divisor for all rounds: the mean of quotients of two noisy rates is too high.
     ratios = [1 + (one - other) / statistics.mean(closed) for one, other in zip(opened, closed, strict=True)]
-    error = statistics.stdev(ratios) / turns**0.5
+    error = statistics.stdev(ratios) / rounds**0.5
     return (
         f"{100 * statistics.mean(ratios):.1f} ± {100 * error:.1f} % of {statistics.mean(closed):,.0f} puts/s; "
         f"dashboard and browser use {100 * statistics.mean(shares):.1f} % of a core"
     )
 
 
-async def compare_with_pauses(endpoint: str, open_view: OpenView, viewers: list[int], turns: int) -> str:
+async def compare_with_pauses(endpoint: str, open_view: OpenView, viewers: list[int], rounds: int) -> str:
     """Return the rate with the open view, as a part of the rate while the processes `viewers` are paused.
 
-    The turns are too short for the machine to change its speed, so the error is much smaller than that of `compare`.
-    The viewers catch up after each pause, so the mean of all turns is the rate with an open view. The nodes report in
-    all turns: their part of the cost is not in the result.
+    The rounds are too short for the machine to change its speed, so the error is much smaller than that of `compare`.
+    The viewers catch up after each pause, so the mean of all rounds is the rate with an open view. The nodes report in
+    all rounds: their part of the cost is not in the result.
     """
     async with AsyncClient(endpoint) as client, open_view():
         pids = with_descendants(viewers)
@@ -177,16 +177,16 @@ async def compare_with_pauses(endpoint: str, open_view: OpenView, viewers: list[
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal_number)
-            await asyncio.sleep(SHORT_TURN_S)
+            await asyncio.sleep(SHORT_ROUND_S)
             return ((await client.status()).revision - first) / (time.monotonic() - began)
 
         try:
-            pairs = [(await rate(signal.SIGSTOP), await rate(signal.SIGCONT)) for _ in range(turns)]
+            pairs = [(await rate(signal.SIGSTOP), await rate(signal.SIGCONT)) for _ in range(rounds)]
         finally:
             await rate(signal.SIGCONT)
     without = statistics.mean(paused for paused, _ in pairs)
     ratios = [1 + (running - paused) / 2 / without for paused, running in pairs]
-    error = statistics.stdev(ratios) / turns**0.5
+    error = statistics.stdev(ratios) / rounds**0.5
     return f"{100 * statistics.mean(ratios):.1f} ± {100 * error:.1f} % of {without:,.0f} puts/s with paused viewers"
 
 
@@ -225,10 +225,10 @@ def start_load(cluster: Actd) -> None:
 def measure(
     views: Annotated[list[str], typer.Argument(help=", ".join(VIEWS))],
     browser: Annotated[bool, typer.Option("--browser", help="use Chromium, and measure the first load too")] = False,
-    turns: Annotated[int, typer.Option(min=2, help="turns with an open view")] = 40,
-    turn_s: Annotated[float, typer.Option(help="length of a turn")] = 3.0,
+    rounds: Annotated[int, typer.Option(min=2, help="rounds with an open view")] = 40,
+    round_s: Annotated[float, typer.Option(help="length of a round")] = 3.0,
     pauses: Annotated[
-        bool, typer.Option("--pauses", help="keep the view open, and pause dashboard and browser in short turns")
+        bool, typer.Option("--pauses", help="keep the view open, and pause dashboard and browser in short rounds")
     ] = False,
 ) -> None:
     """Print the figures of each view, with the standard error of the rate."""
@@ -248,12 +248,12 @@ def measure(
                 typer.echo(f"{name}: {first_load(page, name)}")
             page.call("Network.disable")  # the reports to DevTools cost CPU time, and a user has none
         if pauses:  # what the dashboard and the browser cost even without a page
-            text = asyncio.run(compare_with_pauses(leader_endpoint(cluster), contextlib.nullcontext, viewers, turns))
+            text = asyncio.run(compare_with_pauses(leader_endpoint(cluster), contextlib.nullcontext, viewers, rounds))
             typer.echo(f"no page: {text}")
         for name in views:
             open_view = real_browser(page, name) if page else cheap_client(port, VIEWS[name])
-            arguments = leader_endpoint(cluster), open_view, viewers, turns
-            text = asyncio.run(compare_with_pauses(*arguments) if pauses else compare(*arguments, turn_s))
+            arguments = leader_endpoint(cluster), open_view, viewers, rounds
+            text = asyncio.run(compare_with_pauses(*arguments) if pauses else compare(*arguments, round_s))
             typer.echo(f"{name}: {text}")
         typer.echo(f"memory of the dashboard: {psutil.Process(dashboard).memory_info().rss / 1e6:.0f} MB")
 

@@ -1,7 +1,7 @@
 """Compares the speed of the v2 API of actd and of etcd 3.4 or 3.5: `python -m tools.bench.v2_api`.
 
 Two clusters of three members run side by side. h2load sends HTTP/1.1 requests to their leaders in short alternating
-turns, because the speed of a machine drifts. The results are medians of the turns.
+rounds, because the speed of a machine drifts. The results are medians of the rounds.
 """
 
 import json
@@ -33,7 +33,7 @@ class V2Load(NamedTuple):
     name: str
     connections: int
     requests: int
-    """Requests of one turn."""
+    """Requests of one round."""
 
 
 LOADS: Final = (
@@ -46,7 +46,7 @@ LOADS: Final = (
 )
 
 
-class Turn(NamedTuple):
+class Round(NamedTuple):
     """One measurement. `cpu_us` is the CPU time of all server processes per request."""
 
     per_s: float
@@ -64,7 +64,7 @@ def put_key(target: Target) -> int:
     return index // INDEXES_PER_REVISION if isinstance(target, Actd) else index
 
 
-def run_turn(target: Target, load: V2Load) -> Turn:
+def run_round(target: Target, load: V2Load) -> Round:
     """Run a load once against the leader.
 
     Raises:
@@ -86,32 +86,32 @@ def run_turn(target: Target, load: V2Load) -> Turn:
     written = put_key(target) - changes - 1
     if written != (load.requests if load.name == "put" else 0):
         raise BenchFailed(f"{target.name} {load.name}: {load.requests} requests made {written} changes")
-    return Turn(float(rate[1]), cpu / load.requests * 1e6)
+    return Round(float(rate[1]), cpu / load.requests * 1e6)
 
 
-def compare(actd: Target, etcd: Target, loads: list[V2Load], turns: int) -> Table:
-    """Return the table of all loads. The ratio is the median of the ratios of neighbouring turns."""
+def compare(actd: Target, etcd: Target, loads: list[V2Load], rounds: int) -> Table:
+    """Return the table of all loads. The ratio is the median of the ratios of neighbouring rounds."""
     table = Table("load", "connections", "actd /s", "etcd /s", "ratio", "range", "actd µs", "etcd µs", box=None)
     for load in loads:
-        results: dict[Target, list[Turn]] = {actd: [], etcd: []}
-        for number in range(turns):
+        results: dict[Target, list[Round]] = {actd: [], etcd: []}
+        for number in range(rounds):
             for target in (actd, etcd) if number % 2 else (etcd, actd):
-                results[target].append(run_turn(target, load))
+                results[target].append(run_round(target, load))
         ratios = [ours.per_s / theirs.per_s for ours, theirs in zip(*results.values(), strict=True)]
         table.add_row(
             load.name,
             str(load.connections),
-            *(f"{statistics.median(turn.per_s for turn in each):,.0f}" for each in results.values()),
+            *(f"{statistics.median(one.per_s for one in each):,.0f}" for each in results.values()),
             f"{statistics.median(ratios):.2f}",
             f"{min(ratios):.2f}-{max(ratios):.2f}",
-            *(f"{statistics.median(turn.cpu_us for turn in each):,.0f}" for each in results.values()),
+            *(f"{statistics.median(one.cpu_us for one in each):,.0f}" for each in results.values()),
         )
     return table
 
 
 @app.command()
 def bench(
-    turns: Annotated[int, typer.Option(min=1, help="turns of each load for each server")] = 7,
+    rounds: Annotated[int, typer.Option(min=1, help="rounds of each load for each server")] = 7,
     only: Annotated[str, typer.Option(help="loads, separated by commas, e.g. 'put,get 64'; default: all")] = "",
     etcd: Annotated[str, typer.Option(help="etcd binary with API v2")] = "etcd",
     directory: Annotated[Path, typer.Option(help="directory of the data, on the disk to measure")] = Path(
@@ -132,7 +132,7 @@ def bench(
             target.wipe()
             running.callback(target.stop)
             target.start()
-        Console(width=120).print(compare(*targets, loads, turns))
+        Console(width=120).print(compare(*targets, loads, rounds))
     for target in targets:
         target.wipe()
 
