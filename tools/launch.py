@@ -53,17 +53,6 @@ ACTOR_MODULES: Final = (
     "storage.engine.posix_disk",
     "storage.engine.rocksdb_engine",
 )
-HTTP_MODULES: Final = (
-    "actors.gateway.http.http_pages",
-    "actors.gateway.http.json_gateway",
-    "actors.gateway.http.process_metrics",
-    "actors.gateway.http.v2.v2_routes",
-    "actors.gateway.http1.websockets",
-    "prometheus_client.core",
-    "uvicorn.lifespan.off",
-    "uvicorn.protocols.http.auto",
-)
-"""The modules for the first plain HTTP request. Importing them at that time takes a second on a busy machine."""
 
 app = Command("actd", __doc__)
 
@@ -74,7 +63,7 @@ def preload() -> None:
     `gc.freeze` excludes these objects from garbage collection, which writes to every object that it visits. Otherwise
     each process would get its own copy of almost all pages.
     """
-    for module in (*ACTOR_MODULES, *HTTP_MODULES):
+    for module in ACTOR_MODULES:
         importlib.import_module(module)
     gc.freeze()
 

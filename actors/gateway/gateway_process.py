@@ -12,10 +12,13 @@ from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.metrics_page import MetricsPage, Sample
+from actors.gateway.http.asgi_over_http2 import PageQueue
+from actors.gateway.http.cors_and_allowed_hosts import build_app
+from actors.gateway.http.http_pages import debug_routes, monitoring_routes
+from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
-from actors.gateway.http.pages_of_each_port import PortPages
-from actors.gateway.http1.http1_server import HttpStack
+from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
+from actors.gateway.http.v2.v2_routes import v2_routes
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.zmq_descriptor_limit import ZmqConnectionLimiter, descriptors_max
@@ -27,31 +30,8 @@ from actors.runtime.listening_sockets import addresses_by_socket, listen_address
 from actors.runtime.process_entry_points import ProcessContext
 from actors.runtime.process_tuning import tune_garbage_collection
 from actors.tls.certificate_choice import open_tls
-from actors.tls.ssl_contexts import ServerTls
-from protocol.etcd_version import ETCD_VERSION, STORAGE_VERSION
 from protocol.messages import gateway_raft
 from protocol.urls import Address
-
-
-class _Ports:
-    """Creates the gateway's ports for gRPC and HTTP."""
-
-    def __init__(self, gateway: GatewayLoop, context: ProcessContext, tls: ServerTls | None) -> None:
-        self._gateway = gateway
-        self._limits = context.config.limits
-        self._tls = tls
-        self.opened: list[ClientPort] = []
-
-    def open(self, addresses: Sequence[Address], calls: GrpcServerState, http1: HttpStack) -> None:
-        """Create the port for addresses that share a socket. It listens when the gateway starts."""
-        secure = [address.secure for address in addresses]
-        tls = self._tls if any(secure) else None
-        where, tls_is_optional = listen_address_of(addresses[0]), not all(secure)
-        port = ClientPort(
-            self._gateway.dispatcher, where, calls, http1, self._limits, tls=tls, tls_is_optional=tls_is_optional
-        )
-        self._gateway.listeners.append(port)
-        self.opened.append(port)
 
 
 def run_gateway(context: ProcessContext) -> int:
@@ -78,28 +58,14 @@ def run_gateway(context: ProcessContext) -> int:
     core.streams.serve(HEALTH_WATCH, health.open_watch)
     shared = GrpcServerState(gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), context.config.limits, health)
 
-    def samples() -> Iterator[Sample]:
-        yield from view.samples()
-        yield from shared.samples()
-
-    page = MetricsPage(core.metrics, samples)
-    view = NodeView(gateway.dispatcher, core, context.identity, page, (ETCD_VERSION, STORAGE_VERSION))
+    view = NodeView(shared, core, context.identity)
     view.request_metrics = gateway.request_metrics
     view.has_peer_source_address = bool(context.node.peer_source_address)
-    pages = PortPages(core, view, shared)
-    http1 = pages.for_client_ports()
-    limits = context.config.limits
-    tls = open_tls(context.node, context.data_dir, core.metrics)
-    memory = ClientMemory(limits.max_pending_bytes, core.metrics)
-    ports = _Ports(gateway, context, tls)
-    for addresses in addresses_by_socket(context.node.client_listeners):
-        ports.open(addresses, shared, http1)
-    if context.node.metrics_listeners:
-        no_calls, metrics_pages = pages.for_metrics_ports()
-        for address in context.node.metrics_listeners:
-            ports.open((address,), no_calls, metrics_pages)
-    memory.sources += [port.buffering_connections for port in ports.opened]
-    core.client_list.sources += [port.client_connections for port in ports.opened]
+    memory = ClientMemory(context.config.limits.max_pending_bytes, core.metrics)
+    for port in _client_ports(context, core, shared, view):
+        gateway.listeners.append(port)
+        memory.sources.append(port.buffering_connections)
+        core.client_list.sources.append(port.client_connections)
     if context.node.zmq:
         zmq_listener = ZmqEndpoint(
             gateway.dispatcher, zmq_context, context.identity, context.config, context.node.zmq, core.metrics, curve
@@ -118,3 +84,28 @@ def run_gateway(context: ProcessContext) -> int:
     sockets.close()
     loop.close()
     return 1 if halt.failed else 0
+
+
+def _client_ports(
+    context: ProcessContext, core: GatewayCore, shared: GrpcServerState, view: NodeView
+) -> Iterator[ClientPort]:
+    """Yield the ports for clients, and those for metrics, which have no gRPC method and only a few pages."""
+    http, limits = context.config.http, context.config.limits
+    tls = open_tls(context.node, context.data_dir, core.metrics)
+
+    def port(addresses: Sequence[Address], state: GrpcServerState, pages: PageQueue) -> ClientPort:
+        secure = [address.secure for address in addresses]
+        where = listen_address_of(addresses[0])
+        return ClientPort(where, state, pages, limits, tls if any(secure) else None, tls_is_optional=not all(secure))
+
+    monitoring = monitoring_routes(view)
+    routes = monitoring | debug_routes(view)
+    if http.json_gateway:
+        routes |= JsonGateway(shared, lambda: core.access.enabled).routes
+    if http.v2_api:
+        routes |= v2_routes(V2Calls(shared, lambda: core.access.must_authorize, http.v2_key_space), view)
+    all_pages, monitoring_pages = PageQueue(build_app(routes, http)), PageQueue(build_app(monitoring, http))
+    for addresses in addresses_by_socket(context.node.client_listeners):
+        yield port(addresses, shared, all_pages)
+    for address in context.node.metrics_listeners:
+        yield port((address,), GrpcServerState(shared.calls, {}, limits, shared.health), monitoring_pages)

@@ -7,6 +7,10 @@ from protocol.histogram_bounds import HISTOGRAM_BOUNDS
 
 METRICS_INTERVAL_MS: Final = 1000
 """Time between two reports of progress and metrics."""
+Distribution = tuple[float, list[int]]
+"""Sum and bucket counts of a histogram; the bounds are in `protocol.histogram_bounds`."""
+Sample = tuple[str, dict[str, str], float | Distribution]
+"""Name, labels and value of a metric that is collected at a scrape."""
 
 
 class ActorMetrics:

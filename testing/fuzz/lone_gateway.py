@@ -13,7 +13,7 @@ import uvloop
 from actors.applier.v2_wait_matching import V2Waits
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.http.asgi_over_http2 import AsgiApp, Event
+from actors.gateway.http.asgi_bodies_and_calls import AsgiApp, Event
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import INTERNAL_ERRORS
@@ -33,8 +33,8 @@ from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 CLUSTER: Final = ClusterId(7)
-ANSWER_S_MAX: Final = 10.0
-"""Time limit for a response; a lock or a campaign never gets one, and its client disconnects earlier."""
+TURNS_PER_REQUEST_MAX: Final = 100
+"""Then the client disconnects; a lock or a wait never gets a response."""
 TURNS_PER_INPUT: Final = 3
 """A call is received in the first turn and answered in the second; all output has left after the third."""
 NODE: Final = NodeConfig(name="n", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3")
@@ -111,17 +111,22 @@ class LoneGateway:
         sent: list[Event] = []
 
         async def receive() -> Event:
-            if left:
-                return {"type": "http.request", "body": left.pop(0), "more_body": bool(left)}
-            # The client disconnects after everything that can be answered has been answered.
-            for _ in range(6):
-                await asyncio.sleep(0)
-            return {"type": "http.disconnect"}
+            return {"type": "http.request", "body": left.pop(0), "more_body": bool(left)}
 
         async def send(event: Event) -> None:
             sent.append(event)
 
-        self.loop.run_until_complete(asyncio.wait_for(app({"type": "http", **scope}, receive, send), ANSWER_S_MAX))
+        async def serve() -> None:
+            task = asyncio.ensure_future(app({"type": "http", **scope}, receive, send))
+            for _ in range(TURNS_PER_REQUEST_MAX):
+                if not task.done():
+                    await asyncio.sleep(0)
+            if task.cancel():  # as a transport does when the client disconnects
+                await asyncio.wait([task])
+            else:
+                task.result()
+
+        self.loop.run_until_complete(serve())
         return sent
 
     def turn(self) -> None:

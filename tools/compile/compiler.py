@@ -40,8 +40,6 @@ COMPILED_MODULES: Final = {
     "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
     "actors/gateway/core": "dispatcher",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing method_metrics",
-    "actors/gateway/http/v2": "v2_keys_fast_path v2_keys_calls_and_responses v2_keys_parameters",
-    "actors/gateway/http1": "http1_messages http1_parser_and_keep_alive http1_buffers_and_stalls",
     "actors/gateway/http2": "connection frames header_validation hpack size_and_flood_limits",
     "actors/gateway/listener": "http2_buffers_and_stalls",
     "actors/gateway/maintenance": "periodic_tasks quota_alarm",
@@ -89,7 +87,7 @@ COMPILED_MODULES: Final = {
     "storage/v2": "v2_dispatch v2_index v2_json v2_reads v2_node_lookup v2_record_format v2_writes",
     "storage/wal": "wal_format wal_writer_and_repair",
 }
-"""The modules on the path of puts, ranges, keep-alives, watch events and v2 requests.
+"""The modules on the path of puts, ranges, keep-alives and watch events, and of v2 requests in the store.
 
 Other modules are fast enough, or cannot be compiled, such as pydantic models and asynchronous generators.
 """

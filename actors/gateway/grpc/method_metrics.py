@@ -12,9 +12,9 @@ from google.protobuf.descriptor import FileDescriptor
 
 from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.http.metrics_page import Sample
 from actors.gateway.open_streams import StreamMethod
 from actors.gateway.rpc_table import Method
+from actors.runtime.actor_metrics import Sample
 from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.histogram_bounds import HISTOGRAM_BOUNDS

@@ -1,64 +1,93 @@
-"""Calls of the gateway's core for HTTP requests, and reading and writing these requests over ASGI.
+"""What the HTTP transports and the APIs agree on: ASGI, and how an application reads, calls the core, and responds.
 
-Invariants: a call whose client has disconnected is cancelled; requests and responses count as memory of their
-client while they are kept.
+There is no event `http.disconnect`. A transport cancels the task of a request whose client is gone, so an application
+cleans up in `finally`, and needs no second task that watches the connection.
+
+Invariant: requests and responses count as memory of their client (`HOLDER`) while they are kept.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from typing import Any, Final
+from urllib.parse import unquote_to_bytes
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.grpc.method_metrics import too_large
-from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
 from actors.gateway.rpc_table import Method
+from actors.gateway.sharing.holder import NODE
 from protocol.types import Millis
-from storage.spool import Body, SpoolUnreadable, part_of
+from storage.spool import Body, part_of
 
+Fields = list[tuple[bytes, bytes]]
+Event = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Event]]
+Send = Callable[[Event], Awaitable[None]]
+AsgiApp = Callable[[Any, Receive, Send], Awaitable[None]]
+Routes = dict[str, AsgiApp]
+"""Applications by path. As in Go, a path with a slash at its end stands for all paths below it."""
+
+HOLDER: Final = ContextVar("holder", default=NODE)
+"""The connection of the request that the current task serves."""
+WEBSOCKET: Final = "actd.websocket"
+"""A key in the scope of a request that is a WebSocket."""
+BEGIN_WAIT: Final = "actd.begin_wait"
+"""The scope's key for the function that `begin_wait` calls."""
+BODY_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The limit of a request where the transport keeps it whole: over HTTP/2, and in a message of a WebSocket."""
 BODY_PIECE_BYTES: Final = 64 * 1024
 """The largest part of a response that is sent at a time."""
-_TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff")]
+PLAIN_TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-content-type-options", b"nosniff")]
 
 
-class ClientDisconnected(Exception):
-    """The client has closed the connection."""
+def http_scope(version: str, method: bytes, scheme: str, target: bytes, fields: Fields) -> dict[str, Any]:
+    """Return the ASGI scope of a request of any version of HTTP."""
+    path, _, query = target.partition(b"?")
+    return {
+        "type": "http",
+        "asgi": {"version": "3.0", "spec_version": "2.3"},
+        "http_version": version,
+        "method": method.decode("latin-1"),
+        "scheme": scheme,
+        "path": unquote_to_bytes(path).decode("utf-8", "replace"),
+        "raw_path": path,
+        "query_string": query,
+        "root_path": "",
+        "headers": fields,
+    }
+
+
+def clean_path(path: bytes) -> bytes:
+    """Return an absolute path without empty parts, `.` and `..`; a slash at its end remains."""
+    if b"//" not in path and b"/." not in path:
+        return path
+    parts: list[bytes] = []
+    for part in path.split(b"/"):
+        if part == b"..":
+            del parts[-1:]
+        elif part not in (b"", b"."):
+            parts.append(part)
+    end = b"/" if path.endswith(b"/") and parts else b""
+    return b"/" + b"/".join(parts) + end
 
 
 async def call_core(
-    calls: Dispatcher,
-    method: Method,
-    message: bytes,
-    deadline: Millis | None,
-    credentials: Credentials,
-    receive: Receive,
+    calls: Dispatcher, method: Method, message: bytes, deadline: Millis | None, credentials: Credentials
 ) -> tuple[int, Body]:
-    """Make a call and return its error code and response.
-
-    Raises:
-        ClientDisconnected: the client has disconnected, and the call is cancelled.
-    """
+    """Make a call and return its error code and response. If the task is cancelled, so is the call."""
     answered: asyncio.Future[tuple[int, Body]] = asyncio.get_running_loop().create_future()
 
     def on_answer(code: int, body: Body) -> None:
         if not answered.done():
             answered.set_result((code, body))
 
-    call_id = calls.submit(method, message, deadline, on_answer, credentials._replace(holder=HOLDER.get()))
-    disconnected = asyncio.ensure_future(wait_for_disconnect(receive))
+    call_id = calls.submit(method, message, deadline, on_answer, credentials)
     try:
-        await asyncio.wait((answered, disconnected), return_when=asyncio.FIRST_COMPLETED)
-        if disconnected.done():
-            disconnected.result()
-        if not answered.done():
-            raise ClientDisconnected
-        return answered.result()
+        return await answered
     finally:
-        disconnected.cancel()
-        if not answered.done():
-            answered.cancel()
-            calls.cancel(call_id)
+        calls.cancel(call_id)
 
 
 @asynccontextmanager
@@ -67,7 +96,6 @@ async def read_body(receive: Receive, bytes_max: int) -> AsyncIterator[bytes]:
 
     Raises:
         GrpcError: the body exceeds `bytes_max`.
-        ClientDisconnected: the client has disconnected before the end of the body.
     """
     body, holder = bytearray(), HOLDER.get()
     try:
@@ -93,31 +121,23 @@ def unread(response: Body) -> Iterator[None]:
 
 
 async def body_pieces(receive: Receive) -> AsyncIterator[bytes]:
-    """Yield the request body in pieces; raise `ClientDisconnected` if the client disconnects before its end."""
-    while True:
+    has_more = True
+    while has_more:
         event = await receive()
-        if event["type"] == "http.disconnect":
-            raise ClientDisconnected
+        has_more = event.get("more_body", False)
         yield event.get("body", b"")
-        if not event.get("more_body", False):
-            return
 
 
 def begin_wait(scope: Any, *, allow_stall: bool) -> None:
-    """Note that a request can wait without a time limit. Over HTTP/1.1 it blocks no others, so nothing happens."""
-    note = scope.get("extensions", {}).get("actd.wait")
-    if note is not None:
-        note(allow_stall=allow_stall)
+    """Note that a request can wait without a time limit; with `allow_stall` its client may also read slowly.
+
+    Over HTTP/1.1 it blocks no others, so nothing happens.
+    """
+    if BEGIN_WAIT in scope:
+        scope[BEGIN_WAIT](allow_stall=allow_stall)
 
 
-async def wait_for_disconnect(receive: Receive) -> None:
-    """Return when the client has disconnected."""
-    while (await receive())["type"] != "http.disconnect":
-        pass
-
-
-async def send_head(send: Send, status: int, fields: list[tuple[bytes, bytes]]) -> None:
-    """Send the status and the header fields of a response."""
+async def send_head(send: Send, status: int, fields: Fields) -> None:
     await send({"type": "http.response.start", "status": status, "headers": fields})
 
 
@@ -128,7 +148,7 @@ async def send_body(send: Send, body: Body, *, more_body: bool = False) -> None:
     megabytes can go to ten thousand clients at the same time.
     """
     end = 0
-    with unread(body), suppress(SpoolUnreadable):  # the server closes a response that does not end
+    with unread(body):
         while len(body) - end > BODY_PIECE_BYTES:
             begin, end = end, end + BODY_PIECE_BYTES
             await send({"type": "http.response.body", "body": part_of(body, begin, end), "more_body": True})
@@ -136,8 +156,11 @@ async def send_body(send: Send, body: Body, *, more_body: bool = False) -> None:
         await send({"type": "http.response.body", "body": part_of(body, end, len(body)), "more_body": more_body})
 
 
-async def send_text(send: Send, status: int, body: bytes, fields: list[tuple[bytes, bytes]]) -> None:
-    """Send a complete response of plain text, with the further header fields `fields`."""
-    length = [(b"content-length", str(len(body)).encode())]
-    await send({"type": "http.response.start", "status": status, "headers": [*_TEXT, *length, *fields]})
-    await send({"type": "http.response.body", "body": body})
+async def respond(send: Send, status: int, fields: Fields, body: Body) -> None:
+    """Send a complete response with its length. The transport leaves out the body of a response to HEAD."""
+    await send_head(send, status, [*fields, (b"content-length", b"%d" % len(body))])
+    await send_body(send, body)
+
+
+async def not_found(_scope: Any, _receive: Receive, send: Send) -> None:
+    await respond(send, 404, PLAIN_TEXT, b"404 page not found\n")

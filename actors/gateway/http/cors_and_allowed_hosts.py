@@ -1,79 +1,90 @@
-"""Access rules of the HTTP pages: allowed origins (CORS) and host names.
+"""The application that serves all HTTP requests of a port: access rules, clean paths, and then the route.
 
-The rules are etcd's, except `allows_v2_write`. Over TLS every host name is allowed, because the certificate has already
-authenticated the server.
+The rules for origins (CORS) and host names are etcd's, except `_allows_v2_write`.
 """
 
 from collections.abc import Collection
 from typing import Any, Final
 
-from actors.gateway.http.asgi_bodies_and_calls import send_text
-from actors.gateway.http.asgi_over_http2 import WEBSOCKET, AsgiApp, Event, Receive, Send
+from actors.gateway.http.asgi_bodies_and_calls import (
+    PLAIN_TEXT,
+    WEBSOCKET,
+    AsgiApp,
+    Event,
+    Fields,
+    Receive,
+    Routes,
+    Send,
+    clean_path,
+    not_found,
+    respond,
+)
+from config.cluster_settings import HttpConfig
 
 WILDCARD: Final = "*"
 METHODS_ALLOWED: Final = b"POST, GET, OPTIONS, PUT, DELETE"
 HEADERS_ALLOWED: Final = b"accept, content-type, authorization"
 
 
-class AccessRules:
-    """The allowed origins and host names. An empty collection allows all."""
+def build_app(routes: Routes, http: HttpConfig) -> AsgiApp:
+    async def routed(scope: Any, receive: Receive, send: Send) -> None:
+        path: str = scope["path"]
+        names = path.split("/", 3)
+        above = ("/".join(names[:depth]) + "/" for depth in range(len(names) - 1, 1, -1))
+        app = next((routes[each] for each in (path, *above) if each in routes), not_found)
+        await app(scope, receive, send)
 
-    def __init__(self, origins: Collection[str], hosts: Collection[str]) -> None:
-        self._origins = origins
-        self._hosts = hosts
-        self._allows_all_hosts = _is_allowed(WILDCARD, hosts)
-        self._fields_for_all = _cors(WILDCARD.encode()) if WILDCARD in origins else []
+    return with_allowed_origins_and_hosts(with_clean_paths(routed), http.allowed_origins, http.allowed_hosts)
 
-    def allows_host(self, field: bytes) -> bool:
-        """Return whether a request without TLS is allowed to have this Host field."""
-        return self._allows_all_hosts or _host_name(field) in self._hosts
 
-    def allows_origin(self, field: bytes) -> bool:
-        """Return whether a page of the origin in this field is allowed to read responses."""
-        return _is_allowed(field.decode("latin-1"), self._origins)
+def with_clean_paths(app: AsgiApp) -> AsgiApp:
+    """Return `app` for clean paths only, and redirect others, as Go's server does.
 
-    def allows_v2_write(self, origin: bytes, host: bytes) -> bool:
-        """Return whether a request with these Origin and Host fields is allowed to write through the v2 API.
+    A client whose base URL ends in a slash requests `//v3/kv/range`.
+    """
 
-        A browser sends a form to any site without asking it, and adds the user's password or certificate. So the
-        default `*` is not enough here: a foreign origin must be named.
-        """
-        return not origin or origin.partition(b"://")[2] == host != b"" or origin.decode("latin-1") in self._origins
+    async def served(scope: Any, receive: Receive, send: Send) -> None:
+        path, query = scope["raw_path"], scope["query_string"]
+        if path[:1] not in (b"", b"/") or (clean := clean_path(path or b"/")) == path:
+            await app(scope, receive, send)
+        else:
+            await respond(send, 307, [(b"location", clean + b"?" + query if query else clean)], b"")
 
-    def cors_fields(self, origin: bytes) -> list[tuple[bytes, bytes]]:
-        """Return the CORS fields of the response to a request with this Origin field. Do not change the list."""
-        return self._fields_for_all or (_cors(origin) if origin and self.allows_origin(origin) else [])
+    return served
 
 
 def with_allowed_origins_and_hosts(app: AsgiApp, origins: Collection[str], hosts: Collection[str]) -> AsgiApp:
-    """Return `app` for pages of `origins` only, and over plain HTTP for the host names `hosts` only."""
-    rules = AccessRules(origins, hosts)
+    """Return `app` for pages of `origins` only, and for the host names `hosts` only. An empty collection allows all."""
 
     async def guarded(scope: Any, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            await app(scope, receive, send)
-            return
         fields = dict(reversed(scope["headers"]))
-        host = fields.get(b"host", b"")
-        if scope.get("scheme") != "https" and not rules.allows_host(host):
-            await send_text(send, 421, _misdirected(_host_name(host)), [])
-            return
-        origin = fields.get(b"origin", b"")
-        if WEBSOCKET in scope and origin and not rules.allows_origin(origin):
-            # Browsers protect other sites' HTTP responses from a page, but not the messages of a WebSocket.
-            await send_text(send, 403, b"this origin is not allowed\n", [])
-            return
-        cors = rules.cors_fields(origin)
-        if scope["method"] == "OPTIONS":
-            await send_text(send, 200, b"", cors)
-            return
+        host, origin = fields.get(b"host", b""), fields.get(b"origin", b"")
+        is_origin_allowed = bool(origin) and _is_allowed(origin.decode("latin-1"), origins)
+        cors = _cors(WILDCARD.encode()) if WILDCARD in origins else _cors(origin) if is_origin_allowed else []
         is_v2_write = scope["method"] not in ("GET", "HEAD") and scope["path"].startswith("/v2/")
-        if is_v2_write and not rules.allows_v2_write(origin, host):
-            await send_text(send, 403, b"this origin is not allowed to write: name it in --cors\n", cors)
-            return
-        await app(scope, receive, _with_fields(send, cors))
+        # Over TLS every host name is allowed, because the certificate has already authenticated the server.
+        if scope["scheme"] != "https" and not _is_allowed(_host_name(host), hosts):
+            await respond(send, 421, PLAIN_TEXT, _misdirected(_host_name(host)))
+        elif WEBSOCKET in scope and origin and not is_origin_allowed:
+            # Browsers protect other sites' HTTP responses from a page, but not the messages of a WebSocket.
+            await respond(send, 403, PLAIN_TEXT, b"this origin is not allowed\n")
+        elif scope["method"] == "OPTIONS":
+            await respond(send, 200, PLAIN_TEXT + cors, b"")
+        elif is_v2_write and not _allows_v2_write(origin, host, origins):
+            await respond(send, 403, PLAIN_TEXT + cors, b"this origin is not allowed to write: name it in --cors\n")
+        else:
+            await app(scope, receive, _with_fields(send, cors))
 
     return guarded
+
+
+def _allows_v2_write(origin: bytes, host: bytes, origins: Collection[str]) -> bool:
+    """Return whether a request with these Origin and Host fields is allowed to write through the v2 API.
+
+    A browser sends a form to any site without asking it, and adds the user's password or certificate. So the default
+    `*` is not enough here: a foreign origin must be named.
+    """
+    return not origin or origin.partition(b"://")[2] == host != b"" or origin.decode("latin-1") in origins
 
 
 def _is_allowed(value: str, allowed: Collection[str]) -> bool:
@@ -88,7 +99,7 @@ def _host_name(field: bytes) -> str:
     return host.rpartition(":")[0] if host.count(":") == 1 else host
 
 
-def _cors(origin: bytes) -> list[tuple[bytes, bytes]]:
+def _cors(origin: bytes) -> Fields:
     return [
         (b"access-control-allow-methods", METHODS_ALLOWED),
         (b"access-control-allow-origin", origin),
@@ -104,7 +115,7 @@ def _misdirected(host: str) -> bytes:
     ).encode()
 
 
-def _with_fields(send: Send, fields: list[tuple[bytes, bytes]]) -> Send:
+def _with_fields(send: Send, fields: Fields) -> Send:
     if not fields:
         return send
 

@@ -3,18 +3,19 @@
 Health checks are calls to the core like those of clients, with the same time limits.
 """
 
-import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
 from actors.gateway.core.dispatcher import Dispatcher
-from actors.gateway.http.metrics_page import Sample
+from actors.gateway.http.asgi_bodies_and_calls import call_core
 from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, METHODS, Method
+from actors.runtime.actor_metrics import Sample
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.spool import Body, whole
+from storage.spool import whole
 
 _RANGE: Final = METHODS[b"/etcdserverpb.KV/Range"]._replace(number=INTERNAL_METHOD_NUMBER)
 _STATUS: Final = METHODS[b"/etcdserverpb.Maintenance/Status"]
@@ -40,19 +41,19 @@ Check = Callable[[], Awaitable[None]]
 class HealthChecks:
     """The checks of one node, and their results as metrics."""
 
-    def __init__(self, loop: Dispatcher, has_leader: Callable[[], bool]) -> None:
-        self._loop = loop
+    def __init__(self, dispatcher: Dispatcher, has_leader: Callable[[], bool]) -> None:
+        self._dispatcher = dispatcher
         self._has_leader = has_leader
         self._health = {True: 0, False: 0}
         self._checked: dict[tuple[str, str], bool] = {}
         self._check_counts: dict[tuple[str, str, bool], int] = {}
         self.checks: Final[dict[str, dict[str, Check]]] = {
-            "livez": {"serializable_read": self._check_serializable_read},
+            "livez": {"serializable_read": partial(self.read, serializable=True)},
             "readyz": {
                 "data_corruption": self._check_data_corruption,
-                "linearizable_read": self._check_linearizable_read,
+                "linearizable_read": partial(self.read, serializable=False),
                 "non_learner": self._check_non_learner,
-                "serializable_read": self._check_serializable_read,
+                "serializable_read": partial(self.read, serializable=True),
             },
         }
         """The checks of each page, by name."""
@@ -60,18 +61,8 @@ class HealthChecks:
     # --- calls to the core ------------------------------------------------------------------------
 
     async def _call_core(self, method: Method, body: bytes) -> tuple[int, bytes]:
-        """Return the core's response to a request."""
-        answered: asyncio.Future[tuple[int, bytes]] = self._loop.loop.create_future()
-
-        def on_answer(code: int, answer: Body) -> None:
-            if not answered.done():
-                answered.set_result((code, whole(answer)))
-
-        call_id = self._loop.submit(method, body, None, on_answer, NODE_CREDENTIALS)
-        try:
-            return await answered
-        finally:
-            self._loop.cancel(call_id)
+        code, answer = await call_core(self._dispatcher, method, body, None, NODE_CREDENTIALS)
+        return code, whole(answer)
 
     async def read(self, *, serializable: bool) -> None:
         """Read one key; raise `CheckFailed` if the core does not serve the read."""
@@ -93,12 +84,6 @@ class HealthChecks:
         return [name for error in (await self.status()).errors for name in _ALARM.findall(error)]
 
     # --- checks -----------------------------------------------------------------------------------
-
-    async def _check_serializable_read(self) -> None:
-        await self.read(serializable=True)
-
-    async def _check_linearizable_read(self) -> None:
-        await self.read(serializable=False)
 
     async def _check_data_corruption(self) -> None:
         if "CORRUPT" in await self._alarms():

@@ -1,4 +1,4 @@
-"""The HTTP pages of the client port: /version, /health, /livez, /readyz, /metrics, /debug/vars, and the JSON gateway.
+"""The HTTP pages of the client port: /version, /health, /livez, /readyz, /metrics, /debug/vars and /openapi.json.
 
 Paths, methods, query parameters and texts are etcd's. The data comes from `NodeView`.
 """
@@ -9,25 +9,23 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
-from starlette.applications import Starlette
-from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
-from starlette.routing import Route
+from starlette.datastructures import QueryParams
 
+from actors.gateway.http.asgi_bodies_and_calls import PLAIN_TEXT, AsgiApp, Fields, Receive, Routes, Send, respond
 from actors.gateway.http.health_checks import probe_response
-from actors.gateway.http.json_gateway import JsonGateway
-from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
+from protocol.etcd_version import ETCD_VERSION, STORAGE_VERSION
 
 OPENAPI: Final = Path(__file__).with_name("openapi.json")
 """The OpenAPI description of the JSON gateway; created by `tools.generate.openapi`."""
 PAUSE_FACTOR: Final = 4
 """After an expensive page, the pause before the next is this many times as long as its creation took."""
-_PLAIN = {"X-Content-Type-Options": "nosniff"}
 T = TypeVar("T")
+Page = Callable[[str, QueryParams], Awaitable[tuple[int, bytes]]]
+"""Gets the path and the query of a GET, and returns the status and the body of its response."""
 
 
 class SharedPage(Generic[T]):
@@ -56,81 +54,75 @@ class SharedPage(Generic[T]):
             self._pause_ends = ended + PAUSE_FACTOR * (ended - began)
 
 
+def monitoring_routes(view: NodeView) -> Routes:
+    """Return the pages that the metrics port serves as well."""
+    shared_metrics = SharedPage(view.metrics)
+
+    async def version(_path: str, _query: QueryParams) -> tuple[int, bytes]:
+        return 200, _json({"etcdserver": ETCD_VERSION, "etcdcluster": view.cluster_version, "storage": STORAGE_VERSION})
+
+    async def health(_path: str, query: QueryParams) -> tuple[int, bytes]:
+        serializable = query.get("serializable") == "true"
+        result = await view.health_checks.health(serializable=serializable, excluded=query.getlist("exclude"))
+        body = {"health": "true" if result.healthy else "false", "reason": result.reason}
+        return 200 if result.healthy else 503, _json(body)
+
+    async def metrics(_path: str, _query: QueryParams) -> tuple[int, bytes]:
+        return 200, await shared_metrics.get()
+
+    async def probe(path: str, query: QueryParams) -> tuple[int, bytes]:
+        page, *asked = path[1:].split("/")
+        names = asked or [name for name in view.health_checks.checks[page] if name not in query.getlist("exclude")]
+        results = await view.health_checks.run_checks(page, names)
+        status, text = probe_response(page, results, verbose="verbose" in query)
+        return status, text.encode()
+
+    routes = {
+        "/version": _get(version, _content_type("application/json")),
+        "/health": _get(health, _content_type("text/plain; charset=utf-8")),
+        "/metrics": _get(metrics, _content_type(CONTENT_TYPE_PLAIN_0_0_4)),
+    }
+    for page, checks in view.health_checks.checks.items():
+        routes |= dict.fromkeys([f"/{page}", *(f"/{page}/{check}" for check in checks)], _get(probe, PLAIN_TEXT))
+    return routes
+
+
+def debug_routes(view: NodeView) -> Routes:
+    shared_variables = SharedPage(view.variables)
+
+    async def variables(_path: str, _query: QueryParams) -> tuple[int, bytes]:
+        return 200, _json(await shared_variables.get())
+
+    async def openapi(_path: str, _query: QueryParams) -> tuple[int, bytes]:
+        return 200, _openapi()
+
+    return {
+        "/debug/vars": _get(variables, _content_type("application/json; charset=utf-8")),
+        "/openapi.json": _get(openapi, _content_type("application/json")),
+    }
+
+
+def _get(page: Page, fields: Fields) -> AsgiApp:
+    """Return the application of a page. As etcd's, it refuses HEAD."""
+
+    async def serve(scope: Any, _receive: Receive, send: Send) -> None:
+        if scope["method"] == "GET":
+            status, body = await page(scope["path"], QueryParams(scope["query_string"]))
+            await respond(send, status, fields, body)
+        else:
+            await respond(send, 405, [*PLAIN_TEXT, (b"allow", b"GET")], b"Method Not Allowed\n")
+
+    return serve
+
+
+def _content_type(value: str) -> Fields:
+    return [(b"content-type", value.encode())]
+
+
+def _json(value: Mapping[str, object]) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
+
+
 @functools.cache
 def _openapi() -> bytes:
     return OPENAPI.read_bytes()
-
-
-def _json(value: Mapping[str, object], status: int = 200, content_type: str = "application/json") -> Response:
-    text = json.dumps(value, separators=(",", ":"))
-    return Response(text, status, headers={"Content-Type": content_type})
-
-
-def build_app(view: NodeView, json_gateway: JsonGateway, v2_routes: list[Route]) -> Starlette:
-    """Return the application with the pages of `view`, the JSON gateway and the v2 API."""
-    shared_metrics = SharedPage(view.metrics)
-    shared_variables = SharedPage(view.variables)
-
-    async def version(_request: Request) -> Response:
-        return _json(
-            {
-                "etcdserver": view.server_version,
-                "etcdcluster": view.cluster_version,
-                "storage": view.storage_version,
-            }
-        )
-
-    async def health(request: Request) -> Response:
-        serializable = request.query_params.get("serializable") == "true"
-        excluded = request.query_params.getlist("exclude")
-        result = await view.health_checks.health(serializable=serializable, excluded=excluded)
-        body = {"health": "true" if result.healthy else "false", "reason": result.reason}
-        return _json(body, 200 if result.healthy else 503, "text/plain; charset=utf-8")
-
-    async def metrics(_request: Request) -> Response:
-        return Response(await shared_metrics.get(), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
-
-    async def variables(_request: Request) -> Response:
-        return _json(await shared_variables.get(), content_type="application/json; charset=utf-8")
-
-    async def openapi(_request: Request) -> Response:
-        return Response(_openapi(), media_type="application/json")
-
-    async def checks(request: Request) -> Response:
-        page = request.url.path.split("/")[1]
-        return await _run_checks(view, request, page)
-
-    async def not_found(_request: Request, _error: Exception) -> Response:
-        return _not_found()
-
-    async def not_allowed(_request: Request, _error: Exception) -> Response:
-        return PlainTextResponse("Method Not Allowed\n", 405, headers={**_PLAIN, "Allow": "GET"})
-
-    pages = {"/version": version, "/health": health, "/metrics": metrics, "/openapi.json": openapi}
-    pages["/debug/vars"] = variables
-    for page in view.health_checks.checks:
-        pages |= {f"/{page}": checks, f"/{page}/{{check}}": checks}
-    routes = [Route(path, page, methods=["GET"]) for path, page in pages.items()]
-    for route in routes:
-        route.methods = {"GET"}  # etcd's pages refuse HEAD, and do not list it in Allow
-    routes += [Route(f"{prefix}/{{rest:path}}", json_gateway) for prefix in (API_PREFIX, OLD_API_PREFIX)]
-    app = Starlette(routes=routes + v2_routes, exception_handlers={404: not_found, 405: not_allowed})
-    app.router.redirect_slashes = False  # as in etcd, there is no page `/version/`
-    return app
-
-
-def _not_found() -> Response:
-    return PlainTextResponse("404 page not found\n", 404, headers=_PLAIN)
-
-
-async def _run_checks(view: NodeView, request: Request, page: str) -> Response:
-    """Respond to a page of checks, or to one check."""
-    known = view.health_checks.checks[page]
-    asked = request.path_params.get("check")
-    if asked is not None and asked not in known:
-        return _not_found()
-    excluded = set(request.query_params.getlist("exclude"))
-    names = [asked] if asked is not None else [name for name in known if name not in excluded]
-    results = await view.health_checks.run_checks(page, names)
-    status, text = probe_response(page, results, verbose="verbose" in request.query_params)
-    return PlainTextResponse(text, status, headers=_PLAIN)

@@ -124,14 +124,13 @@ def _read_enum(name: str, kind: EnumDescriptor, item: Any) -> int | None:
 class _Field:
     """Writes and reads one field of a message type."""
 
-    __slots__ = ("_codec", "_read", "_render", "head", "name", "number", "oneof_key", "repeated")
+    __slots__ = ("_codec", "_read", "_render", "head", "name", "repeated", "slot")
 
     def __init__(self, field: FieldDescriptor) -> None:
         self.name = field.name
-        self.number = field.number
         self.repeated: bool = field.is_repeated
-        self.oneof_key = -field.containing_oneof.index - 1 if field.containing_oneof else field.number
-        """The key of what can be set once: the field, or the oneof that contains it."""
+        self.slot: str = (field.containing_oneof or field).name
+        """The name of what can be set once: the field, or the oneof that contains it."""
         self.head = f'"{field.name}":'
         self._codec: JsonCodec | None = None
         self._read: Read | None = None
@@ -229,14 +228,14 @@ class JsonCodec:
         if type(value) is not tuple:
             raise _invalid_value(f"unexpected value for {self._descriptor.full_name}", value)
         fields = self._by_name or self._fields()
-        given: dict[int, None] = {}
+        given: set[str] = set()
         for name, item in value:
             field = fields.get(name)
             if field is None or item is None:
                 continue
-            if field.oneof_key in given:
+            if field.slot in given:
                 raise JsonError(f'proto: duplicate field "{name}"')
-            given[field.oneof_key] = None
+            given.add(field.slot)
             field.read_into(message, item, pending)
 
     def render(self, message: Message) -> str:

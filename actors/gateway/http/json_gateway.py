@@ -4,7 +4,6 @@ This module owns what HTTP adds to an RPC: paths, status codes, error bodies, me
 use the same functions as gRPC, with the same checks, deadlines and counters.
 
 Invariants:
-* a call whose client has disconnected is cancelled;
 * requests and responses count as memory of their client while they are kept;
 * a stream pauses while its client does not read;
 * JSON is read and written in steps, and no new step begins in a turn of the loop that has lasted too long.
@@ -12,31 +11,35 @@ Invariants:
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from actors.gateway.auth.credentials_from_headers import read_credentials
+from actors.gateway.auth.credentials_from_headers import Credentials, read_credentials
 from actors.gateway.grpc.method_metrics import GrpcError, GrpcServerState, fault_of, parse_timeout, too_large
 from actors.gateway.http.asgi_bodies_and_calls import (
-    ClientDisconnected,
+    HOLDER,
+    PLAIN_TEXT,
+    Receive,
+    Routes,
+    Send,
     begin_wait,
     body_pieces,
     call_core,
     read_body,
+    respond,
     send_head,
     unread,
-    wait_for_disconnect,
 )
-from actors.gateway.http.asgi_over_http2 import HOLDER, Receive, Send
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, message_steps, quoted
 from actors.gateway.http.json_paths import API_PREFIX, OLD_API_PREFIX, JsonRoute, json_routes
 from actors.gateway.open_streams import HIGH_WATER_BYTES, Pieces, StreamHead
 from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.connection_errors import report_error
-from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
+from protocol.errors import ErrorCode, GrpcCode
 from protocol.types import Millis
-from storage.spool import Body, SpoolUnreadable, whole
+from storage.spool import Body, whole
 
 RENDER_FACTOR: Final = 4
 """Copies of a part that exist while it is sent: parsed, as fields, as one text, and encoded."""
@@ -72,12 +75,11 @@ _JSON: Final = (b"content-type", b"application/json")
 _FROM_GRPC: Final = (b"grpc-metadata-content-type", b"application/grpc")
 """The metadata of gRPC responses, which etcd's gateway passes on."""
 _METADATA: Final = b"grpc-metadata-"
+_NAME_IGNORED: Final = (
+    b"CommonName of client sending a request against gateway will be ignored and not used as expected\n"
+)
 
 T = TypeVar("T")
-
-
-def _code_of(code: int) -> GrpcCode:
-    return WIRE_ERRORS[ErrorCode(code)].grpc_code if code else GrpcCode.OK
 
 
 def _error_text(fault: GrpcError) -> str:
@@ -108,8 +110,12 @@ class RequestFields:
         """Whether the client wants an error instead of a wait when this member knows no leader."""
         return self.metadata.get(b"hasleader") == b"true"
 
-    def timeout_ms(self) -> int | None:
-        """Return how long the client waits, or None.
+    @property
+    def credentials(self) -> Credentials:
+        return read_credentials(self.metadata.get, holder=HOLDER.get())
+
+    def deadline(self, now: Millis) -> Millis | None:
+        """Return until when the client waits, or None.
 
         Raises:
             GrpcError: the value is malformed.
@@ -117,7 +123,7 @@ class RequestFields:
         if self._timeout is None:
             return None
         try:
-            return parse_timeout(self._timeout)
+            return Millis(now + parse_timeout(self._timeout))
         except GrpcError:
             text = f"invalid grpc-timeout: {self._timeout.decode('latin-1')}"
             raise GrpcError(GrpcCode.INVALID_ARGUMENT, text) from None
@@ -126,22 +132,22 @@ class RequestFields:
 class JsonGateway:
     """Serves all paths below `/v3/` and `/v3beta/`."""
 
-    def __init__(self, shared: GrpcServerState) -> None:
-        """`shared` has the calls, the methods and the limits of the port."""
+    def __init__(self, shared: GrpcServerState, is_auth_enabled: Callable[[], bool]) -> None:
+        self.routes: Routes = {f"{API_PREFIX}/": self, f"{OLD_API_PREFIX}/": self}
+        self._is_auth_enabled = is_auth_enabled
         self.shared = shared
         self.calls = shared.calls
-        self._routes: Mapping[str, JsonRoute] = json_routes(shared.methods)
+        self._by_path = json_routes(shared.methods)
         self._turns: FairQueue[asyncio.Event] = FairQueue()
         """The requests that wait to read or write JSON, which one does at a time."""
         self._is_busy = False
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Serve one request."""
-        path: str = scope["path"]
-        route = None
-        for prefix in (API_PREFIX, OLD_API_PREFIX):
-            if path.startswith(prefix + "/"):
-                route = self._routes.get(path[len(prefix) :])
+        if HOLDER.get().common_name and self._is_auth_enabled():
+            # As in etcd: this API ignores the common name, and such a client would expect it to be used.
+            await respond(send, 400, PLAIN_TEXT, _NAME_IGNORED)
+            return
+        route = self._by_path.get("/" + scope["path"][1:].partition("/")[2])
         try:
             if route is None:
                 raise GrpcError(GrpcCode.NOT_FOUND, "Not Found")
@@ -164,8 +170,6 @@ class JsonGateway:
                 raise GrpcError(GrpcCode.UNIMPLEMENTED, f"method {route.entry.name} not implemented")
         except GrpcError as fault:
             await _send_fault(send, fault)
-        except (ClientDisconnected, SpoolUnreadable):
-            return
 
     # --- unary calls ----------------------------------------------------------------------------------
 
@@ -176,7 +180,7 @@ class JsonGateway:
         entry.received += 1
         began, status = self.calls.now_ms(), GrpcCode.CANCELED
         try:
-            code, answer = await self._call_core(route, fields, message, receive)
+            code, answer = await self._call_core(route, fields, message)
             status = fault_of(code).code if code else GrpcCode.OK
         finally:
             entry.ended(status, self.calls.now_ms() - began)
@@ -186,30 +190,19 @@ class JsonGateway:
         self.shared.sent_bytes += len(answer)
         if len(answer) <= PART_BYTES:
             text = route.codec.render(route.response.FromString(whole(answer))).encode()
-            await send_head(send, 200, [_JSON, _FROM_GRPC, (b"content-length", b"%d" % len(text))])
-            await send({"type": "http.response.body", "body": text})
+            await respond(send, 200, [_JSON, _FROM_GRPC], text)
             return
         await send_head(send, 200, [_JSON, _FROM_GRPC])
-        disconnect = asyncio.ensure_future(wait_for_disconnect(receive))
-        try:
-            with unread(answer):
-                async for piece in self.render(route, (answer,), disconnect.done):
-                    await send({"type": "http.response.body", "body": piece, "more_body": True})
-        finally:
-            disconnect.cancel()
+        with unread(answer):
+            await self.render(route, (answer,), partial(_send_part, send))
         await send({"type": "http.response.body", "body": b""})
 
-    async def _call_core(
-        self, route: JsonRoute, fields: RequestFields, message: bytes, receive: Receive
-    ) -> tuple[int, Body]:
-        """Make the call; cancel it if the client disconnects."""
+    async def _call_core(self, route: JsonRoute, fields: RequestFields, message: bytes) -> tuple[int, Body]:
         if fields.require_leader and self.calls.core.streams.require_leader.refuses_calls:
             return ErrorCode.NO_LEADER, b""
-        timeout_ms = fields.timeout_ms()
-        deadline = None if timeout_ms is None else Millis(self.calls.now_ms() + timeout_ms)
-        credentials = read_credentials(fields.metadata.get)
+        deadline = fields.deadline(self.calls.now_ms())
         assert route.entry.method is not None, "streaming methods are served by `_StreamExchange`"
-        return await call_core(self.calls, route.entry.method, message, deadline, credentials, receive)
+        return await call_core(self.calls, route.entry.method, message, deadline, fields.credentials)
 
     async def read_request(self, route: JsonRoute, receive: Receive) -> bytes:
         """Return the message of a request as protobuf.
@@ -270,27 +263,21 @@ class JsonGateway:
         self.shared.received_bytes += len(message)
         return message
 
-    async def render(self, route: JsonRoute, pieces: Pieces, is_gone: Callable[[], bool]) -> AsyncIterator[bytes]:
-        """Yield a response as JSON, in pieces. The memory of this work counts for the client.
-
-        Raises:
-            ClientDisconnected: `is_gone` has returned True.
-        """
+    async def render(self, route: JsonRoute, pieces: Pieces, write: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass a response as JSON to `write`, in parts. The memory of this work counts for the client."""
         texts = route.codec.render_parts(pieces, PART_BYTES)
         holder, kept = HOLDER.get(), 0
         try:
-            while not is_gone():
+            while True:
                 async with self._time_slice():
-                    text = None if is_gone() else next(texts, None)
+                    text = next(texts, None)
                 if text is None:
-                    break
+                    return
                 holder.kept_bytes += RENDER_FACTOR * len(text) - kept
                 kept = RENDER_FACTOR * len(text)
-                yield text.encode()
+                await write(text.encode())
         finally:
             holder.kept_bytes -= kept
-        if is_gone():
-            raise ClientDisconnected
 
 
 class _StreamExchange:
@@ -307,7 +294,6 @@ class _StreamExchange:
         self._receive = receive
         self._send = send
         self._holder = HOLDER.get()
-        self._call_id = 0
         self._head_sent = False
         self._changed = asyncio.Event()
         self._messages: deque[Pieces] = deque()
@@ -317,20 +303,15 @@ class _StreamExchange:
         self._outcome: ErrorCode | None = None
         self._fault: GrpcError | None = None
         """The error in the client's request, if there is one."""
-        self._client_disconnected = False
 
     async def serve(self) -> None:
         """Serve the call until the service, the client or the deadline ends it."""
-        timeout_ms = self._fields.timeout_ms()
+        deadline = self._fields.deadline(self._calls.now_ms())
         single_message = None
         if self._entry.kind == "server_stream":
             single_message = await self._gateway.read_request(self._route, self._receive)
         assert self._entry.stream is not None, "not a streaming method"
-        head = StreamHead(
-            require_leader=self._fields.require_leader,
-            deadline=None if timeout_ms is None else Millis(self._calls.now_ms() + timeout_ms),
-            credentials=read_credentials(self._fields.metadata.get, holder=self._holder),
-        )
+        head = StreamHead(self._fields.require_leader, deadline, self._fields.credentials)
         self._entry.started += 1
         self._call_id = self._calls.open_stream(self._entry.stream, head, self._on_stream)
         receiving = asyncio.ensure_future(self._receive_messages(single_message))
@@ -347,17 +328,13 @@ class _StreamExchange:
     # --- from the client ------------------------------------------------------------------------------
 
     async def _receive_messages(self, single_message: bytes | None) -> None:
-        """Pass the client's messages on, then wait until it disconnects."""
+        """Pass the client's messages on. This is a task of its own, because responses flow at the same time."""
         try:
             if single_message is not None:
                 self._submit_message(single_message)
             else:
                 await self._receive_values()
             self._calls.stream_half_closed(self._call_id)
-            await wait_for_disconnect(self._receive)
-            self._client_disconnected = True
-        except ClientDisconnected:
-            self._client_disconnected = True
         except JsonError as fault:
             self._fault = GrpcError(GrpcCode.INVALID_ARGUMENT, str(fault))
         except GrpcError as fault:
@@ -406,14 +383,13 @@ class _StreamExchange:
         """Send messages of the service until the call ends, then its outcome."""
         while True:
             await self._send_messages()
-            if self._client_disconnected:
-                raise ClientDisconnected
             if self._fault is not None:
                 await self._end(self._fault)
                 return
             if self._outcome is not None and not self._messages:
-                self._entry.handled[_code_of(self._outcome)] += 1
-                await self._end(fault_of(self._outcome) if self._outcome else None)
+                fault = fault_of(self._outcome) if self._outcome else None
+                self._entry.handled[GrpcCode.OK if fault is None else fault.code] += 1
+                await self._end(fault)
                 return
             if not self._messages:
                 self._changed.clear()
@@ -424,7 +400,7 @@ class _StreamExchange:
 
         Only a message in a spool is sent in several.
         """
-        while self._messages and not self._client_disconnected:
+        while self._messages:
             pieces = self._messages.popleft()
             size = sum(map(len, pieces))
             self._entry.sent += 1
@@ -439,19 +415,18 @@ class _StreamExchange:
 
     async def _send_in_parts(self, pieces: Pieces) -> None:
         texts = [b'{"result":']
-        kept = 0
-        async for text in self._gateway.render(self._route, pieces, lambda: self._client_disconnected):
+
+        async def write(text: bytes) -> None:
             texts.append(text)
             if isinstance(pieces[-1], bytes):
-                kept += len(text)
                 self._keep(len(text))
             else:
-                await self._write(b"".join(texts))
-                texts = []
-        self._keep(-kept)
-        line = b"".join([*texts, b"}\n"])
-        del texts
-        await self._write(line)
+                await self._write(_take(texts))
+
+        await self._gateway.render(self._route, pieces, write)
+        self._keep(-sum(map(len, texts[1:])))
+        texts.append(b"}\n")
+        await self._write(_take(texts))
 
     def _keep(self, size: int) -> None:
         self._kept_bytes += size
@@ -469,7 +444,7 @@ class _StreamExchange:
             self._head_sent = True
             await send_head(self._send, 200, [_JSON, _FROM_GRPC])
         with unread(data):
-            await self._send({"type": "http.response.body", "body": data, "more_body": True})
+            await _send_part(self._send, data)
 
     async def _end(self, fault: GrpcError | None) -> None:
         if fault is None:
@@ -487,14 +462,18 @@ def _memory_bytes(pieces: Pieces) -> int:
     return sum(len(piece) for piece in pieces if isinstance(piece, bytes))
 
 
-# --- ASGI ----------------------------------------------------------------------------------------------
+def _take(texts: list[bytes]) -> bytes:
+    """Join the texts and empty their list, so that they are not in memory twice while the client reads."""
+    joined = b"".join(texts)
+    texts.clear()
+    return joined
+
+
+async def _send_part(send: Send, part: bytes) -> None:
+    await send({"type": "http.response.body", "body": part, "more_body": True})
 
 
 async def _send_fault(send: Send, fault: GrpcError) -> None:
     """Respond with an error in the format of etcd 3.6 and later."""
-    body = _error_text(fault).encode()
-    fields = [_JSON, (b"content-length", b"%d" % len(body))]
-    if fault.code == GrpcCode.UNAUTHENTICATED:
-        fields.append((b"www-authenticate", fault.text.encode()))
-    await send_head(send, HTTP_STATUS[fault.code], fields)
-    await send({"type": "http.response.body", "body": body})
+    challenge = [(b"www-authenticate", fault.text.encode())] if fault.code == GrpcCode.UNAUTHENTICATED else []
+    await respond(send, HTTP_STATUS[fault.code], [_JSON, *challenge], _error_text(fault).encode())

@@ -8,12 +8,15 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
-from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.core_interface import Core
+from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.health_checks import CheckFailed, HealthChecks
-from actors.gateway.http.metrics_page import MetricsPage, Sample
+from actors.gateway.http.metrics_page import MetricsPage
+from actors.gateway.http.process_metrics import node_pids, read_processes
 from actors.gateway.services.cluster_service import MembershipCalls
+from actors.runtime.actor_metrics import Sample
 from config.feature_gates import FEATURE_GATES, LOCAL_ADDRESS_GATE
+from protocol.etcd_version import ETCD_VERSION
 from protocol.messages.actor_lifecycle import MetricsReported
 from protocol.messages.membership import MemberView
 from protocol.node_identity import NodeIdentity
@@ -35,15 +38,11 @@ class NodeCore(Core, Protocol):
 class NodeView:
     """The data of one node for its HTTP pages."""
 
-    def __init__(
-        self, loop: Dispatcher, core: NodeCore, identity: NodeIdentity, page: MetricsPage, versions: tuple[str, str]
-    ) -> None:
-        """`versions` are those of the server and of the storage format."""
-        self._loop = loop
-        self._core = core
+    def __init__(self, shared: GrpcServerState, core: NodeCore, identity: NodeIdentity) -> None:
         self.identity = identity
-        self._page = page
-        self.server_version, self.storage_version = versions
+        self._shared = shared
+        self._core = core
+        self._page = MetricsPage(core.metrics, self._samples)
         self.has_peer_source_address = False
         self.request_metrics: Callable[[int], frozenset[str]] = lambda _number: frozenset()
         """Asks the node's other actors, if there are any, and returns their names; `on_metrics` gets the answers."""
@@ -52,7 +51,7 @@ class NodeView:
         self._missing_reports: set[str] = set()
         """The actors that have not answered the newest request for metrics."""
         self._all_reported = asyncio.Event()
-        self.health_checks = HealthChecks(loop, lambda: core.leader != NO_MEMBER)
+        self.health_checks = HealthChecks(shared.calls, lambda: core.leader != NO_MEMBER)
 
     def members(self) -> tuple[Sequence[MemberView], MemberId]:
         """Return the member table and the leader, as this member knows them."""
@@ -61,7 +60,7 @@ class NodeView:
     @property
     def leadership_ms(self) -> int:
         """For how long the leader has been known."""
-        return self._loop.now_ms() - self._core.leader_since
+        return self._shared.calls.now_ms() - self._core.leader_since
 
     def measured(self) -> MetricsPage:
         """Return the page with the newest metrics of the gateway."""
@@ -73,7 +72,7 @@ class NodeView:
         """The version that the whole cluster serves, if there is a leader."""
         if self._core.leader == NO_MEMBER:
             return "not_decided"
-        return self.server_version.rpartition(".")[0] + ".0"
+        return ETCD_VERSION.rpartition(".")[0] + ".0"
 
     async def variables(self) -> dict[str, object]:
         """Return the content of `/debug/vars`: etcd's variables, where actd has an equivalent."""
@@ -93,10 +92,9 @@ class NodeView:
 
     # --- metrics ----------------------------------------------------------------------------------
 
-    def samples(self) -> Iterator[Sample]:
-        """Yield the metrics of the node and its health checks."""
+    def _samples(self) -> Iterator[Sample]:
         yield "etcd_server_id", {"server_id": f"{self.identity.member:x}"}, 1
-        yield "etcd_server_version", {"server_version": self.server_version}, 1
+        yield "etcd_server_version", {"server_version": ETCD_VERSION}, 1
         if self._core.leader != NO_MEMBER:
             yield "etcd_cluster_version", {"cluster_version": self.cluster_version.rpartition(".")[0]}, 1
         yield "etcd_server_go_version", {"server_go_version": f"none (Python {platform.python_version()})"}, 1
@@ -107,6 +105,7 @@ class NodeView:
         yield "promhttp_metric_handler_requests_total", {"code": "200"}, self._scrapes
         yield "promhttp_metric_handler_requests_in_flight", {}, 1
         yield from self.health_checks.samples()
+        yield from self._shared.samples()
 
     def on_metrics(self, report: MetricsReported) -> None:
         """Receive the metrics of another actor."""
@@ -131,11 +130,9 @@ class NodeView:
 
     async def metrics(self) -> bytes:
         """Return the metrics page."""
-        from actors.gateway.http.process_metrics import node_pids, read_processes
-
         await self._update_metrics()
         self._core.measure()
-        processes = await self._loop.loop.run_in_executor(None, lambda: read_processes(node_pids()))
+        processes = await asyncio.to_thread(lambda: read_processes(node_pids()))
         page = self._page.render(processes)
         self._scrapes += 1
         return page

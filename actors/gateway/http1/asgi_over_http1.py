@@ -5,10 +5,14 @@ Invariants: the application waits while its client does not read; an error in th
 
 import asyncio
 from collections.abc import Callable
+from typing import Any
+from urllib.parse import unquote
 
-from actors.gateway.http.asgi_over_http2 import AsgiApp, Event, http_scope
-from actors.gateway.http1.http1_messages import Http1Request, encode_failure, encode_response
+from actors.gateway.http.asgi_bodies_and_calls import HOLDER, AsgiApp, Event, Fields, Receive, Send, http_scope
+from actors.gateway.http1.http1_messages import Http1Request, encode_failure, encode_head
+from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import report_error
+from storage.spool import SpoolUnreadable
 
 
 class AsgiExchange:
@@ -21,7 +25,7 @@ class AsgiExchange:
         on_body_read: Callable[[], None],
         on_answered: Callable[[], None],
     ) -> None:
-        self.has_sent_head = False
+        self._has_sent_head = False
         self.writable = asyncio.Event()
         """Cleared while the client does not read."""
         self.writable.set()
@@ -32,49 +36,44 @@ class AsgiExchange:
         self._on_body_read = on_body_read
         self._on_answered = on_answered
         self._awaits_continue = request.named.get(b"expect", b"").lower() == b"100-continue"
-        self._is_body_read = False
         self._is_chunked = False
         self._has_body = request.method != b"HEAD"
-        self._has_ended = False
 
-    async def run(self, app: AsgiApp, scheme: str) -> None:
-        """Let `app` respond."""
+    async def run(self, app: AsgiApp, holder: Holder) -> None:
         request = self._request
         try:
+            HOLDER.set(holder)
+            scheme = "https" if self._transport.get_extra_info("sslcontext") else "http"
             scope = http_scope(request.version, request.method, scheme, request.target, request.fields)
-            await app(scope, self._receive, self._send)
+            await with_absolute_urls(app)(scope, self._receive, self._send)
+        except SpoolUnreadable:
+            pass  # The response has lost its place on the disk to those of other clients.
         except Exception as error:  # noqa: BLE001 - an error in one page must not end the gateway
             report_error(error, "page")
-        if not self._has_ended:
-            if not self.has_sent_head:
-                self._transport.write(encode_failure(500))
-            self._transport.close()
+        if not request.is_answered:
+            self.fail(500)
 
-    def end(self) -> None:
-        """Wake the application: the response is complete, or the client has disconnected."""
-        self._has_ended = True
-        self.changed.set()
-        self.writable.set()
+    def fail(self, status: int) -> None:
+        """End the connection, with `status` unless the response has begun."""
+        if not self._has_sent_head:
+            self._transport.write(encode_failure(status))
+        self._transport.close()
 
     async def _receive(self) -> Event:
         request = self._request
         if self._awaits_continue and request.version == "1.1":
             self._awaits_continue = False
             self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        while not self._has_ended:
-            if request.body or (request.is_complete and not self._is_body_read):
-                body, request.body = request.body, b""
-                self._is_body_read = request.is_complete
-                self._on_body_read()
-                return {"type": "http.request", "body": body, "more_body": not self._is_body_read}
+        while not request.body and not request.is_complete:
             self.changed.clear()
             await self.changed.wait()
-        return {"type": "http.disconnect"}
+        body, request.body = request.body, b""
+        self._on_body_read()
+        return {"type": "http.request", "body": body, "more_body": not request.is_complete}
 
     async def _send(self, event: Event) -> None:
         await self.writable.wait()
-        if self._has_ended:
-            return
+        assert not self._request.is_answered, "it would be a part of the next response"
         if event["type"] == "http.response.start":
             self._send_head(event["status"], list(event.get("headers", ())))
             return
@@ -84,10 +83,9 @@ class AsgiExchange:
         if not event.get("more_body", False):
             if self._is_chunked:
                 self._transport.write(b"0\r\n\r\n")
-            self.end()
             self._on_answered()
 
-    def _send_head(self, status: int, fields: list[tuple[bytes, bytes]]) -> None:
+    def _send_head(self, status: int, fields: Fields) -> None:
         request = self._request
         if any(b"\r" in value or b"\n" in value for _, value in fields):
             raise ValueError("a header field of the response has a line break")
@@ -101,5 +99,22 @@ class AsgiExchange:
             # The client can send its body or not, so we could not find the next request.
             request.keep_alive = False
         self._awaits_continue = False
-        self.has_sent_head = True
-        self._transport.write(encode_response(status, fields, b"", request.keep_alive))
+        self._has_sent_head = True
+        self._transport.write(encode_head(status, fields, keep_alive=request.keep_alive))
+
+
+def with_absolute_urls(app: AsgiApp) -> AsgiApp:
+    """Return `app`, which gets the path and the host of a request for an absolute URL, as in `GET http://host/path`."""
+
+    async def served(scope: Any, receive: Receive, send: Send) -> None:
+        target: bytes = scope["raw_path"]
+        scheme, separator, rest = target.partition(b"://")
+        if separator and scheme.lower() in (b"http", b"https"):
+            authority, slash, path = rest.partition(b"/")
+            host = authority.rpartition(b"@")[2]
+            fields = [(b"host", host), *(field for field in scope["headers"] if field[0] != b"host")]
+            raw_path = slash + path
+            scope = {**scope, "raw_path": raw_path, "path": unquote(raw_path.decode("latin-1")), "headers": fields}
+        await app(scope, receive, send)
+
+    return served

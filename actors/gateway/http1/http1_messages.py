@@ -3,7 +3,7 @@
 from http import HTTPStatus
 from typing import Final
 
-Fields = list[tuple[bytes, bytes]]
+from actors.gateway.http.asgi_bodies_and_calls import Fields
 
 OBJECT_BYTES: Final = 200
 """The memory of a header field without its text; a request has about five times as much."""
@@ -61,21 +61,13 @@ def fields_bytes(fields: Fields) -> int:
     return size
 
 
-def encode_response(status: int, fields: Fields, body: bytes, keep_alive: bool) -> bytes:
-    """Return the head of a response, followed by `body`."""
-    parts = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d \r\n" % status]
-    for name, value in fields:
-        parts.append(name)
-        parts.append(b": ")
-        parts.append(value)
-        parts.append(b"\r\n")
-    parts.append(b"\r\n" if keep_alive else b"connection: close\r\n\r\n")
-    parts.append(body)
-    return b"".join(parts)
+def encode_head(status: int, fields: Fields, *, keep_alive: bool) -> bytes:
+    lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d \r\n" % status, *(b"%b: %b\r\n" % field for field in fields)]
+    return b"".join(lines) + (b"\r\n" if keep_alive else b"connection: close\r\n\r\n")
 
 
 def encode_failure(status: int) -> bytes:
     """Return a response that has only the text of its status, and ends the connection."""
     text = HTTPStatus(status).phrase.encode()
     fields = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(text))]
-    return encode_response(status, fields, text, keep_alive=False)
+    return encode_head(status, fields, keep_alive=False) + text

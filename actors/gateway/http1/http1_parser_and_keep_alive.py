@@ -1,9 +1,8 @@
 """The requests of one HTTP/1.1 connection: httptools parses them, and they are served one after the other.
 
-A request goes to the `DirectApi` if that takes it, else to the ASGI application. Decision 0031 has the reasons.
-
 Invariants:
 * the parser's callbacks only collect requests; these are started after the parser has returned;
+* the task of a request whose client is gone is cancelled;
 * no request is started while the client does not read;
 * nothing is read while a second request waits, or while `BODY_BYTES_HIGH` of a body wait for the application;
 * at most `HEAD_BYTES_MAX` and one piece are read without progress: a head, trailers, or the line before a chunk.
@@ -11,79 +10,35 @@ Invariants:
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from actors.gateway.http.asgi_bodies_and_calls import BODY_PIECE_BYTES, send_body, send_head
-from actors.gateway.http.asgi_over_http2 import AsgiApp, Receive, Send, with_holder
+from actors.gateway.http.asgi_bodies_and_calls import AsgiApp, Fields
 from actors.gateway.http1.asgi_over_http1 import AsgiExchange
-from actors.gateway.http1.http1_messages import Fields, Http1Request, encode_failure, encode_response, fields_bytes
+from actors.gateway.http1.http1_messages import Http1Request, encode_failure, fields_bytes
 from actors.gateway.sharing.holder import Holder
 from protocol.errors import PeerFault
-from storage.spool import Body
 
 HEAD_BYTES_MAX: Final = 64 * 1024
 """The size limit of the request line and header fields of one request."""
 BODY_BYTES_HIGH: Final = 64 * 1024
 KEEP_ALIVE_MS: Final = 75_000
 """The time after which a connection without a request is closed; longer than usual scrape intervals."""
-_NO_PARSER: Final = HttpRequestParser(None)
-
-Respond = Callable[[int, Fields, Body], None]
-"""Receives the status, the header fields and the body of a response."""
 
 
-class DirectApi(Protocol):
-    """Serves frequent requests with callbacks, which cost much less than a task of the ASGI application."""
-
-    def wants(self, request: Http1Request) -> bool:
-        """Return whether `begin` is to get the request when its body is complete."""
-        ...
-
-    def begin(self, request: Http1Request, secure: bool, holder: Holder, respond: Respond) -> int:
-        """Begin a call and return its id, or return 0 to leave the request to the application.
-
-        `respond` is called once, and not within this call.
-        """
-        ...
-
-    def cancel(self, call_id: int) -> None:
-        """Forget a call: its client has disconnected."""
-        ...
-
-
-class Http1Server:
-    """What the connections of a port share."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, direct: DirectApi | None) -> None:
-        self.loop = loop
-        self.direct = direct
-        self.connections: set[Any] = set()
-        """Their protocols, also those of WebSockets."""
-        self.tasks: set[asyncio.Task[None]] = set()
-
-
-class Http1Protocol:
-    """An asyncio protocol. It has no base class, so that it can be compiled."""
+class Http1Connection(asyncio.Protocol):
+    """One connection, until it ends or becomes a WebSocket."""
 
     def __init__(
-        self,
-        server: Http1Server,
-        transport: asyncio.Transport,
-        app: AsgiApp,
-        holder: Holder,
-        open_websocket: Callable[[bytes], None],
+        self, transport: asyncio.Transport, app: AsgiApp, holder: Holder, open_websocket: Callable[[bytes], None]
     ) -> None:
         """`open_websocket` takes over the transport; it gets the head of the request."""
-        self.transport = transport
-        self.has_request = False
-        self._server = server
+        self._transport = transport
         self._app = app
         self._holder = holder
         self._open_websocket = open_websocket
-        self._secure = bool(transport.get_extra_info("sslcontext"))
+        self._parser: Any = HttpRequestParser(self)
         self._target = b""
         self._fields: Fields = []
         self._bytes_without_progress = 0
@@ -92,14 +47,12 @@ class Http1Protocol:
         self._requests: list[Http1Request] = []
         """The requests without a complete response. Only the first can be started."""
         self._exchange: AsgiExchange | None = None
-        self._call_id = 0
+        self._task: asyncio.Task[None] | None = None
         self._ignores_input = False
         self._reading_paused = False
         self._writing_paused = False
         self._was_active = True
         self._active_at = 0
-        self._parser = _NO_PARSER
-        server.connections.add(self)
 
     # --- from the socket --------------------------------------------------------------------------
 
@@ -107,8 +60,6 @@ class Http1Protocol:
         """Parse a piece of the input, and start the next request."""
         self._bytes_without_progress += len(data)
         while data and not self._ignores_input:
-            if self._parser is _NO_PARSER:
-                self._parser = HttpRequestParser(self)
             try:
                 self._parser.feed_data(data)
                 data = b""
@@ -116,9 +67,8 @@ class Http1Protocol:
                 data = self._after_upgrade(data[upgrade.args[0] :])
             except HttpParserError as error:
                 if isinstance(error, HttpParserCallbackError) and not isinstance(error.__context__, PeerFault):
-                    raise (
-                        error.__context__ or error
-                    ) from None  # our own bug, which must not pass for an invalid request
+                    # Our own bug, which must not pass for an invalid request.
+                    raise (error.__context__ or error) from None
                 self._refuse_input()
         if self._bytes_without_progress > HEAD_BYTES_MAX and not self._ignores_input:
             self._refuse_input()
@@ -126,43 +76,28 @@ class Http1Protocol:
             self._exchange.changed.set()
         self._advance()
 
-    def eof_received(self) -> None:
-        """Let the transport close."""
-
     def pause_writing(self) -> None:
-        """Stop the responses: the client does not read."""
         self._writing_paused = True
         if self._exchange is not None:
             self._exchange.writable.clear()
 
     def resume_writing(self) -> None:
-        """Continue the responses."""
         self._writing_paused = False
         if self._exchange is not None:
             self._exchange.writable.set()
         self._advance()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the request that is being served."""
-        direct = self._server.direct
-        if self._call_id and direct is not None:
-            direct.cancel(self._call_id)
-        if self._exchange is not None:
-            self._exchange.end()
-        self._leave()
-
-    def _leave(self) -> None:
-        """Drop the buffers, and the references that form cycles."""
-        self._server.connections.discard(self)
+        """End the request that is being served; drop the buffers, and the references that form cycles."""
+        if self._task is not None:
+            self._task.cancel()
         self._ignores_input = True
-        self._parser = _NO_PARSER
-        self._exchange = self._receiving = None
+        self._parser = self._task = self._exchange = self._receiving = None
         self._requests, self._fields = [], []
 
     # --- from the parser --------------------------------------------------------------------------
 
     def on_url(self, url: bytes) -> None:
-        """Collect a part of the target."""
         self._target += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
@@ -171,7 +106,6 @@ class Http1Protocol:
             self._fields.append((name.lower(), value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
-        """Queue the request."""
         parser = self._parser
         version = parser.get_http_version()
         keep_alive = version == "1.1" and parser.should_keep_alive()
@@ -182,7 +116,6 @@ class Http1Protocol:
         self._bytes_without_progress = 0
         self._receiving = request
         self._requests.append(request)
-        self.has_request = True
 
     def on_body(self, body: bytes) -> None:
         """Collect a part of the body, unless the response is already sent."""
@@ -192,7 +125,6 @@ class Http1Protocol:
             request.body += body
 
     def on_message_complete(self) -> None:
-        """Note the end of the body."""
         request = self._receiving
         self._receiving = None
         if request is not None:
@@ -208,7 +140,7 @@ class Http1Protocol:
             return b""
         # Java's client and `curl --http2` offer HTTP/2. The parser reads their bodies only without this offer.
         self._requests.pop()
-        self._parser = _NO_PARSER
+        self._parser = HttpRequestParser(self)
         return request.head(without_field=b"upgrade") + rest
 
     def _refuse_input(self) -> None:
@@ -219,26 +151,23 @@ class Http1Protocol:
             return
         exchange = self._exchange
         if request.is_answered:
-            self.transport.close()
+            self._transport.close()
         elif request is not self._requests[0] or exchange is None:
             self._requests.pop()
         else:
-            if not exchange.has_sent_head:
-                self.transport.write(encode_failure(400))
-            exchange.end()
-            self.transport.close()
+            exchange.fail(400)
 
     # --- requests and responses -------------------------------------------------------------------
 
     def _advance(self) -> None:
         """Start the first request if that is possible, and read only while there is room."""
         requests = self._requests
-        if self._exchange is None and not self._call_id and not self._writing_paused:
-            if requests and not self.transport.is_closing():
+        if self._exchange is None and not self._writing_paused:
+            if requests and not self._transport.is_closing():
                 self._start(requests[0])
             elif self._ignores_input:
-                self.transport.write(encode_failure(400))
-                self.transport.close()
+                self._transport.write(encode_failure(400))
+                self._transport.close()
         self._update_reading()
 
     def _update_reading(self) -> None:
@@ -247,45 +176,18 @@ class Http1Protocol:
         if pause != self._reading_paused:
             self._reading_paused = pause
             if pause:
-                self.transport.pause_reading()
+                self._transport.pause_reading()
             else:
-                self.transport.resume_reading()
+                self._transport.resume_reading()
 
     def _start(self, request: Http1Request) -> None:
         if request.is_websocket:
-            self._leave()
+            self.connection_lost(None)
             self._update_reading()
             self._open_websocket(request.head())
             return
-        direct = self._server.direct
-        if direct is not None and len(request.body) <= BODY_BYTES_HIGH and direct.wants(request):
-            if not request.is_complete:
-                return
-            self._call_id = direct.begin(request, self._secure, self._holder, self._respond)
-        if not self._call_id:
-            self._run(request, self._app)
-
-    def _run(self, request: Http1Request, app: AsgiApp) -> None:
-        self._exchange = exchange = AsgiExchange(request, self.transport, self._update_reading, self._on_answered)
-        if self._writing_paused:
-            exchange.writable.clear()
-        task = self._server.loop.create_task(
-            exchange.run(with_holder(app, self._holder), "https" if self._secure else "http")
-        )
-        self._server.tasks.add(task)
-        task.add_done_callback(self._server.tasks.discard)
-
-    def _respond(self, status: int, fields: Fields, body: Body) -> None:
-        """Send the response of the `DirectApi`; a large one in pieces."""
-        request = self._requests[0]
-        self._call_id = 0
-        if not isinstance(body, bytes) or len(body) > BODY_PIECE_BYTES:
-            self._run(request, partial(_send_response, status, fields, body))
-            return
-        self.transport.write(
-            encode_response(status, fields, b"" if request.method == b"HEAD" else body, request.keep_alive)
-        )
-        self._on_answered()
+        self._exchange = AsgiExchange(request, self._transport, self._update_reading, self._on_answered)
+        self._task = asyncio.create_task(self._exchange.run(self._app, self._holder))
 
     def _on_answered(self) -> None:
         request = self._requests.pop(0)
@@ -293,11 +195,11 @@ class Http1Protocol:
         request.body = b""
         self._exchange = None
         if not request.keep_alive:
-            self.transport.close()
+            self._transport.close()
         elif self._requests or self._ignores_input or self._reading_paused:
             self._advance()
 
-    # --- for the port -----------------------------------------------------------------------------
+    # --- for the socket ---------------------------------------------------------------------------
 
     @property
     def buffered_bytes(self) -> int:
@@ -312,21 +214,16 @@ class Http1Protocol:
 
         A request with another one behind it does not count: the socket is not read then, so its end would be missed.
         """
-        is_serving = (self._exchange is not None or self._call_id != 0) and len(self._requests) == 1
+        is_serving = self._exchange is not None and len(self._requests) == 1
         if self._was_active or is_serving or self._writing_paused:
             self._was_active = False
             self._active_at = now
         elif now - self._active_at > KEEP_ALIVE_MS:
-            self.transport.close()
+            self._transport.close()
 
     def shutdown(self) -> None:
         """Close the connection now if it is idle, else after the response."""
         if self._requests:
             self._requests[0].keep_alive = False
         else:
-            self.transport.close()
-
-
-async def _send_response(status: int, fields: Fields, body: Body, _scope: Any, _receive: Receive, send: Send) -> None:
-    await send_head(send, status, fields)
-    await send_body(send, body)
+            self._transport.close()

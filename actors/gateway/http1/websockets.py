@@ -8,8 +8,8 @@ status before that; the socket is closed after the response.
 """
 
 import asyncio
-import copy
 import logging
+from functools import cache
 from typing import Any, Final
 
 import structlog
@@ -17,8 +17,7 @@ from uvicorn.config import Config
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
-from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected
-from actors.gateway.http.asgi_over_http2 import (
+from actors.gateway.http.asgi_bodies_and_calls import (
     BODY_BYTES_MAX,
     HOLDER,
     WEBSOCKET,
@@ -26,52 +25,78 @@ from actors.gateway.http.asgi_over_http2 import (
     Event,
     Receive,
     Send,
-    with_holder,
+    not_found,
 )
 from actors.gateway.http.json_paths import API_PREFIX, CLIENT_STREAMING_PATHS, OLD_API_PREFIX
-from actors.gateway.http.path_normalization import with_absolute_urls
+from actors.gateway.http1.asgi_over_http1 import with_absolute_urls
 from actors.gateway.sharing.holder import Holder
 from actors.runtime.connection_errors import report_error
-from storage.spool import WHOLE_BYTES_MAX
+from storage.spool import WHOLE_BYTES_MAX, SpoolUnreadable
 
 BEARER: Final = "Bearer"
 """The first item of a subprotocol `Bearer, TOKEN`, the only place where a page can send a token."""
 _DROPPED_FIELDS: Final = (b"content-length", b"transfer-encoding")
 
 
-def configure_uvicorn(app: AsgiApp, connections: set[Any]) -> tuple[Config, ServerState]:
-    """Return uvicorn's settings for the WebSockets of `app`, and its state, which lists them in `connections`."""
+class WebSocketConnection(WSProtocol):
+    """uvicorn's protocol, with what the socket asks of an `Http1Connection`."""
+
+    def __init__(self, app: AsgiApp, holder: Holder) -> None:
+        super().__init__(_uvicorn_config(), ServerState(), {})
+        self.app = with_absolute_urls(with_websockets(app, holder))  # type: ignore[assignment]
+
+    def data_received(self, data: bytes) -> None:
+        """Process `data`. wsproto raises errors that it does not declare, for example for a host that is not ASCII."""
+        try:
+            super().data_received(data)
+        except Exception as error:  # noqa: BLE001 - the client's fault, so it is not counted
+            structlog.get_logger().debug("websocket_failed", actor="gateway", error=repr(error))
+            self.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        for task in self.tasks:
+            task.cancel()
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes of an incomplete message."""
+        return int(self.buffer.length) if hasattr(self, "buffer") else 0  # not in all versions of uvicorn
+
+    def close_if_idle(self, now: int) -> None:
+        """Do nothing: uvicorn's pings find clients that are gone."""
+
+
+@cache
+def _uvicorn_config() -> Config:
     # Warnings are about invalid requests. Errors of the application are still logged.
     logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
     config = Config(
-        with_absolute_urls(with_websockets(app)),
+        not_found,  # each connection replaces it
+        http=asyncio.Protocol,
         ws="wsproto",
         ws_max_size=BODY_BYTES_MAX,
         ws_per_message_deflate=False,
         lifespan="off",
         interface="asgi3",
         log_config=None,
-        access_log=False,
         proxy_headers=False,
-        server_header=False,
     )
     config.load()
-    state = ServerState()
-    state.connections = connections
-    return config, state
+    return config
 
 
-def with_websockets(app: AsgiApp) -> AsgiApp:
-    """Return `app`, which supports only requests, with support for WebSockets."""
+def with_websockets(app: AsgiApp, holder: Holder) -> AsgiApp:
+    """Return an application for the WebSocket of `holder`, which `app` sees as a request."""
 
     async def served(scope: Any, receive: Receive, send: Send) -> None:
-        if scope["type"] != "websocket":
-            await app(scope, receive, send)
-            return
+        HOLDER.set(holder)
         websocket = _WebSocketRequest(scope, receive, send)
-        await receive()  # the handshake
         try:
+            await receive()  # the handshake
             await app(websocket.request(), websocket.receive, websocket.send)
+        except (asyncio.CancelledError, SpoolUnreadable):
+            pass  # uvicorn would log them as errors
         except OSError:
             raise  # uvicorn's way to say that the client is gone
         except Exception as error:  # noqa: BLE001 - uvicorn then closes the WebSocket
@@ -92,8 +117,7 @@ class _WebSocketRequest:
         self._is_call = bool(prefix)
         self._is_client_streaming = path.removeprefix(prefix) in CLIENT_STREAMING_PATHS
         self._accepted = False
-        self._message_received = False
-        self._client_disconnected = False
+        self._ignoring: asyncio.Task[None] | None = None
         self._line: list[bytes] = []
         """The parts of a line that has not ended; they count as memory of the client."""
         self._line_bytes = 0
@@ -111,7 +135,6 @@ class _WebSocketRequest:
             "method": "POST" if self._is_call else "GET",
             "scheme": "https" if scope["scheme"] == "wss" else "http",
             "headers": fields,
-            "extensions": {},
             WEBSOCKET: True,
         }
 
@@ -123,21 +146,23 @@ class _WebSocketRequest:
             await self._send({"type": "websocket.accept", "subprotocol": subprotocol, "headers": []})
         message = await self._receive()
         if message["type"] == "websocket.disconnect":
-            self._client_disconnected = True
-            return {"type": "http.disconnect"}
+            await asyncio.get_running_loop().create_future()  # The socket is closing, which cancels this task.
         text: str | None = message.get("text")
         data: bytes = message["bytes"] if text is None else text.encode()
-        if self._message_received and not self._is_client_streaming:
-            return {"type": "http.request", "body": b"", "more_body": False}
-        self._message_received = True
+        if not self._is_client_streaming:
+            self._ignoring = asyncio.create_task(self._ignore_messages())
         return {"type": "http.request", "body": data + b"\n", "more_body": self._is_client_streaming}
 
+    async def _ignore_messages(self) -> None:
+        """While a message waits, uvicorn does not read the socket, and would miss the client's pongs and its end."""
+        while (await self._receive())["type"] != "websocket.disconnect":
+            pass
+
     async def send(self, event: Event) -> None:
-        """Send a part of the response."""
         if not self._accepted:
             await self._send({**event, "type": f"websocket.{event['type']}"})
             return
-        if event["type"] != "http.response.body" or self._client_disconnected:
+        if event["type"] != "http.response.body":
             return
         more = event.get("more_body", False)
         *ends, rest = (event.get("body", b"") + (b"" if more else b"\n")).split(b"\n")
@@ -152,7 +177,7 @@ class _WebSocketRequest:
             # uvicorn sends only whole messages.
             self._take_line()
             await self._send({"type": "websocket.close", "code": 1009, "reason": "too large: use HTTP or gRPC"})
-            raise ClientDisconnected
+            raise asyncio.CancelledError
         if not more:
             await self._send({"type": "websocket.close", "code": 1000})
 
@@ -160,27 +185,3 @@ class _WebSocketRequest:
         HOLDER.get().kept_bytes -= self._line_bytes
         parts, self._line, self._line_bytes = self._line, [], 0
         return b"".join(parts)
-
-
-class WebSocketProtocol(WSProtocol):
-    """uvicorn's protocol, whose errors end only its connection."""
-
-    def data_received(self, data: bytes) -> None:
-        """Process `data`. wsproto raises errors that it does not declare, for example for a host that is not ASCII."""
-        try:
-            super().data_received(data)
-        except Exception as error:  # noqa: BLE001 - the client's fault, so it is not counted
-            structlog.get_logger().debug("websocket_failed", actor="gateway", error=repr(error))
-            self.transport.abort()
-
-
-def open_websocket(
-    config: Config, state: ServerState, transport: asyncio.Transport, holder: Holder, head: bytes
-) -> None:
-    """Take over a connection; `head` is that of its request for a WebSocket."""
-    config = copy.copy(config)  # the protocol takes the application from it
-    config.loaded_app = with_holder(config.loaded_app, holder)
-    protocol = WebSocketProtocol(config, state, {})
-    protocol.connection_made(transport)
-    transport.set_protocol(protocol)
-    protocol.data_received(head)

@@ -1,67 +1,106 @@
 """The client port: gRPC and HTTP on one listening socket.
 
-`protocol_detection` selects HTTP/2 (`actors.gateway.listener.http2_buffers_and_stalls`) or HTTP/1.1
-(`actors.gateway.http1.http1_server`). With TLS, `actors.tls.client_port_handshake` does the handshake first.
-This module owns the listening socket and the timer of the checks for stalls.
-`actors.gateway.listener.connection_limits` limits the number of connections.
+The first bytes of a connection select HTTP/2 or HTTP/1.1. With TLS, `actors.tls` does the handshake first.
 
-Invariant: with TLS, plain-text requests are served only if the port also has an http URL.
+Invariants:
+* there are at most `max_connections` connections; at the limit, one of the largest holder is closed;
+* with TLS, plain-text requests are served only if the port also has an http URL.
 """
 
 import asyncio
+import resource
 import socket
-from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final, Protocol, cast
+from typing import Final, cast
 
-from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.grpc.method_metrics import GrpcServerState
-from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection, ProtocolInspector
-from actors.gateway.http2.connection import Http2Connection, Http2Handler
+from actors.gateway.http.asgi_over_http2 import PageQueue
+from actors.gateway.http1.http1_buffers_and_stalls import Http1Socket
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
-from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX, ConnectionTable
-from actors.gateway.listener.http2_buffers_and_stalls import (
-    Http2Protocol,
-)
-from actors.gateway.listener.protocol_detection import ProtocolDetector
+from actors.gateway.listener.http2_buffers_and_stalls import Http2Socket
 from actors.gateway.services.client_list_service import ClientConnection
 from actors.gateway.sharing.holder import Holder, address_of
-from actors.links.socket_options import describe_address
+from actors.gateway.sharing.limit import SharedLimit
 from actors.runtime.connection_errors import run_for
 from actors.runtime.listening_sockets import BACKLOG_CONNECTIONS, listen, log_free_port, remove_socket_file
 from actors.tls.client_port_handshake import Handshakes, TlsConnection
 from actors.tls.ssl_contexts import ServerTls
 from config.cluster_settings import LimitsConfig
+from protocol.types import Millis
 
 SWEEP_S: Final = 5.0
 """The interval between two checks for stalled connections."""
+UNDETECTED_CONNECTIONS_MAX: Final = 2000
+"""Connections that have not shown their protocol. One more evicts the oldest of them."""
+HTTP2_START: Final = b"PRI * HTTP/2.0\r\n"
+"""The part of the HTTP/2 preface that selects the protocol; `Http2Connection` checks the rest."""
+HTTP1_METHODS: Final = tuple(
+    method + b" "
+    for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
+)
+"""An HTTP/1.1 connection begins with one of these."""
+SILENT_SWEEPS_MAX: Final = 12
+"""After this many checks for stalled connections a connection that has not shown its protocol is closed."""
 
 
-class Http1Stack(ProtocolInspector, Protocol):
-    """Serves HTTP/1.1 connections, and requests on HTTP/2 connections that are not gRPC."""
+class _Undetected(asyncio.Protocol):
+    """A connection whose protocol is not known yet."""
 
-    def serve_connection(self, transport: asyncio.Transport, holder: Holder) -> None:
-        """Take over a connection before anything is read from it."""
-        ...
+    def __init__(self, client_port: "ClientPort", common_name: str = "") -> None:
+        self._client_port = client_port
+        self._common_name = common_name
+        self._data = b""
+        self._sweeps = 0
+        self._transport: asyncio.Transport | None = None
 
-    def other_http_requests(
-        self, http2: Http2Connection, on_output: Callable[[], None], holder: Holder
-    ) -> Http2Handler:
-        """Return the handler for the requests of one HTTP/2 connection that are not gRPC."""
-        ...
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Wait for the first bytes, or close the connection if there is no place for it."""
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's has no common base
+        run_for(self, partial(self._admit, transport))
+
+    def _admit(self, transport: asyncio.BaseTransport) -> None:
+        if not self._client_port.admit(self, transport):
+            self.abort()
+
+    def data_received(self, data: bytes) -> None:
+        """Choose the protocol when there are enough bytes."""
+        self._data = data = self._data + data
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        is_http2 = data.startswith(HTTP2_START)
+        if is_http2 or data.startswith(HTTP1_METHODS):
+            self._client_port.remove(self)
+            self._client_port.serve(transport, data, self._common_name, is_http2=is_http2)
+        elif not any(start.startswith(data) for start in (HTTP2_START, *HTTP1_METHODS)):
+            transport.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._client_port.remove(self)
+
+    def sweep(self, _now: int) -> None:
+        """Close the connection after `SILENT_SWEEPS_MAX` checks."""
+        self._sweeps += 1
+        if self._sweeps > SILENT_SWEEPS_MAX:
+            self.close()
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.close()
 
     @property
-    def connections(self) -> int:
-        """The number of open connections."""
-        ...
+    def buffered_bytes(self) -> int:
+        return len(self._data)
 
-    def drain(self) -> None:
-        """Close idle connections now, and the others after their response."""
-        ...
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
 
-    def stop(self) -> None:
-        """Close all connections."""
-        ...
+    def evict(self) -> None:
+        self.abort()
+
+
+Connection = _Undetected | TlsConnection | Http2Socket | Http1Socket
 
 
 class ClientPort:
@@ -69,66 +108,66 @@ class ClientPort:
 
     def __init__(
         self,
-        loop: Dispatcher,
         address: str,
         shared: GrpcServerState,
-        http1: Http1Stack,
+        pages: PageQueue,
         limits: LimitsConfig,
-        http2_limits: Http2Limits | None = None,
         tls: ServerTls | None = None,
-        undetected_connections_max: int = UNDETECTED_CONNECTIONS_MAX,
         *,
         tls_is_optional: bool = False,
     ) -> None:
         """With `tls`, plain-text connections are refused, unless `tls_is_optional`."""
-        self.loop = loop
-        self.shared = shared
-        self.http1 = http1
-        self.http2_limits = http2_limits or Http2Limits(max_concurrent_streams=limits.max_concurrent_streams)
-        self.table: ConnectionTable[Connection] = ConnectionTable(
-            loop, limits.max_connections, undetected_connections_max
-        )
-        self.connections = self.table.connections
-        self._handshakes = None if tls is None else Handshakes(loop.loop, tls, loop.core.metrics)
-        self._tls_is_optional = tls_is_optional
-        self._address = address
-        self._limits = limits
-        self._server: asyncio.Server | None = None
-        self._draining = False
-        self._sweeper: asyncio.TimerHandle | None = None
         self.port = 0
         """The port in use after `start`; 0 for a socket file."""
+        self.http2_limits = Http2Limits(max_concurrent_streams=limits.max_concurrent_streams)
+        self.undetected_max = UNDETECTED_CONNECTIONS_MAX
+        self.connections: dict[Connection, Millis] = {}
+        """The connections, with the time at which they were registered."""
+        self.undetected: dict[Connection, None] = {}
+        """Those that have not shown their protocol, oldest first."""
+        connections_max = min(limits.max_connections, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
+        self._limit: SharedLimit[Connection] = SharedLimit(connections_max, self._evict)
+        self._address = address
+        self._shared = shared
+        self._dispatcher = shared.calls
+        self._loop = shared.calls.loop
+        self._metrics = shared.calls.core.metrics
+        self._pages = pages
+        self._limits = limits
+        self._handshakes = None if tls is None else Handshakes(self._loop, tls, self._metrics)
+        self._tls_is_optional = tls_is_optional
+        self._server: asyncio.Server | None = None
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._draining = False
+
+    # --- for the loop -----------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start to listen."""
         listener = listen(self._address, self._limits)
         name = listener.getsockname()
         self.port = name[1] if isinstance(name, tuple) else 0
         log_free_port(self._address, listener)
-        create = (
-            self.loop.loop.create_unix_server if listener.family is socket.AF_UNIX else self.loop.loop.create_server
-        )
+        create = self._loop.create_unix_server if listener.family is socket.AF_UNIX else self._loop.create_server
         server = create(self._protocol_factory, sock=listener, backlog=BACKLOG_CONNECTIONS)
-        self._server = self.loop.loop.run_until_complete(server)
-        self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
+        self._server = self._loop.run_until_complete(server)
+        self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
 
     def drain(self) -> None:
         """Stop listening; close each connection after its last response."""
         self._draining = True
         if self._server is not None:
             self._server.close()
-        self.shared.health.stop_serving()
+        self._shared.health.stop_serving()
         for connection in list(self.connections):
-            if isinstance(connection, Http2Protocol):
+            if isinstance(connection, Http2Socket | Http1Socket):
                 connection.drain()
-            elif not isinstance(connection, Http1Connection):
+            else:
                 connection.close()
-        self.http1.drain()
 
     @property
     def idle(self) -> bool:
         """Whether no connection is left."""
-        return not self.connections and not self.http1.connections
+        return not self.connections
 
     def stop(self) -> None:
         """Close all connections immediately."""
@@ -139,75 +178,75 @@ class ClientPort:
             remove_socket_file(self._address)
         for connection in list(self.connections):
             connection.close()
-        self.http1.stop()
 
-    def client_connections(self) -> Iterator[ClientConnection]:
-        """Yield the connections whose protocol is known."""
-        now = self.loop.now_ms()
-        for connection, since in self.connections.items():
-            if isinstance(connection, Http2Protocol):
-                grpc = connection.grpc
-                protocol, name, streams = "gRPC", grpc.holder.common_name, grpc.open_streams
-            elif isinstance(connection, Http1Connection):
-                protocol, name, streams = "HTTP", "", ()
-            else:
-                continue
-            address = describe_address(connection.peer)
-            yield ClientConnection(protocol, address, name, now - since, 0, streams, connection.buffered_bytes)
+    def _sweep(self) -> None:
+        now = self._dispatcher.now_ms()
+        for connection in list(self.connections):
+            run_for(connection, partial(connection.sweep, now))
+        self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
 
-    def buffering_connections(self) -> "dict[Holder, Connection]":
+    def client_connections(self) -> list[ClientConnection]:
+        """Return the connections whose protocol is known."""
+        now = self._dispatcher.now_ms()
+        return [
+            connection.describe(now - since)
+            for connection, since in self.connections.items()
+            if isinstance(connection, Http2Socket | Http1Socket)
+        ]
+
+    def buffering_connections(self) -> dict[Holder, Connection]:
         """Return all connections, for `ClientMemory`."""
-        return self.table.by_holder()
+        return {self._limit.holder_of(connection): connection for connection in self.connections}
+
+    # --- the life of a connection -----------------------------------------------------------------
 
     def _protocol_factory(self) -> asyncio.Protocol:
-        """Return the protocol for a new connection."""
-        return ProtocolDetector(self) if self._handshakes is None else TlsConnection(self, self._handshakes)
+        return _Undetected(self) if self._handshakes is None else TlsConnection(self, self._handshakes)
 
-    def admit(self, connection: "ProtocolDetector | TlsConnection", transport: asyncio.BaseTransport) -> bool:
+    def admit(self, connection: _Undetected | TlsConnection, transport: asyncio.BaseTransport) -> bool:
         """Register a connection whose protocol is not known; return False if there is no place for it."""
-        if self._draining or not self.table.admit(connection, self._new_holder(transport, "")):
-            self.loop.core.metrics.count("actd_connections_refused_total")
+        if len(self.undetected) >= self.undetected_max:
+            self._evict(next(iter(self.undetected)))
+        if self._draining or not self._add(connection, self._new_holder(transport, "")):
+            self._metrics.count("actd_connections_refused_total")
             return False
+        self.undetected[connection] = None
         return True
 
-    def remove(self, connection: "Connection") -> None:
-        """Remove a connection from the count."""
-        self.table.remove(connection)
-
-    def _new_holder(self, transport: asyncio.BaseTransport, common_name: str) -> Holder:
-        return Holder(address_of(transport.get_extra_info("peername")), self.loop.now_ms(), common_name)
-
-    def serve_http2(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
-        """Serve a connection that has begun with `data` as HTTP/2."""
-        holder, other_requests = self._new_holder(transport, common_name), self.http1.other_http_requests
-        protocol = Http2Protocol(transport, holder, self.shared, self.http2_limits, other_requests, self.remove)
-        self.table.add(protocol, holder)
-        transport.set_protocol(cast("asyncio.Protocol", protocol))
-        protocol.data_received(data)
-
-    def serve_http1(self, transport: asyncio.Transport, data: bytes, common_name: str) -> None:
-        """Serve a connection with HTTP/1.1; `data` are its first bytes."""
-        now, stall_ms_max = self.loop.now_ms(), self.http2_limits.stall_ms_max
-        holder = self._new_holder(transport, common_name)
-        connection = Http1Connection(self.loop, transport, holder, now, stall_ms_max, self.http1, self.remove)
-        transport.set_protocol(cast("asyncio.Protocol", connection))
-        self.table.add(connection, holder)
-        self.http1.serve_connection(cast("asyncio.Transport", connection), holder)
-        connection.data_received(data)
-
     def protocol_after_handshake(self, common_name: str) -> asyncio.Protocol:
-        """Return the protocol for a connection after its TLS handshake."""
-        return ProtocolDetector(self, common_name)
+        return _Undetected(self, common_name)
 
     def protocol_without_tls(self) -> asyncio.Protocol | None:
         """Return the protocol for a connection that begins without TLS; None if the port requires TLS."""
-        return ProtocolDetector(self) if self._tls_is_optional else None
+        return _Undetected(self) if self._tls_is_optional else None
 
-    def _sweep(self) -> None:
-        now = self.loop.now_ms()
-        for connection in list(self.connections):
-            run_for(connection, partial(connection.sweep, now))
-        self._sweeper = self.loop.loop.call_later(SWEEP_S, self._sweep)
+    def serve(self, transport: asyncio.Transport, data: bytes, common_name: str, *, is_http2: bool) -> None:
+        """Serve a connection that has begun with `data`, in the place that its undetected form has just given up."""
+        holder, limits = self._new_holder(transport, common_name), self.http2_limits
+        connection = (
+            Http2Socket(transport, holder, self._shared, limits, self._pages, self.remove)
+            if is_http2
+            else Http1Socket(self._dispatcher, transport, holder, self._pages.app, limits.stall_ms_max, self.remove)
+        )
+        self._add(connection, holder)
+        transport.set_protocol(cast("asyncio.Protocol", connection))
+        connection.data_received(data)
 
+    def _new_holder(self, transport: asyncio.BaseTransport, common_name: str) -> Holder:
+        return Holder(address_of(transport.get_extra_info("peername")), self._dispatcher.now_ms(), common_name)
 
-Connection = ProtocolDetector | TlsConnection | Http2Protocol | Http1Connection
+    def _add(self, connection: Connection, holder: Holder) -> bool:
+        has_place = self._limit.take(holder, connection)
+        if has_place:
+            self.connections[connection] = self._dispatcher.now_ms()
+        return has_place
+
+    def _evict(self, connection: Connection) -> None:
+        self._metrics.count("actd_idle_connections_evicted_total")
+        self.remove(connection)
+        connection.evict()
+
+    def remove(self, connection: Connection) -> None:
+        self.connections.pop(connection, None)
+        self.undetected.pop(connection, None)
+        self._limit.release(connection)

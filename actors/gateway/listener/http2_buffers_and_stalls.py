@@ -9,9 +9,12 @@ from typing import Final
 
 from actors.gateway.grpc.grpc_connection import GrpcConnection
 from actors.gateway.grpc.method_metrics import GrpcServerState
-from actors.gateway.http2.connection import BANDWIDTH_PING_DELAY_S, Http2Connection, Http2Handler
+from actors.gateway.http.asgi_over_http2 import AsgiBridge, PageQueue
+from actors.gateway.http2.connection import BANDWIDTH_PING_DELAY_S, Http2Connection
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.services.client_list_service import ClientConnection
 from actors.gateway.sharing.holder import Holder
+from actors.links.socket_options import describe_address
 from actors.runtime.connection_errors import run_for
 
 RECEIVE_PIECE_BYTES: Final = 4 * 1024
@@ -20,11 +23,8 @@ WRITE_HIGH_BYTES: Final = 1024 * 1024
 """With more unsent bytes in a socket, we neither write to it nor read from it; output waits in the stream queues."""
 WRITE_LOW_BYTES: Final = 128 * 1024
 
-OtherHttpRequests = Callable[[Http2Connection, Callable[[], None], Holder], Http2Handler]
-"""Returns the handler for the requests of a connection that are not gRPC."""
 
-
-class Http2Protocol:
+class Http2Socket:
     """The asyncio protocol of an `Http2Connection`. It has no base class, so that it can be compiled."""
 
     def __init__(
@@ -33,12 +33,12 @@ class Http2Protocol:
         holder: Holder,
         shared: GrpcServerState,
         limits: Http2Limits,
-        other_http_requests: OtherHttpRequests,
-        on_lost: Callable[["Http2Protocol"], None],
+        pages: PageQueue,
+        on_lost: Callable[["Http2Socket"], None],
     ) -> None:
         """`on_lost` is called when the socket is closed."""
         self.holder = holder
-        self._loop = shared.calls
+        self._dispatcher = shared.calls
         self._limits = limits
         self._on_lost = on_lost
         self._transport = transport
@@ -52,54 +52,52 @@ class Http2Protocol:
         self._read_to = 0
         self._queued = False
         """Whether the loop will process more of `_unread`; until then the socket is not read."""
-        self._core = Http2Connection(self._loop.now_ms(), limits)
-        pages = other_http_requests(self._core, self._schedule_flush, holder)
-        self._core.handler = self.grpc = GrpcConnection(shared, self._core, pages, self._schedule_flush, holder)
+        self._http2 = Http2Connection(self._dispatcher.now_ms(), limits)
+        bridge = AsgiBridge(pages, self._http2, self._schedule_flush, holder)
+        self._http2.handler = self._grpc = GrpcConnection(shared, self._http2, bridge, self._schedule_flush, holder)
         transport.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
 
     def data_received(self, data: bytes) -> None:
         """Process `data`; the output is written at the end of the turn."""
-        if len(data) > RECEIVE_PIECE_BYTES or self._queued or self._loop.overdue:
+        if len(data) > RECEIVE_PIECE_BYTES or self._queued or self._dispatcher.overdue:
             self._receive_in_pieces(data)
             return
-        core = self._core
         self._receive(data)
-        if self.grpc.unprocessed_streams:
+        if self._grpc.unprocessed_streams:
             self._receive_in_pieces(b"")
             return
         # Usually `data` is a request: its response marks this connection later.
-        if not self._flush_scheduled and core.needs_flush:
-            self._flush_scheduled = True
-            self._loop.mark_dirty(self)
+        if self._http2.needs_flush:
+            self._schedule_flush()
 
     def _receive(self, data: bytes) -> None:
-        self._core.receive(data, self._loop.now_ms())
-        if self._core.has_delayed_ping and not self._ping_timer_runs:
+        self._http2.receive(data, self._dispatcher.now_ms())
+        if self._http2.has_delayed_ping and not self._ping_timer_runs:
             self._ping_timer_runs = True
-            self._loop.loop.call_later(BANDWIDTH_PING_DELAY_S, run_for, self, self._answer_ping)
+            self._dispatcher.loop.call_later(BANDWIDTH_PING_DELAY_S, run_for, self, self._answer_ping)
 
     def _answer_ping(self) -> None:
         self._ping_timer_runs = False
-        self._core.answer_delayed_ping()
+        self._http2.answer_delayed_ping()
         self._schedule_flush()
 
     def _receive_in_pieces(self, data: bytes) -> None:
         self._unread = self._unread[self._read_to :] + data
         self._read_to = 0
-        if not self._queued and not self._loop.receive_in_pieces(self):
+        if not self._queued and not self._dispatcher.receive_in_pieces(self):
             self._queued = True
             self._transport.pause_reading()
 
     def receive_piece(self) -> bool:
         """Process the next piece; return whether there is more."""
-        if self.grpc.unprocessed_streams:
-            self.grpc.process_more()
+        if self._grpc.unprocessed_streams:
+            self._grpc.process_more()
         else:
             begin = self._read_to
-            self._read_to += max(RECEIVE_PIECE_BYTES, self._core.missing_bytes)
+            self._read_to += max(RECEIVE_PIECE_BYTES, self._http2.missing_bytes)
             self._receive(self._unread[begin : self._read_to])
         self._schedule_flush()
-        if self._read_to < len(self._unread) or self.grpc.unprocessed_streams:
+        if self._read_to < len(self._unread) or self._grpc.unprocessed_streams:
             return True
         self._unread = b""
         self._read_to = 0
@@ -115,21 +113,20 @@ class Http2Protocol:
     def _schedule_flush(self) -> None:
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._loop.mark_dirty(self)
+            self._dispatcher.mark_dirty(self)
 
     def flush(self) -> None:
         """Write the pending output, unless the client does not read."""
         self._flush_scheduled = False
-        core = self._core
-        if self._transport.is_closing() or (self._paused and not core.closed):
+        if self._transport.is_closing() or (self._paused and not self._http2.closed):
             return
-        output = core.take_output()
+        output = self._http2.take_output()
         if output:
             self._transport.write(output)
-        if core.closed:
+        if self._http2.closed:
             self._transport.close()
-        elif core.has_more_output and not self._paused:
-            self._loop.loop.call_soon(self._schedule_flush)
+        elif self._http2.has_more_output and not self._paused:
+            self._dispatcher.loop.call_soon(self._schedule_flush)
 
     def eof_received(self) -> None:
         """Let the transport close."""
@@ -141,7 +138,6 @@ class Http2Protocol:
             self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """Read again."""
         self._paused = False
         self._resume_reading()
         self._schedule_flush()
@@ -150,32 +146,29 @@ class Http2Protocol:
         """Cancel the open calls of this connection."""
         self._on_lost(self)
         self._unread = b""
-        self._core.lost()
+        self._http2.lost()
 
-    @property
-    def peer(self) -> object:
-        """The client's address and port; something else for a socket file."""
-        return self._transport.get_extra_info("peername")
+    def describe(self, connected_ms: int) -> ClientConnection:
+        address, name = describe_address(self._transport.get_extra_info("peername")), self.holder.common_name
+        return ClientConnection("gRPC", address, name, connected_ms, 0, self._grpc.open_streams, self.buffered_bytes)
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes buffered for the client."""
         here = len(self._unread) + self._transport.get_write_buffer_size()
-        return here + self._core.buffered_bytes + self.grpc.buffered_bytes
+        return here + self._http2.buffered_bytes + self._grpc.buffered_bytes
 
     def abort(self) -> None:
-        """Close the socket immediately."""
         self._transport.abort()
 
     def drain(self) -> None:
         """Send GOAWAY and finish the open streams."""
-        self._core.drain()
+        self._http2.drain()
         self._schedule_flush()
 
     def evict(self) -> None:
         """Send GOAWAY, so that the client reconnects for its next request, and close the connection."""
-        self._core.drain()
-        self._transport.write(self._core.take_output())
+        self._http2.drain()
+        self._transport.write(self._http2.take_output())
         if self._transport.get_write_buffer_size():
             self._transport.abort()  # a client that does not read would keep the descriptor
         else:
@@ -187,12 +180,11 @@ class Http2Protocol:
 
     def sweep(self, now: int) -> None:
         """End streams and connections whose client makes no progress."""
-        core = self._core
-        if core.closed:
+        if self._http2.closed:
             self._transport.abort()  # the client had one sweep interval to read the last output
             return
-        core.check_stalls(now)
-        if core.needs_flush:
+        self._http2.check_stalls(now)
+        if self._http2.needs_flush:
             self._schedule_flush()
         unsent = self._transport.get_write_buffer_size() if self._paused else 0
         if not unsent or unsent != self._stalled_bytes:

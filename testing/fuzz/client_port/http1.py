@@ -1,25 +1,20 @@
 """Fuzz target for HTTP/1.1 of the client port: any bytes in pieces of any size, with the real core and store.
 
-Checks: neither the connection nor the application raises an exception; the direct way of v2 requests gives the same
-bytes as the application; a closed connection leaves no calls and no buffered bytes.
+Checks: neither the connection nor the application raises an exception; a closed connection leaves no calls, tasks and
+buffered bytes.
 """
 
 import asyncio
 from functools import cache
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState
-from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected, body_pieces, send_body, send_head
-from actors.gateway.http.asgi_over_http2 import Receive, Send
-from actors.gateway.http.cors_and_allowed_hosts import AccessRules, with_allowed_origins_and_hosts
-from actors.gateway.http.path_normalization import with_clean_paths
+from actors.gateway.http.asgi_bodies_and_calls import Receive, Send, body_pieces, send_body, send_head
+from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts, with_clean_paths
 from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
 from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
-from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
-from actors.gateway.http1.http1_buffers_and_stalls import Http1Connection
-from actors.gateway.http1.http1_messages import encode_failure
-from actors.gateway.http1.http1_server import HttpStack
+from actors.gateway.http1.http1_buffers_and_stalls import Http1Socket
 from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
@@ -65,16 +60,13 @@ class _Socket(asyncio.Transport):
 class _Port:
     """A port that serves `/v2/keys/`, and returns the body of all other requests."""
 
-    def __init__(self, *, direct: bool) -> None:
+    def __init__(self) -> None:
         self._gateway = gateway = LoneGateway()
         self._shared = GrpcServerState(gateway.gateway.dispatcher, {}, LimitsConfig(), HealthService())
         calls = V2Calls(self._shared, lambda: False)
         self._keys = V2KeysApi(calls, CLUSTER, lambda: NOW_NS)
         self._errors: list[Exception] = []
-        app = with_allowed_origins_and_hosts(with_clean_paths(self._app), ORIGINS, HOSTS)
-        direct_api = V2DirectApi(calls, CLUSTER, AccessRules(ORIGINS, HOSTS), lambda: NOW_NS) if direct else None
-        self._stack = HttpStack(gateway.loop, lambda: app, direct_api)
-        gateway.loop.run_until_complete(self._stack.app())
+        self._guarded = with_allowed_origins_and_hosts(with_clean_paths(self._app), ORIGINS, HOSTS)
 
     async def _app(self, scope: Any, receive: Receive, send: Send) -> None:
         try:
@@ -84,20 +76,15 @@ class _Port:
                 body = b"".join([piece async for piece in body_pieces(receive)])
                 await send_head(send, 200, [])
                 await send_body(send, body.hex().encode())
-        except ClientDisconnected:
-            pass
         except Exception as error:  # noqa: BLE001 - the connection would only log it
             self._errors.append(error)
 
-    def exchange(self, pieces: list[bytes]) -> bytes:
-        """Send the pieces on a new connection; return its output."""
+    def exchange(self, pieces: list[bytes]) -> None:
+        """Send the pieces on a new connection."""
         gateway, raw = self._gateway, _Socket()
         gateway.core.reset_store()
         holder = Holder()
-        connection = Http1Connection(
-            gateway.gateway.dispatcher, raw, holder, 0, 1000, self._stack, lambda _connection: None
-        )
-        self._stack.serve_connection(cast("asyncio.Transport", connection), holder)
+        connection = Http1Socket(gateway.gateway.dispatcher, raw, holder, self._guarded, 1000, lambda _socket: None)
         try:
             quiet_turns = 0
             while quiet_turns < QUIET_TURNS and not raw.is_closing():
@@ -115,23 +102,19 @@ class _Port:
         for error in errors:
             raise error
         gateway.check()
-        expect(not self._stack.connections and not holder.kept_bytes, "a closed connection has left state")
-        return raw.output
+        expect(not asyncio.all_tasks(gateway.loop) and not holder.kept_bytes, "a closed connection has left state")
 
 
 @cache
-def _ports() -> tuple[_Port, _Port]:
-    return _Port(direct=True), _Port(direct=False)
+def _port() -> _Port:
+    return _Port()
 
 
 def run(data: bytes) -> None:
     """Run an input; byte 0 selects the size of the pieces."""
     size = (1 << 16, 64, 7)[sum(data[:1]) % 3]
     pieces = [data[at : at + size] for at in range(1, len(data), size)]
-    direct, of_application = (port.exchange(list(pieces)) for port in _ports())
-    # The application can respond before a body is complete, or turns out to be invalid.
-    complete = direct.removesuffix(encode_failure(400))
-    expect(of_application.startswith(complete), f"directly {direct!r}, by the application {of_application!r}")
+    _port().exchange(pieces)
 
 
 def seeds() -> list[bytes]:
@@ -158,7 +141,7 @@ def seeds() -> list[bytes]:
 
 HTTP1: Final = FuzzTarget(
     "http1",
-    "bytes of an HTTP/1.1 connection: the parser, pipelining, upgrades, and both ways of v2 requests",
+    "bytes of an HTTP/1.1 connection: the parser, pipelining, upgrades and v2 requests",
     run,
     seeds,
     (

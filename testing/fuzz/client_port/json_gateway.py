@@ -35,7 +35,7 @@ def _lone_gateway() -> tuple[LoneGateway, JsonGateway]:
     shared = GrpcServerState(
         lone_gateway.gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), LimitsConfig(), HealthService()
     )
-    return lone_gateway, JsonGateway(shared)
+    return lone_gateway, JsonGateway(shared, lambda: False)
 
 
 def _body(fuzzed_data: FuzzedData) -> None:

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.asgi_over_http2 import AsgiApp
+from actors.gateway.http.asgi_bodies_and_calls import AsgiApp
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
 from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
 from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi

@@ -18,16 +18,15 @@ from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credent
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.asgi_over_http2 import AsgiApp
-from actors.gateway.http.cors_and_allowed_hosts import AccessRules
-from actors.gateway.http.metrics_page import MetricsPage
+from actors.gateway.http.asgi_over_http2 import PageQueue
+from actors.gateway.http.cors_and_allowed_hosts import build_app
+from actors.gateway.http.http_pages import debug_routes, monitoring_routes
+from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
-from actors.gateway.http.v2.v2_keys_fast_path import V2DirectApi
-from actors.gateway.http1.http1_server import HttpStack
+from actors.gateway.http.v2.v2_routes import v2_routes
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
-from actors.gateway.listener.client_port import ClientPort
-from actors.gateway.listener.connection_limits import UNDETECTED_CONNECTIONS_MAX
+from actors.gateway.listener.client_port import UNDETECTED_CONNECTIONS_MAX, ClientPort
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Method
 from actors.gateway.sharing.spools import ClientSpools
@@ -36,7 +35,7 @@ from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Halt
 from actors.runtime.internal_errors import InternalErrors
 from actors.tls.ssl_contexts import ServerTls
-from config.cluster_settings import LimitsConfig
+from config.cluster_settings import HttpConfig, LimitsConfig
 from config.tls_and_curve_settings import TlsConfig
 from protocol.errors import ErrorCode
 from protocol.message import Message
@@ -143,6 +142,13 @@ class EchoCore:
         """Do nothing."""
 
 
+def all_pages(shared: GrpcServerState, view: NodeView) -> PageQueue:
+    """Return what a client port serves besides gRPC, without authentication and access rules."""
+    routes = monitoring_routes(view) | debug_routes(view) | JsonGateway(shared, lambda: False).routes
+    routes |= v2_routes(V2Calls(shared, lambda: False), view)
+    return PageQueue(build_app(routes, HttpConfig(allowed_origins=())))
+
+
 class EchoGateway:
     """The client port with its loop and core."""
 
@@ -166,33 +172,16 @@ class EchoGateway:
         self.shared = GrpcServerState(
             self.loop.dispatcher, all_methods(METHODS, STREAM_METHODS), self.limits, self.health
         )
-        self.page = MetricsPage(self.core.metrics, lambda: [*self.view.samples(), *self.shared.samples()])
-        self.view = NodeView(self.loop.dispatcher, self.core, IDENTITY, self.page, ("3.7.1", "3.7.0"))
-        self._v2_calls = V2Calls(self.shared, lambda: False)
-        direct = V2DirectApi(self._v2_calls, ClusterId(1), AccessRules((), ()))
-        stack = HttpStack(self.asyncio_loop, self._make_app, direct)
+        self.view = NodeView(self.shared, self.core, IDENTITY)
+        self.pages = all_pages(self.shared, self.view)
         secured = tls and ServerTls(tls, Path(tls.cert_file), Path(tls.key_file), self.core.metrics)
-        self.client_port = ClientPort(
-            self.loop.dispatcher,
-            "127.0.0.1:0",
-            self.shared,
-            stack,
-            self.limits,
-            http2_limits,
-            secured,
-            undetected_connections_max,
-            tls_is_optional=tls_is_optional,
+        self.client_port = port = ClientPort(
+            "127.0.0.1:0", self.shared, self.pages, self.limits, secured, tls_is_optional=tls_is_optional
         )
+        port.http2_limits = http2_limits or port.http2_limits
+        port.undetected_max = undetected_connections_max
         self.loop.listeners.append(self.client_port)
         self.halt: Halt | None = None
-
-    def _make_app(self) -> AsgiApp:
-        from actors.gateway.http.http_pages import build_app
-        from actors.gateway.http.json_gateway import JsonGateway
-        from actors.gateway.http.v2.v2_routes import v2_routes
-
-        routes = v2_routes(self._v2_calls, ClusterId(1), self.view)
-        return build_app(self.view, JsonGateway(self.shared), routes)
 
     def run(self) -> None:
         """Run until the loop halts."""

@@ -17,16 +17,14 @@ import pytest
 import uvloop
 import zmq
 from clusters import free_ports
+from echo_gateway import all_pages
 
 from actors.gateway.core import dispatcher
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.asgi_over_http2 import AsgiApp
-from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
-from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
@@ -129,20 +127,8 @@ class MeteredGateway:
         shared = GrpcServerState(
             self.gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), config.limits, HealthService()
         )
-        page = MetricsPage(self.core.metrics, list)
-        view = NodeView(self.gateway.dispatcher, self.core, identity, page, ("3.7.1", "3.7.0"))
-
-        def make_app() -> AsgiApp:
-            from actors.gateway.http.http_pages import build_app
-            from actors.gateway.http.json_gateway import JsonGateway
-            from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
-            from actors.gateway.http.v2.v2_routes import v2_routes
-
-            routes = v2_routes(V2Calls(shared, lambda: False), ClusterId(1), view)
-            return build_app(view, JsonGateway(shared), routes)
-
-        self.http1 = HttpStack(self.loop, make_app)
-        self.client_port = ClientPort(self.gateway.dispatcher, "127.0.0.1:0", shared, self.http1, config.limits)
+        pages = all_pages(shared, NodeView(shared, self.core, identity))
+        self.client_port = ClientPort("127.0.0.1:0", shared, pages, config.limits)
         self.zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.zmq_endpoint = ZmqEndpoint(
             self.gateway.dispatcher, self.zmq_context, identity, config, node.zmq, self.core.metrics
@@ -253,14 +239,13 @@ class Client:
 
 @contextmanager
 def metered_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[MeteredGateway]:
-    """Run a gateway with its HTTP libraries loaded."""
+    """Run a gateway."""
     made = MeteredGateway()
     for module in (dispatcher, zmq_endpoint):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1 + made.calls * CALL_S))
     asyncio.set_event_loop(made.loop)
     made.client_port.start()
     made.zmq_endpoint.start()
-    made.loop.run_until_complete(made.http1.app())
     gc.disable()
     try:
         yield made

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from contextlib import ExitStack
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from clusters import wait_until
@@ -11,7 +11,9 @@ from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame
 
 from actors.gateway.grpc.grpc_connection import OPEN_REQUEST_BYTES
-from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Connection
+from actors.gateway.http.asgi_bodies_and_calls import not_found
+from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Socket
+from actors.gateway.http1.http1_parser_and_keep_alive import KEEP_ALIVE_MS
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
@@ -129,6 +131,8 @@ class Socket:
         """Record the call."""
         self.closing = True
 
+    close = abort
+
     def get_write_buffer_size(self) -> int:
         """Return 0: the client has read everything."""
         return 0
@@ -165,6 +169,9 @@ class Loop:
     def __init__(self) -> None:
         self.waiting: list[Any] = []
 
+    def now_ms(self) -> int:
+        return 0
+
     def receive_in_pieces(self, connection: Any) -> bool:
         """Queue the connection."""
         self.waiting.append(connection)
@@ -177,28 +184,11 @@ class Loop:
             self.waiting.append(connection)
 
 
-class Stack:
-    """Reports connections without requests."""
-
-    def has_request(self, protocol: object) -> bool:
-        """Return False."""
-        return False
-
-    def buffered_message_bytes(self, protocol: object) -> int:
-        """Return 0."""
-        return 0
-
-    def close_if_idle(self, protocol: object, now: int) -> None:
-        """Do nothing."""
-
-
-def http1_connection() -> tuple[Http1Connection, Socket, NextProtocol, Loop]:
+def http1_connection() -> tuple[Http1Socket, Socket, NextProtocol, Loop]:
     """Return a connection with its socket, protocol and loop."""
     loop, raw, protocol = Loop(), Socket(), NextProtocol()
-    connection = Http1Connection(
-        loop, cast("asyncio.Transport", raw), Holder(), 0, 1000, Stack(), lambda _connection: None
-    )
-    connection.set_protocol(protocol)
+    connection = Http1Socket(loop, raw, Holder(), not_found, 1000, lambda _connection: None)
+    connection._protocol = protocol
     return connection, raw, protocol, loop
 
 
@@ -229,11 +219,13 @@ def test_http1_connection_stops_reading_while_client_does_not_read() -> None:
     assert raw.reading
 
 
-def test_http1_connection_without_complete_request_is_closed_after_a_minute() -> None:
+def test_http1_connection_without_complete_request_is_closed() -> None:
     """A client that sends its header byte by byte is closed as well."""
-    connection, raw, _, _ = http1_connection()
+    raw = Socket()
+    connection = Http1Socket(Loop(), raw, Holder(), not_found, 1000, lambda _connection: None)
 
-    connection.sweep(59_000)
-    assert not raw.closing
-    connection.sweep(61_000)
+    for now, byte in ((0, b"G"), (KEEP_ALIVE_MS, b"E"), (KEEP_ALIVE_MS + 1, b"T")):
+        assert not raw.closing
+        connection.data_received(byte)
+        connection.sweep(now)
     assert raw.closing

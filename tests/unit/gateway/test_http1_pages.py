@@ -7,10 +7,11 @@ import socket
 from collections.abc import Iterator
 
 import pytest
+from clusters import wait_until
 from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame, get_http2, plain, read_frames
 
-from actors.gateway.http.asgi_over_http2 import BODY_BYTES_MAX
+from actors.gateway.http.asgi_bodies_and_calls import BODY_BYTES_MAX
 from actors.gateway.http2 import frames as wire
 from config.cluster_settings import LimitsConfig
 from protocol.errors import ErrorCode
@@ -224,12 +225,11 @@ def test_protocol_is_detected_when_bytes_arrive_one_by_one(gateway: EchoGateway)
 
 
 def test_connection_with_unknown_protocol_is_closed(gateway: EchoGateway) -> None:
-    """The HTTP libraries are not loaded for it."""
     with socket.create_connection(("127.0.0.1", gateway.client_port.port), timeout=20) as raw:
         raw.sendall(b"\x16\x03\x01\x02\x00 a TLS hello")
         assert raw.recv(100) == b""
 
-    assert gateway.call(lambda: gateway.client_port.http1.connections) == 0
+    wait_until(lambda: gateway.client_port.idle, 20, "the connection is forgotten")
 
 
 def test_pages_over_http2(gateway: EchoGateway) -> None:

@@ -1,4 +1,4 @@
-"""HTTP/1.1 connections: limits, order of responses, upgrades, and the two ways of a request."""
+"""HTTP/1.1 connections: limits, order of responses and upgrades."""
 
 import asyncio
 from collections.abc import Iterator
@@ -6,29 +6,20 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.http.asgi_bodies_and_calls import (
-    BODY_PIECE_BYTES,
-    ClientDisconnected,
-    body_pieces,
-    send_body,
-    send_head,
-)
-from actors.gateway.http.asgi_over_http2 import Receive, Send
+from actors.gateway.http.asgi_bodies_and_calls import Receive, Send, body_pieces, send_body, send_head
 from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES
-from actors.gateway.http1.http1_messages import Http1Request, encode_failure
+from actors.gateway.http1.http1_messages import encode_failure
 from actors.gateway.http1.http1_parser_and_keep_alive import (
     BODY_BYTES_HIGH,
     HEAD_BYTES_MAX,
     KEEP_ALIVE_MS,
-    Http1Protocol,
-    Http1Server,
-    Respond,
+    Http1Connection,
 )
 from actors.gateway.sharing.holder import Holder
 
 HOST = b" HTTP/1.1\r\nhost: a\r\n"
 CHUNKED = b"transfer-encoding: chunked\r\n\r\n"
-DIRECT = b"GET /direct" + HOST + b"\r\n"
+HELD = b"GET /held" + HOST + b"\r\n"
 OK = b"HTTP/1.1 200 OK\r\n"
 BAD_REQUEST = encode_failure(400)
 
@@ -39,7 +30,7 @@ def echoed(body: bytes) -> bytes:
 
 
 class Connection(asyncio.Transport):
-    """A protocol with its transport, its application and its direct API."""
+    """A protocol with its transport and its application."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__()
@@ -47,24 +38,22 @@ class Connection(asyncio.Transport):
         self.output = b""
         self.is_read = True
         self.closed = False
-        self.calls: list[Respond] = []
-        self.cancelled: list[int] = []
+        self.held: list[asyncio.Future[bytes]] = []
+        """The bodies of the responses to `HELD`, which the test sets."""
         self.fields: list[tuple[bytes, bytes]] = []
         self.websockets: list[bytes] = []
-        self.server = Http1Server(loop, self)
-        self.protocol = Http1Protocol(self.server, self, self._app, Holder(), self.websockets.append)
+        self.protocol = Http1Connection(self, self._app, Holder(), self.websockets.append)
 
     async def _app(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Return the body; `/early` does not read it, `/never` does not respond, and `/fail` raises an error."""
+        """Return the body; `/early` does not read it, `/held` waits for the test, and `/fail` raises an error."""
         self.fields = scope["headers"]
         if scope["path"] == "/fail":
             raise RuntimeError("a fault of the page")
-        if scope["path"] == "/never":
-            await self.loop.create_future()
-        try:
+        if scope["path"] == "/held":
+            self.held.append(self.loop.create_future())
+            body = await self.held[-1]
+        else:
             body = b"" if scope["path"] == "/early" else b"".join([piece async for piece in body_pieces(receive)])
-        except ClientDisconnected:
-            return
         await send_head(send, 200, [])
         await send_body(send, body)
 
@@ -73,7 +62,7 @@ class Connection(asyncio.Transport):
         self.run()
         for at in range(0, len(data), PIECE_BYTES):
             if self.is_read and not self.closed:
-                self.protocol.data_received(data[at : at + PIECE_BYTES])
+                self.loop.call_soon(self.protocol.data_received, data[at : at + PIECE_BYTES])
                 self.run()
         output, self.output = self.output, b""
         return output
@@ -82,19 +71,6 @@ class Connection(asyncio.Transport):
         """Let the tasks do what they can."""
         for _ in range(10):
             self.loop.run_until_complete(asyncio.sleep(0))
-
-    def wants(self, request: Http1Request) -> bool:
-        """Take the requests for `/direct`."""
-        return request.target == b"/direct"
-
-    def begin(self, request: Http1Request, secure: bool, holder: Holder, respond: Respond) -> int:
-        """Record the call."""
-        self.calls.append(respond)
-        return len(self.calls)
-
-    def cancel(self, call_id: int) -> None:
-        """Record the call."""
-        self.cancelled.append(call_id)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Collect the output."""
@@ -131,7 +107,7 @@ def new_connection() -> Iterator[Connection]:
         b"GET /" + HOST + b"a: " + b"b" * 2 * HEAD_BYTES_MAX,
         b"GET /" + HOST + b"a:\r\n" * HEAD_BYTES_MAX,
         b"PUT /" + HOST + CHUNKED + b"0\r\n" + b"a: b\r\n" * HEAD_BYTES_MAX,
-        b"PUT /direct" + HOST + CHUNKED + b"1;" + b"a" * 2 * HEAD_BYTES_MAX,
+        b"PUT /held" + HOST + CHUNKED + b"1;" + b"a" * 2 * HEAD_BYTES_MAX,
         b"GET / HTTP/1.1\r\n\r\n",
         b"GET /" + HOST + b"host: b\r\n\r\n",
         b"GET /\xff" + HOST + b"\r\n",
@@ -149,50 +125,38 @@ def test_invalid_or_endless_request_gets_400(connection: Connection, data: bytes
 
 
 def test_responses_have_the_order_of_their_requests(connection: Connection) -> None:
-    """Both ways share a connection. An invalid request ends it after the earlier responses."""
+    """An invalid request ends it after the earlier responses."""
     put = b"PUT /" + HOST + b"content-length: 1\r\n\r\na"
-    assert connection.send(DIRECT + put + DIRECT + b"\0") == b""
+    assert connection.send(HELD + put + HELD + b"\0") == b""
     assert not connection.is_read
-    connection.calls[0](200, [], b"1")
-    assert connection.send(b"") == OK + b"\r\n1" + echoed(b"a")
-    connection.calls[1](200, [], b"2")
-    assert connection.send(b"") == OK + b"\r\n2" + BAD_REQUEST
+    connection.held[0].set_result(b"1")
+    assert connection.send(b"") == echoed(b"1") + echoed(b"a")
+    connection.held[1].set_result(b"2")
+    assert connection.send(b"") == echoed(b"2") + BAD_REQUEST
 
 
 def test_requests_behind_a_waiting_one_are_not_read(connection: Connection) -> None:
-    """The memory of one piece is counted. A disconnect cancels the call."""
-    connection.send(DIRECT * 10_000)
+    """The memory of one piece is counted. A disconnect cancels the task."""
+    connection.send(HELD * 10_000)
     assert PIECE_BYTES < connection.protocol.buffered_bytes < 50 * PIECE_BYTES
     connection.protocol.connection_lost(None)
-    assert (len(connection.calls), connection.cancelled, connection.server.connections) == (1, [1], set())
+    assert [each.cancelled() for each in connection.held] == [True]
 
 
 def test_body_is_not_read_before_the_application_wants_it(connection: Connection) -> None:
     """The buffered part is counted."""
-    connection.send(b"PUT /never" + HOST + b"content-length: 999999\r\n\r\n" + bytes(999_999))
+    connection.send(b"PUT /held" + HOST + b"content-length: 999999\r\n\r\n" + bytes(999_999))
     assert BODY_BYTES_HIGH < connection.protocol.buffered_bytes < BODY_BYTES_HIGH + 2 * PIECE_BYTES
 
 
-def test_large_body_goes_to_the_application(connection: Connection) -> None:
-    """Only the application limits bodies, and counts them towards the limit of the port."""
-    size = 2 * BODY_BYTES_HIGH
-    assert len(connection.send(b"PUT /direct" + HOST + b"content-length: %d\r\n\r\n" % size + bytes(size))) > size
-    assert not connection.calls
-
-
 def test_nothing_is_served_while_the_client_does_not_read(connection: Connection) -> None:
-    """Neither the next request, nor the pieces of a large direct response."""
-    connection.send(DIRECT * 2)
+    """Neither the response, nor the next request."""
+    connection.send(HELD * 2)
     connection.protocol.pause_writing()
-    connection.calls[0](200, [], b"1")
-    assert (connection.send(b""), len(connection.calls)) == (OK + b"\r\n1", 1)
+    connection.held[0].set_result(b"1")
+    assert (connection.send(b""), len(connection.held)) == (b"", 1)
     connection.protocol.resume_writing()
-    connection.protocol.pause_writing()
-    body = bytes(3 * BODY_PIECE_BYTES)
-    connection.calls[1](200, [(b"content-length", b"%d" % len(body))], body)
-    assert connection.send(b"") == b""
-    connection.protocol.resume_writing()
-    assert connection.send(b"").endswith(b"\r\n\r\n" + body)
+    assert (connection.send(b""), len(connection.held)) == (echoed(b"1"), 2)
 
 
 @pytest.mark.parametrize("body", [b"content-length: 1\r\n\r\na", CHUNKED + b"1\r\na\r\n0\r\nhost: b\r\n\r\n"])
@@ -206,9 +170,10 @@ def test_offer_of_http2_is_ignored(connection: Connection, body: bytes) -> None:
 def test_websocket_begins_after_earlier_responses(connection: Connection) -> None:
     """Its protocol gets a connection that is read."""
     head = b"GET /" + HOST + b"connection: upgrade\r\nupgrade: websocket\r\n\r\n"
-    connection.send(DIRECT + head)
+    connection.send(HELD + head)
     assert not connection.websockets
-    connection.calls[0](200, [], b"")
+    connection.held[0].set_result(b"")
+    connection.run()
     assert (connection.websockets, connection.is_read, connection.closed) == ([head], True, False)
 
 
@@ -242,10 +207,11 @@ def test_error_of_the_application_gets_500(connection: Connection) -> None:
 
 def test_connection_is_closed_only_while_it_serves_no_request(connection: Connection) -> None:
     """An incomplete head does not keep it open."""
-    connection.send(DIRECT)
+    connection.send(HELD)
     for now in (0, 2 * KEEP_ALIVE_MS):
         connection.protocol.close_if_idle(now)
-    connection.calls[0](200, [], b"")
+    connection.held[0].set_result(b"")
+    connection.run()
     for now in (4 * KEEP_ALIVE_MS, 5 * KEEP_ALIVE_MS):
         connection.protocol.close_if_idle(now)
     assert not connection.closed
@@ -256,7 +222,7 @@ def test_connection_is_closed_only_while_it_serves_no_request(connection: Connec
 
 def test_waiting_request_before_another_does_not_keep_connection_open(connection: Connection) -> None:
     """The client may be gone: its socket is not read while the second request waits."""
-    connection.send(DIRECT * 2)
+    connection.send(HELD * 2)
     for now in (0, KEEP_ALIVE_MS + 1):
         assert not connection.closed
         connection.protocol.close_if_idle(now)
@@ -265,8 +231,9 @@ def test_waiting_request_before_another_does_not_keep_connection_open(connection
 
 def test_stopping_gateway_sends_the_current_response(connection: Connection) -> None:
     """Later requests are not started."""
-    connection.send(DIRECT * 2)
+    connection.send(HELD * 2)
     connection.protocol.shutdown()
-    connection.calls[0](200, [], b"1")
-    assert (connection.send(b""), connection.closed) == (OK + b"connection: close\r\n\r\n1", True)
-    assert len(connection.calls) == 1
+    connection.held[0].set_result(b"1")
+    assert b"connection: close\r\n\r\n1\r\n1\r\n0" in connection.send(b"")
+    assert connection.closed
+    assert len(connection.held) == 1

@@ -1,14 +1,16 @@
-"""Access rules of the HTTP pages: origin, host name, certificate, and the paths of the metrics port."""
+"""Access rules of the HTTP pages: origin, host name and certificate; and their routes."""
 
 import asyncio
 from typing import Any
 
 import pytest
+from echo_gateway import echo_gateway
 
-from actors.gateway.http.asgi_over_http2 import with_holder
-from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
-from actors.gateway.http.pages_of_each_port import METRICS_PAGES, with_only_pages, without_common_names
+from actors.gateway.http.asgi_bodies_and_calls import HOLDER
+from actors.gateway.http.cors_and_allowed_hosts import build_app, with_allowed_origins_and_hosts
+from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.sharing.holder import Holder
+from config.cluster_settings import HttpConfig
 
 
 async def page(_scope: Any, _receive: Any, send: Any) -> None:
@@ -27,7 +29,15 @@ def request(
         events.append(event)
 
     headers = [(name.encode(), value.encode()) for name, value in fields.items()]
-    scope = {"type": "http", "path": path, "method": method, "scheme": scheme, "headers": headers}
+    scope = {
+        "type": "http",
+        "path": path,
+        "raw_path": path.encode(),
+        "query_string": b"",
+        "method": method,
+        "scheme": scheme,
+        "headers": headers,
+    }
     asyncio.run(app(scope, None, send))
     received = {name.decode(): value.decode() for name, value in events[0]["headers"]}
     return events[0]["status"], received, b"".join(event.get("body", b"") for event in events[1:])
@@ -65,22 +75,35 @@ def test_response_for_allowed_origin_has_cors_fields() -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "status"), [("/metrics", 200), ("/livez/serializable_read", 200), ("/v3/kv/put", 404), ("/", 404)]
+    ("path", "status"),
+    [
+        ("/a", 200),
+        ("/a/", 404),
+        ("/b", 404),
+        ("/b/", 200),
+        ("/b/c/d", 200),
+        ("/c/d/e/f", 200),
+        ("/c/e", 404),
+        ("/", 404),
+    ],
 )
-def test_metrics_port_serves_only_its_own_pages(path: str, status: int) -> None:
-    """Other paths are not found."""
-    assert request(with_only_pages(page, METRICS_PAGES), path)[0] == status
+def test_route_with_slash_at_its_end_serves_paths_below_it(path: str, status: int) -> None:
+    assert request(build_app({"/a": page, "/b/": page, "/c/d/": page}, HttpConfig()), path)[0] == status
 
 
-def test_json_request_with_common_name_is_refused_while_auth_is_enabled() -> None:
-    """The error text is etcd's. Other pages, and clients without a common name, are served."""
-    auth_enabled = [True]
-    app = without_common_names(page, lambda: auth_enabled[0])
-    named = with_holder(app, Holder(common_name="alice"))
-    for path in ("/v3/kv/range", "/v3beta/auth/authenticate"):
-        status, _, body = request(named, path, "POST", "https")
-        assert (status, body[:10]) == (400, b"CommonName")
-        assert request(app, path, "POST", "https")[0] == 200
-    assert request(named, "/health", scheme="https")[0] == 200
-    auth_enabled[0] = False
-    assert request(named, "/v3/kv/range", "POST", "https")[0] == 200
+@pytest.mark.parametrize(
+    ("common_name", "is_auth_enabled", "status"), [("alice", True, 400), ("alice", False, 404), ("", True, 404)]
+)
+def test_json_request_with_common_name_is_refused_while_auth_is_enabled(
+    common_name: str, is_auth_enabled: bool, status: int
+) -> None:
+    """The error text is etcd's. Other requests get as far as their unknown path."""
+    with echo_gateway() as gateway:
+        app = JsonGateway(gateway.shared, lambda: is_auth_enabled)
+
+    async def from_holder(*arguments: Any) -> None:
+        HOLDER.set(Holder(common_name=common_name))
+        await app(*arguments)
+
+    answered, _, body = request(from_holder, "/v3/nothing", "POST", "https")
+    assert (answered, body.startswith(b"CommonName")) == (status, status == 400)

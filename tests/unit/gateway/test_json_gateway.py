@@ -10,7 +10,7 @@ import threading
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from echo_gateway import HOLD, EchoGateway, echo_gateway
@@ -18,8 +18,8 @@ from http2_peer import Peer, frame, get_http2, plain
 from stream_services import Echo
 
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected
-from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX, HOLDER
+from actors.gateway.http.asgi_bodies_and_calls import HOLDER
+from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX
 from actors.gateway.http.json_gateway import PART_BYTES, JsonGateway
 from actors.gateway.http.json_paths import PATHS, json_routes
 from actors.gateway.http2 import frames as wire
@@ -117,7 +117,9 @@ def test_unknown_path_and_method_are_refused(gateway: EchoGateway) -> None:
 def test_unimplemented_rpc_gets_501_on_every_path(gateway: EchoGateway) -> None:
     """The call is counted as over gRPC."""
     methods = all_methods({}, {})
-    json_gateway = JsonGateway(GrpcServerState(gateway.loop.dispatcher, methods, gateway.limits, gateway.health))
+    json_gateway = JsonGateway(
+        GrpcServerState(gateway.loop.dispatcher, methods, gateway.limits, gateway.health), lambda: False
+    )
     events: list[dict[str, Any]] = []
 
     async def send(event: dict[str, Any]) -> None:
@@ -166,14 +168,17 @@ def test_rendering_counts_for_the_client_and_ends_when_it_is_gone(gateway: EchoG
     response = rpc.RangeResponse(kvs=[{"value": bytes(PART_BYTES)}] * 9).SerializeToString()
     holder, counted = Holder(), list[int]()
 
+    async def write(_part: bytes) -> None:
+        counted.append(holder.kept_bytes)
+        if len(counted) == 3:
+            raise asyncio.CancelledError
+
     async def render() -> None:
         HOLDER.set(holder)
-        pages = JsonGateway(gateway.shared)
-        route = json_routes(pages.shared.methods)["/kv/range"]
-        async for _ in pages.render(route, (response,), lambda: len(counted) == 3):
-            counted.append(holder.kept_bytes)
+        pages = JsonGateway(gateway.shared, lambda: False)
+        await pages.render(json_routes(pages.shared.methods)["/kv/range"], (response,), write)
 
-    with pytest.raises(ClientDisconnected):
+    with pytest.raises(asyncio.CancelledError):
         asyncio.run(render())
     assert (len(counted), holder.kept_bytes) == (3, 0)
     assert max(counted) > 3 * PART_BYTES
@@ -391,7 +396,7 @@ def test_waiting_call_over_http2_makes_room_for_another_client(
     gateway: EchoGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Their number is limited, because a few connections could otherwise fill the memory."""
-    monkeypatch.setattr(cast("Any", gateway.client_port.http1)._pages._limit, "limit", 100)
+    monkeypatch.setattr(gateway.pages._limit, "limit", 100)
     body = json.dumps({"key": b64encode(HOLD).decode()}).encode()
 
     def page() -> int:

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from actors.gateway.http.metrics_page import MetricsPage, Sample, parse_key
+from actors.gateway.http.metrics_page import MetricsPage, parse_key
 from actors.gateway.http.metrics_table import DESCRIPTIONS
 from actors.gateway.http.process_metrics import node_pids, read_processes
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.actor_metrics import ActorMetrics, Sample
 from protocol.histogram_bounds import HISTOGRAM_BOUNDS
 from protocol.messages.actor_lifecycle import MetricsReported
 from protocol.types import Incarnation

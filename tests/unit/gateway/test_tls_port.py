@@ -23,7 +23,7 @@ from cryptography.x509.oid import ExtensionOID
 from echo_gateway import EchoGateway, echo_gateway
 from structlog.testing import capture_logs
 
-from actors.gateway.listener.http2_buffers_and_stalls import Http2Protocol
+from actors.gateway.listener.http2_buffers_and_stalls import Http2Socket
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.tls.client_port_handshake import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
 from actors.tls.ssl_contexts import ServerTls
@@ -127,7 +127,7 @@ def test_common_name_is_set_only_with_client_cert_auth(files: CertificateFiles, 
     config = files.config(trusted_ca_file=str(files.ca_file), client_cert_auth=auth)
     with echo_gateway(tls=config) as gateway, files.channel(gateway.address, "alice") as channel:
         assert put(channel) == b"v"
-        names = [one.holder.common_name for one in gateway.client_port.connections if isinstance(one, Http2Protocol)]
+        names = [one.holder.common_name for one in gateway.client_port.connections if isinstance(one, Http2Socket)]
         assert names == [name]
 
 
@@ -358,11 +358,11 @@ def test_unfinished_handshakes_do_not_block_new_clients(files: CertificateFiles)
             wait_until(
                 lambda: gateway.core.metrics.counters.get("actd_idle_connections_evicted_total", 0) >= 31, WAIT_S
             )
-            assert len(gateway.client_port.table.undetected) <= 20
+            assert len(gateway.client_port.undetected) <= 20
         finally:
             for connection in idle:
                 connection.close()
-        wait_until(lambda: not gateway.client_port.table.undetected, WAIT_S)
+        wait_until(lambda: not gateway.client_port.undetected, WAIT_S)
 
 
 def test_concurrent_handshakes_all_succeed(files: CertificateFiles) -> None:

@@ -11,12 +11,12 @@ from echo_gateway import HOLD, EchoGateway, echo_gateway
 from stream_services import Echo
 from websocket_client import TIMEOUT_S, WebSocket
 
-from actors.gateway.http.asgi_over_http2 import COMMON_NAME
+from actors.gateway.http.asgi_bodies_and_calls import HOLDER
 from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
 from actors.gateway.http.json_gateway import BODY_FACTOR
-from actors.gateway.http1.http1_server import HttpStack
 from actors.gateway.http1.websockets import with_websockets
 from actors.gateway.rpc_table import KEEP_ALIVE_STREAM
+from actors.gateway.sharing.holder import Holder
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 
@@ -74,6 +74,7 @@ def test_call_of_closed_websocket_is_cancelled(gateway: EchoGateway, connect: Co
     websocket = connect("/v3/kv/put")
     websocket.send({"key": b64encode(HOLD).decode()})
     wait_until(lambda: bool(gateway.core.held), TIMEOUT_S, "the call is held")
+    websocket.send(PUT)  # ignored, and not in the way of the end
     websocket.close()
     wait_until(lambda: bool(gateway.core.cancelled), TIMEOUT_S, "the call is cancelled")
 
@@ -149,35 +150,22 @@ def test_origin_and_host_are_checked_before_handshake(origin: str, host: str, an
     async def send(event: Any) -> None:
         sent.append(event)
 
-    guarded = with_websockets(with_allowed_origins_and_hosts(app, ["http://a.example"], ["here"]))
+    guarded = with_websockets(with_allowed_origins_and_hosts(app, ["http://a.example"], ["here"]), Holder())
     asyncio.run(guarded(scope(origin=origin, host=host) if origin else scope(host=host), receive, send))
     assert sent[0].get("status", sent[0]["type"]) == answer
     if isinstance(answer, str):
         assert (b"authorization", b"t") in request_fields
 
 
-def test_common_name_is_in_scope_of_websocket_request(gateway: EchoGateway) -> None:
-    """The access rules for clients with a common name also hold for WebSockets."""
-    names: list[str] = []
-    websockets: list[WebSocket] = []
-    serve = HttpStack._serve
+def test_request_of_websocket_knows_its_connection(gateway: EchoGateway, connect: Connect) -> None:
+    """The access rules for clients with a common name, and the limits of memory, also hold for WebSockets."""
+    holders: list[Holder] = []
+    app = gateway.pages.app
 
-    def serve_with_name(stack: HttpStack, pending: Any, *parts: Any) -> None:
-        pending.holder.common_name = "alice"
-        parts[0].loaded_app = recording(parts[0].loaded_app)
-        serve(stack, pending, *parts)
+    async def recorded(*arguments: Any) -> None:
+        holders.append(HOLDER.get())
+        await app(*arguments)
 
-    def recording(app: Any) -> Any:
-        async def recorded(scope: Any, receive: Any, send: Any) -> None:
-            names.append(scope.get(COMMON_NAME, ""))
-            await app(scope, receive, send)
-
-        return recorded
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(HttpStack, "_serve", serve_with_name)
-        websockets.append(WebSocket(gateway.address, "/v3/kv/put"))
-        websockets[0].send(PUT)
-        assert websockets[0].receive()["prev_kv"] == PUT
-    websockets[0].disconnect()
-    assert names == ["alice"]
+    gateway.pages.app = recorded
+    connect("/v3/kv/put")
+    assert holders == list(gateway.call(gateway.client_port.buffering_connections))

@@ -10,7 +10,14 @@ from typing import Any
 from google.protobuf.message import Message
 from starlette.responses import Response
 
-from actors.gateway.http.v2.v2_page_helpers import Accounts, PageError, PageRequest, invalid_json, json_page, not_found
+from actors.gateway.http.v2.v2_page_helpers import (
+    Accounts,
+    PageError,
+    PageRequest,
+    invalid_json,
+    json_page,
+    unknown_page,
+)
 from actors.gateway.http.v2.v2_role_patterns import Patterns, changes, patterns_of, show_role, translated
 from protocol.errors import ErrorCode
 from protocol.log_entries.caller_identity import ROOT
@@ -27,7 +34,7 @@ async def serve_auth(request: PageRequest) -> Response:
     if page == "enable" and not names:
         return await _serve_enable(request)
     if page not in ("users", "roles"):
-        return not_found()
+        return unknown_page()
     if len(names) > 1:
         raise PageError(400, "Invalid path")
     request.allow(*(("GET", "PUT", "DELETE") if names else ("GET",)))

@@ -14,8 +14,7 @@ from google.protobuf.message import Message
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.auth.identity_from_credentials import RequiredAccess
 from actors.gateway.grpc.method_metrics import GrpcServerState
-from actors.gateway.http.asgi_bodies_and_calls import call_core
-from actors.gateway.http.asgi_over_http2 import COMMON_NAME, Receive
+from actors.gateway.http.asgi_bodies_and_calls import HOLDER, call_core
 from actors.gateway.rpc_table import METHODS, Method, Route, RoutingDecision
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind
@@ -77,7 +76,7 @@ class V2Calls:
         self.shared = shared
         self.must_authorize = must_authorize
 
-    async def authenticate(self, scope: Any, receive: Receive) -> Credentials:
+    async def authenticate(self, scope: Any) -> Credentials:
         """Return the verified credentials of a request.
 
         Raises:
@@ -85,44 +84,40 @@ class V2Calls:
         """
         field = dict(reversed(scope["headers"])).get(b"authorization", b"")
         if not field:
-            return certificate_credentials(scope.get(COMMON_NAME, ""))
+            return Credentials(common_name=HOLDER.get().common_name)
         name, password = _name_and_password(field)
         request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
         try:
-            await self.call(VERIFY_PASSWORD, request, NO_CREDENTIALS, receive)
+            await self.call(VERIFY_PASSWORD, request, NO_CREDENTIALS)
         except CallRefused as refused:
             if refused.code == ErrorCode.AUTH_NOT_ENABLED:
                 return NO_CREDENTIALS
             raise
         return Credentials(common_name=name)
 
-    async def call(self, method: Method, message: bytes, credentials: Credentials, receive: Receive) -> bytes:
+    async def call(self, method: Method, message: bytes, credentials: Credentials) -> bytes:
         """Return the response of a call in memory; raises as `call_for_body`."""
         try:
-            return whole(await self.call_for_body(method, message, credentials, receive))
+            return whole(await self.call_for_body(method, message, credentials))
         except ClientError as error:
             raise CallRefused(error.code) from None
 
-    async def call_for_body(self, method: Method, message: bytes, credentials: Credentials, receive: Receive) -> Body:
+    async def call_for_body(self, method: Method, message: bytes, credentials: Credentials) -> Body:
         """Return the response of a call.
 
         Raises:
             CallRefused: the call has failed.
-            ClientDisconnected: the client has disconnected, and the call is cancelled.
         """
-        code, body = await call_core(self.shared.calls, method, message, None, credentials, receive)
+        code, body = await call_core(
+            self.shared.calls, method, message, None, credentials._replace(holder=HOLDER.get())
+        )
         if code:
             raise CallRefused(code)
         return body
 
-    async def call_v3(self, path: str, request: Message, credentials: Credentials, receive: Receive) -> bytes:
+    async def call_v3(self, path: str, request: Message, credentials: Credentials) -> bytes:
         """Return the response of the v3 RPC with this gRPC path; raises as `call`."""
-        return await self.call(METHODS[path.encode()], request.SerializeToString(), credentials, receive)
-
-
-def certificate_credentials(common_name: str) -> Credentials:
-    """Return the credentials of a request without a password; `common_name` is empty without a client certificate."""
-    return Credentials(common_name=common_name) if common_name else NO_CREDENTIALS
+        return await self.call(METHODS[path.encode()], request.SerializeToString(), credentials)
 
 
 def _name_and_password(field: bytes) -> tuple[str, str]:

@@ -2,10 +2,9 @@
 
 from typing import Final
 
-from actors.gateway.auth.credentials_from_headers import Credentials
+from actors.gateway.http.asgi_bodies_and_calls import Fields
 from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, v2_method
 from actors.gateway.http.v2.v2_keys_parameters import V2Request, V2Wait
-from actors.gateway.http1.http1_messages import Fields
 from actors.gateway.rpc_table import Method, Route
 from protocol.errors import WIRE_ERRORS
 from protocol.log_entries.command_batch import CommandKind, ReadKind
@@ -30,14 +29,6 @@ def store_call(request: V2Request) -> tuple[Method, bytes]:
     if isinstance(content, V2Command):
         return _DELETE if content.action in V2_REMOVALS else _WRITE, encode_v2_command(content)
     return _READ if request.linearizable else _READ_LOCAL, encode_v2_read(content)
-
-
-def is_write_of_guest(request: V2Request, credentials: Credentials) -> bool:
-    """Return whether the store must permit the request before it is proposed, if authentication is enabled.
-
-    The store would refuse the command as well, but anybody could fill the log of every node.
-    """
-    return not credentials.common_name and isinstance(request.content, V2Command)
 
 
 def store_response(data: Body, omit_nodes: bool) -> V2Response:

@@ -44,20 +44,6 @@ class V2Request(NamedTuple):
     """The response to a write has only the action."""
 
 
-def clean_path(path: bytes) -> bytes:
-    """Return an absolute path without empty parts, `.` and `..`; a slash at its end remains."""
-    if b"//" not in path and b"/." not in path:
-        return path
-    parts: list[bytes] = []
-    for part in path.split(b"/"):
-        if part == b"..":
-            del parts[-1:]
-        elif part not in (b"", b"."):
-            parts.append(part)
-    end = b"/" if path.endswith(b"/") and parts else b""
-    return b"/" + b"/".join(parts) + end
-
-
 def form_of(content_type: bytes, body: bytes) -> bytes:
     """Return the body of a request if it is a form, else nothing."""
     if not body or content_type == _FORM:

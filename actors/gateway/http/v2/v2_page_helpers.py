@@ -11,8 +11,7 @@ from starlette.responses import PlainTextResponse, Response
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
 from actors.gateway.grpc.method_metrics import GrpcError
-from actors.gateway.http.asgi_bodies_and_calls import ClientDisconnected, read_body
-from actors.gateway.http.asgi_over_http2 import Receive, Send
+from actors.gateway.http.asgi_bodies_and_calls import Receive, Send, read_body
 from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls, v2_method
 from actors.gateway.rpc_table import Route
 from protocol.errors import ErrorCode
@@ -57,7 +56,7 @@ class MethodNotAllowed(Exception):
 class PageRequest:
     """One request to a page."""
 
-    def __init__(self, calls: V2Calls, scope: Any, receive: Receive, body: bytes) -> None:
+    def __init__(self, calls: V2Calls, scope: Any, body: bytes) -> None:
         self.method: str = scope["method"]
         self.names = [name for name in scope["path"].split("/") if name][1:]
         """The parts of the path after `/v2`."""
@@ -66,7 +65,6 @@ class PageRequest:
         self.body = body
         self._calls = calls
         self._scope = scope
-        self._receive = receive
         self._credentials = NO_CREDENTIALS
 
     @property
@@ -83,13 +81,13 @@ class PageRequest:
     async def require_user(self) -> None:
         """Raise `CallRefused` unless the client is allowed to list the members: any user, if authentication is on."""
         if self._calls.must_authorize():
-            self._credentials = await self._calls.authenticate(self._scope, self._receive)
+            self._credentials = await self._calls.authenticate(self._scope)
             await self.call("/etcdserverpb.Cluster/MemberList", MemberListRequest())
 
     async def require_root(self) -> None:
         """Raise `CallRefused` unless the user has the role root, or authentication is disabled."""
-        self._credentials = await self._calls.authenticate(self._scope, self._receive)
-        await self._calls.call(_PERMIT_ROOT, b"", self._credentials, self._receive)
+        self._credentials = await self._calls.authenticate(self._scope)
+        await self._calls.call(_PERMIT_ROOT, b"", self._credentials)
         self.is_permitted = True
 
     @property
@@ -99,7 +97,7 @@ class PageRequest:
 
     async def read_accounts(self) -> Accounts:
         """Return all users and roles."""
-        users, roles = msgpack.unpackb(await self._calls.call(_ACCOUNTS, b"", self._credentials, self._receive))
+        users, roles = msgpack.unpackb(await self._calls.call(_ACCOUNTS, b"", self._credentials))
         return Accounts(users, {name: list(Role.FromString(role).keyPermission) for name, role in roles.items()})
 
     async def call_all(self, calls: Iterable[tuple[str, Message]]) -> None:
@@ -118,7 +116,7 @@ class PageRequest:
             CallRefused: it has failed with another code.
         """
         try:
-            return await self._calls.call_v3(path, request, self._credentials, self._receive)
+            return await self._calls.call_v3(path, request, self._credentials)
         except CallRefused as refused:
             if errors and refused.code in errors:
                 raise errors[refused.code] from refused
@@ -126,7 +124,7 @@ class PageRequest:
 
     async def change(self, command: V2Command) -> bytes:
         """Return the store's response to a command; raises `CallRefused`."""
-        return await self._calls.call(_CHANGE, encode_v2_command(command), self._credentials, self._receive)
+        return await self._calls.call(_CHANGE, encode_v2_command(command), self._credentials)
 
     def read_json(self) -> dict[str, Any]:
         """Return the object in the body.
@@ -162,7 +160,7 @@ def json_text(value: Any) -> str:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
-def not_found() -> Response:
+def unknown_page() -> Response:
     """Return the response for an unknown page."""
     return PlainTextResponse("404 page not found\n", 404, headers=_PLAIN)
 
@@ -176,16 +174,13 @@ class V2Page:
         self._serve = serve
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Serve one request."""
         shared = self._calls.shared
         try:
             async with read_body(receive, shared.message_bytes_max) as body:
-                request = PageRequest(self._calls, scope, receive, body)
+                request = PageRequest(self._calls, scope, body)
                 response = await _respond(request, self._serve)
         except GrpcError as fault:
             response = _error(413, fault.text)
-        except ClientDisconnected:
-            return
         else:
             if request.is_permitted:
                 response.headers["X-Etcd-Cluster-ID"] = f"{self._cluster:x}"

@@ -10,7 +10,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
-from actors.gateway.http.v2.v2_page_helpers import PageError, PageRequest, ServePage, json_text, not_found
+from actors.gateway.http.v2.v2_page_helpers import PageError, PageRequest, ServePage, json_text, unknown_page
 from protocol.types import NO_MEMBER
 from protocol.v2.v2_command import V2Action
 from storage.v2.v2_dispatch import EXPIRES_METRIC, read_metric, write_metric
@@ -34,7 +34,7 @@ def serve_stats(view: NodeView) -> ServePage:
     async def serve(request: PageRequest) -> Response:
         page = pages.get("/".join(request.names[1:]))
         if page is None:
-            return not_found()
+            return unknown_page()
         request.allow("GET")
         await request.require_user()
         return Response(json_text(page()), media_type="application/json")
