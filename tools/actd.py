@@ -1,7 +1,7 @@
 """Starts one node with etcd's flags, `ETCD_*` variables or YAML configuration file: `actd --name s1 --data-dir ...`.
 
-Replaces `etcd` in systemd units and Kubernetes manifests. Signals to this process apply to the whole node: SIGTERM
-stops it cleanly, SIGKILL kills it with all its actors, SIGSTOP suspends it. All flags: [flags.md](flags.md).
+Replaces `etcd` in systemd units and Kubernetes manifests. SIGTERM to this process stops the whole node cleanly, and
+SIGKILL kills it with all its actors. All flags: [flags.md](flags.md).
 """
 
 from tools.compile import import_compiled
@@ -26,7 +26,6 @@ from actors.supervisor.force_new_cluster import force_new_cluster
 from actors.supervisor.ports_in_use import check_ports
 from actors.supervisor.previous_process import wait_for_previous_process
 from actors.supervisor.rotating_log import RotatingLog
-from actors.supervisor.sigstop_and_sigcont import start_freezer
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.systemd_notify import Notifier, ReadyNotifier, notifier
 from actors.tls.certificate_choice import check_tls
@@ -180,7 +179,6 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
     for event, fields in settings.warnings:
         log.warning(event, **fields)
     preload()
-    start_freezer(node.node.name)
     if node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists():
         try:
             removed = force_new_cluster(node.data_dir, node.config, node.node.name, node.founding)

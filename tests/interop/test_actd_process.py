@@ -90,12 +90,13 @@ def test_metrics_port_serves_only_pages(three: FlagCluster) -> None:
     assert b'"health":"true"' in http_get(str(three.nodes[1].directory / "s2.sock"), "/health")
 
 
-def test_sigstop_of_the_process_stops_all_actors_of_the_node(three: FlagCluster) -> None:
+def test_sigstop_of_the_process_group_stops_all_actors_of_the_node(three: FlagCluster) -> None:
     """The other nodes continue; after SIGCONT the node catches up."""
     node = three.nodes[0]
-    os.kill(node.pid, signal.SIGSTOP)
+    os.killpg(node.pid, signal.SIGSTOP)
     actors = node.actors()
     assert set(actors) == set(ACTORS)
+    assert len(psutil.Process(node.pid).children()) == len(ACTORS), "a node has no other process"
     wait_until(
         lambda: all(each.status() == psutil.STATUS_STOPPED for each in actors.values()), 10, "all actors are stopped"
     )
@@ -103,7 +104,7 @@ def test_sigstop_of_the_process_stops_all_actors_of_the_node(three: FlagCluster)
     wait_until(lambda: _puts(others, "meanwhile"), START_S, "the other two serve")
     with pytest.raises(AssertionError, match="deadline exceeded"):
         etcdctl(three.endpoint(0), "get", "meanwhile", timeout="500ms")
-    os.kill(node.pid, signal.SIGCONT)
+    os.killpg(node.pid, signal.SIGCONT)
     wait_until(lambda: _gets(three.endpoint(0), "meanwhile"), START_S, "it serves again")
     assert {role: each.pid for role, each in node.actors().items()} == {role: each.pid for role, each in actors.items()}
 

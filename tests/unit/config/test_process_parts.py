@@ -1,67 +1,19 @@
-"""Parts of a node's process: SIGSTOP handling, systemd notification, wait for the previous process, log format."""
+"""Parts of a node's process: systemd notification, wait for the previous process, log format."""
 
 import fcntl
 import io
 import json
-import os
-import signal
 import socket
-import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import structlog
-from clusters import wait_until
 
 from actors.runtime.log_format_and_output import configure_logs
 from actors.supervisor.data_directory import LOCK_FILE
 from actors.supervisor.previous_process import is_locked, wait_for_previous_process
-from actors.supervisor.sigstop_and_sigcont import Freezer, children_of, state_of
 from actors.supervisor.systemd_notify import READY, Notifier
 from protocol.errors import ConfigError
-
-PARENT = "import os, sys\nfor _ in range(2):\n    if not os.fork():\n        sys.stdin.read(); os._exit(0)\n"
-PARENT += "print('ready', flush=True)\nsys.stdin.read()\n"
-"""A process with two children. All three wait for input."""
-
-
-@pytest.fixture
-def parent_pid() -> Iterator[int]:
-    """The process id of a parent with two children. They are killed at the end of the test."""
-    command = [sys.executable, "-c", PARENT]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
-        assert parent.stdout is not None
-        assert parent.stdout.readline() == b"ready\n"
-        children = children_of(parent.pid)
-        yield parent.pid
-        for pid in (parent.pid, *children):
-            os.kill(pid, signal.SIGKILL)
-
-
-def test_children_are_suspended_with_their_parent(parent_pid: int) -> None:
-    """A child that another process has stopped stays stopped."""
-    ours, theirs = children_of(parent_pid)
-    freezer = Freezer(parent_pid, own=0)
-    freezer.look()
-    assert state_of(ours) != "T"
-    os.kill(theirs, signal.SIGSTOP)
-    os.kill(parent_pid, signal.SIGSTOP)
-    wait_until(lambda: state_of(parent_pid) == state_of(theirs) == "T", 10)
-    freezer.look()
-    wait_until(lambda: state_of(ours) == "T", 10, "the child is stopped")
-    os.kill(parent_pid, signal.SIGCONT)
-    wait_until(lambda: state_of(parent_pid) != "T", 10)
-    freezer.look()
-    wait_until(lambda: state_of(ours) != "T", 10, "the child continues")
-    assert state_of(theirs) == "T"
-
-
-def test_missing_process_has_no_state_and_no_children() -> None:
-    """This is not an error."""
-    assert state_of(2**22 + 1) == ""
-    assert children_of(2**22 + 1) == []
 
 
 def test_notifier_sends_one_datagram_and_removes_variable(tmp_path: Path) -> None:
