@@ -182,7 +182,7 @@ def main(
     size: Annotated[int, typer.Option(help="size of each request in bytes")] = REQUEST_BYTES,
 ) -> None:
     """Print the table."""
-    print("| request | KB | gateway ms | applier ms | others waited ms |\n|---|---|---|---|---|")
+    print("| direct sockets; request | KB | gateway ms | applier ms | others waited ms |\n|---|---|---|---|---|")
     node: Node | None = None
     try:
         for kind in EXPENSIVE_REQUESTS:

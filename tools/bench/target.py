@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import psutil
+import typer
 
 from actors.tls.x509_builder import issue, write_pair
 from protocol.protobuf import rpc_pb2 as rpc
@@ -124,6 +125,7 @@ class Actd(Target):
         cluster = ActdCluster(directory, 3, {"storage": {"quota_bytes": 0}, "links": {"sockets": sockets}})
         cluster.cwd = checkout
         super().__init__("actd" if checkout == ROOT else "baseline", cluster, tls)
+        typer.echo(f"{self.name}: {sockets} sockets")
         if tls is Tls.NONE:
             return
         certificate, key = self.certificate_files()

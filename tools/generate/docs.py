@@ -152,7 +152,7 @@ def section_of(field: FieldInfo) -> type[BaseModel] | None:
 def config_page() -> str:
     """Return the page of the cluster file."""
     lines = [NOTICE, "# The cluster file", ""]
-    lines += ["Unknown keys are refused. `cluster.toml` in the repository shows every default.", ""]
+    lines += ["Unknown keys are refused. `cluster.toml` in the repository shows every setting.", ""]
     lines += section_lines("Top level", ClusterConfig)
     for name, field in ClusterConfig.model_fields.items():
         model = section_of(field)

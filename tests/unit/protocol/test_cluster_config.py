@@ -8,7 +8,7 @@ import pytest
 from pydantic import BaseModel
 
 from config.cipher_suites import OPENSSL_SUITES
-from config.cluster_settings import ClusterConfig
+from config.cluster_settings import ClusterConfig, LinksConfig
 from config.dashboard_settings import DashboardConfig
 from config.node_addresses_and_directories import NodeConfig
 from config.read_cluster_file import load_config
@@ -40,11 +40,12 @@ def node(name: str, port: int) -> str:
     )
 
 
-def test_shipped_cluster_file_contains_the_defaults() -> None:
-    """`cluster.toml` gives the same configuration as a file without its settings."""
+def test_shipped_cluster_file_contains_the_defaults_and_chooses_pyzmq() -> None:
+    """`cluster.toml` gives the same configuration as a file without its settings, except for the sockets."""
     shipped = load_config(Path(__file__).parents[3] / "cluster.toml")
     assert [one.name for one in shipped.nodes] == ["n1", "n2", "n3"]
-    assert shipped == ClusterConfig(nodes=shipped.nodes, dashboard=DashboardConfig())
+    links = LinksConfig(sockets="pyzmq")
+    assert shipped == ClusterConfig(nodes=shipped.nodes, dashboard=DashboardConfig(), links=links)
 
 
 def test_member_and_cluster_ids_equal_etcds() -> None:

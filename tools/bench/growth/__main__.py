@@ -58,6 +58,7 @@ def run(
         raise typer.BadParameter("unknown series or phase; see --help")
     home = directory.resolve() / f"{series}-{'etcd' if etcd else 'actd'}"
     command = [etcd] if etcd else ACTD
+    typer.echo(etcd or "actd: direct sockets")
     quota_bytes = ETCD_QUOTA_BYTES if etcd else ACTD_QUOTA_BYTES
     try:
         for size in (int(float(word)) for word in sizes.split(",")):
@@ -81,6 +82,7 @@ def idle(etcd: EtcdProgram = "", directory: Directory = DIRECTORY) -> None:
     home = directory.resolve() / "idle"
     shutil.rmtree(home, ignore_errors=True)
     with LoneMember([etcd] if etcd else ACTD, home, ETCD_QUOTA_BYTES) as member:
+        typer.echo(etcd or "actd: direct sockets")
         typer.echo(f"start: {member.start_s:.2f} s, {member.cpu_s():.2f} s of CPU")
         time.sleep(BEATS_BEFORE_FIRST_TRIM + 1)
         for process in member.processes():
