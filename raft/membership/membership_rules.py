@@ -7,6 +7,7 @@ that was added as a voter counts as one from the start, although it is a learner
 from protocol.errors import ErrorCode
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import MemberId, Millis
+from raft.check_quorum import quorum_is_active
 from raft.member_state import MemberState
 from raft.membership import learner_promotion
 from raft.membership.configuration import Configuration
@@ -83,7 +84,10 @@ def _remove(state: MemberState, change: MemberChange) -> ErrorCode:
         remaining = [voter for voter in voters if voter != change.member]
         if _started(configuration, remaining) < majority(len(remaining)):
             return ErrorCode.NOT_ENOUGH_STARTED_MEMBERS
-        # The removal of an inactive member is safe: the current quorum does not include it.
+        # After a pause of the leader all members seem inactive, also the only one that it needs for a quorum.
+        if known and state.leading is not None and not quorum_is_active(state, state.leading):
+            return ErrorCode.UNHEALTHY
+        # Otherwise the removal of an inactive member is safe: the current quorum does not include it.
         if known and _is_active(state, change.member) and _connected(state, voters) - 1 < majority(len(remaining)):
             return ErrorCode.UNHEALTHY
     if not known:

@@ -6,10 +6,12 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from clusters import STABLE_LEADER, START_S, Cluster, running, wait_until
 from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from google.protobuf.message import Message
 from grpc_endpoint import GrpcEndpoint
 
 from protocol.protobuf import rpc_pb2 as rpc
@@ -181,6 +183,13 @@ class Repair:
     def _members(self) -> list[rpc.Member]:
         return list(self._endpoint.answer(rpc.MemberListRequest())[1].members)
 
+    def _change(self, request: Message) -> tuple[str, Any]:
+        """Return the answer to a change, and record it. On a busy machine the leader can change before it decides."""
+        while (answer := self._endpoint.answer(request))[1] in ("etcdserver: leader changed", "etcdserver: no leader"):
+            self.target.await_leader()
+        self.answers.append(answer[0] if answer[0] == "OK" else answer[1])
+        return answer
+
     def await_healthy(self, *, healthy: bool) -> None:
         """Wait until the members count as connected, which takes 5 s in etcd, or until too few of them do."""
         taken = rpc.MemberAddRequest(peerURLs=self._members()[0].peerURLs, isLearner=True)
@@ -190,14 +199,12 @@ class Repair:
     def add(self, *, learner: bool = False) -> int:
         """Add a member that never starts; return its id, or 0 after an error."""
         (port,) = free_ports(1)
-        answer = self._endpoint.answer(rpc.MemberAddRequest(peerURLs=[f"http://127.0.0.1:{port}"], isLearner=learner))
-        self.answers.append(answer[0] if answer[0] == "OK" else answer[1])
+        answer = self._change(rpc.MemberAddRequest(peerURLs=[f"http://127.0.0.1:{port}"], isLearner=learner))
         return answer[1].member.ID if answer[0] == "OK" else 0
 
     def remove(self, member: int) -> None:
         """Remove a member."""
-        answer = self._endpoint.answer(rpc.MemberRemoveRequest(ID=member))
-        self.answers.append(answer[0] if answer[0] == "OK" else answer[1])
+        self._change(rpc.MemberRemoveRequest(ID=member))
 
     def play(self) -> list[str]:
         """Add and remove two members; then kill a member and replace it; return the responses."""

@@ -242,14 +242,15 @@ def test_cache_lists_prefix_and_applies_events(client: Client) -> None:
             cache["c/a"]
 
 
-def test_cache_lists_many_keys_at_one_revision(client: Client) -> None:
-    """The listing has several pages."""
-    with client.pipeline() as pipeline:
-        for number in range(2500):
-            pipeline.put(f"c/{number:05}", str(number))
+def test_cache_lists_keys_in_pages(client: Client, node: SingleNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Thousands of puts would keep the node silent for so long on a busy machine that the client gives them up."""
+    monkeypatch.setattr("actd.streams.prefix_cache.PAGE_KEYS", 4)
+    keys = [b"c/%d" % number for number in range(10)]
+    for key in keys:
+        client.put(key, "value")
     with client.cache("c/") as cache:
-        assert len(cache) == 2500
-        assert list(cache.snapshot()) == [b"c/%05d" % number for number in range(2500)]
+        assert list(cache.snapshot()) == keys
+    assert node.core.asked.count("Range") == 3
 
 
 def test_cache_lists_again_after_compaction(client: Client, node: SingleNode) -> None:

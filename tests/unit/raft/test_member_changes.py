@@ -384,6 +384,17 @@ def test_changes_need_connected_quorum_of_new_size(size: int, steps: str, answer
     assert answered == [ANSWERS[answer] for answer in answers.split(", ")]
 
 
+def test_leader_that_has_heard_from_no_quorum_removes_no_voter() -> None:
+    """n3 is dead, and the leader was paused. Without n2, the cluster would have no quorum until n3 returns."""
+    members = Members(3)
+    members.cluster.crash(3)
+    members.cluster.advance(1500)
+    after_pause = Millis(members.cluster.now + 2 * RaftConfig().election_timeout_ms)
+    members.cluster.core(1).request_membership_change(1, remove(2), after_pause)
+    assert [answer.code for answer in members.answers()] == [ErrorCode.UNHEALTHY]
+    assert members.configuration().voters == (1, 2, 3)
+
+
 def test_cluster_without_quorum_can_change_without_strict_checks() -> None:
     """Only the last voter cannot be removed."""
     members = Members(3, strict_reconfig_check=False)

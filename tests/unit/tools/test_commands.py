@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 
 from tools import keygen, restore
 from tools.command import Command
+from tools.snapshot import app as snapshot_app
 
 ROOT = Path(__file__).parents[3]
 
@@ -67,6 +68,16 @@ def test_restore_says_in_one_line_why_it_refuses(snapshot: str, target: str, rea
     done = CliRunner().invoke(restore.app, [snapshot, "cluster.toml", f"--data-dir={target}"])
     assert done.exit_code == 2
     assert re.fullmatch(f"restore: .*{reason}.*\n", done.output)
+
+
+@pytest.mark.usefixtures("files")
+def test_snapshot_is_not_saved_among_the_files_of_the_member() -> None:
+    """Its temporary directory would be inside the store that it copies."""
+    before = sorted(Path("data").rglob("*"))
+    done = CliRunner().invoke(snapshot_app, ["data/n1", "data/n1/store/x.db"])
+    assert done.exit_code == 2
+    assert done.output == "snapshot: data/n1/store/x.db: is among the member's files; give a file outside data/n1\n"
+    assert sorted(Path("data").rglob("*")) == before
 
 
 def test_traceback_of_an_unexpected_error_is_in_a_file_that_the_message_names() -> None:
