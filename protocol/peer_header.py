@@ -8,7 +8,7 @@ import struct
 from typing import Final, NamedTuple
 
 from protocol.errors import PeerFault
-from protocol.types import ClusterId, Incarnation, MemberId, StoreId
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 
 PEER_WIRE_VERSION: Final = 4
 ACTOR_NAME_BYTES_MAX: Final = 24
@@ -76,6 +76,8 @@ def refusal(header: PeerHeader, cluster: ClusterId, member: MemberId) -> str:
         )
     if header.receiver != member:
         return f"you look for member {header.receiver:x}, this is {member:x}: compare the peer addresses"
+    if header.sender == NO_MEMBER:
+        return "the packet names no sender"  # it would pass for a message of the node's own actors
     if header.sender == member:
         return f"member {member:x} runs twice: two nodes have one id"
     return ""

@@ -26,13 +26,11 @@ class LeadershipTransfer:
         return ended
 
     def start(self, target: MemberId) -> bool:
-        """Start a transfer to `target`, or to the most up-to-date follower for NO_MEMBER; False if it is impossible."""
+        """Start a transfer to `target`; False if it is impossible."""
         state = self._state
         leading = state.leading
         if leading is None:
             return False
-        if target == NO_MEMBER:
-            target = self._most_up_to_date_follower()
         if target not in leading.progress or not state.configuration.is_voter(target):
             return False
         self.target = target
@@ -41,6 +39,10 @@ class LeadershipTransfer:
         state.log_event("transfer_started", {"term": state.term, "target": f"{target:x}"})
         self.send_timeout_now_when_caught_up()
         return True
+
+    def start_to_best(self) -> bool:
+        """Start a transfer to the most up-to-date follower; False if there is none."""
+        return self._state.leading is not None and self.start(self._most_up_to_date_follower())
 
     def _most_up_to_date_follower(self) -> MemberId:
         """Return the active voter with the longest matching log; NO_MEMBER if no follower is active."""

@@ -15,7 +15,7 @@ import uvloop
 import zmq
 from clusters import free_ports, wait_until
 
-from actors.applier.event_publisher import EventPublisher
+from actors.applier.event_publisher import EventPublisher, EventRequest
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
@@ -28,8 +28,8 @@ from config.node_addresses_and_directories import NodeConfig
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch
-from protocol.message import LocalMessage, Message
-from protocol.messages import event_subscription, gateway_raft, maintenance, raft_applier
+from protocol.message import Message
+from protocol.messages import gateway_raft, maintenance, raft_applier
 from protocol.messages.zmq_client import ClientHello, ClientHelloReply
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
@@ -159,16 +159,7 @@ class SingleNodeCore(GatewayCore):
     def _feed_events(self, message: Message, now: Millis) -> None:
         """Handle a message about watch events, as the applier does."""
         store = self._store
-        answers: list[LocalMessage] = []
-        if isinstance(message, event_subscription.SubscribeEvents):
-            answers = self._event_publisher.follow(message, store)
-        elif isinstance(message, event_subscription.UnsubscribeEvents):
-            self._event_publisher.unfollow(message.session, store)
-        elif isinstance(message, event_subscription.EventsConsumed):
-            self._event_publisher.acknowledged(message.session, message.size)
-        elif isinstance(message, event_subscription.ReadEvents):
-            answers = [self._event_publisher.read(message, store)]
-        for answer in answers:
+        for answer in self._event_publisher.handle(message, store) if isinstance(message, EventRequest) else ():
             self.handle(answer, Source("applier"), now)
 
 

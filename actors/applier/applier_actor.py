@@ -11,18 +11,18 @@ from traceback import format_exception
 from typing import Final
 
 from actors.applier.defragmentation import Defragmentation
-from actors.applier.event_publisher import WATCH_KINDS, EventPublisher
+from actors.applier.event_publisher import EventPublisher, EventRequest
 from actors.applier.flushes_and_checkpoints import Checkpoints
 from actors.applier.hash_check_steps import HashChecks
 from actors.applier.keep_alive_and_ttl_requests import LeaseRequests
 from actors.applier.open_and_replace_store import StoreOpener
 from actors.applier.read_queue import ReadQueue, answered
 from actors.applier.reports_to_raft_and_gateways import AppliedReports, auth_update
-from actors.applier.snapshot_export_jobs import EXPORT_KINDS
 from actors.applier.store_metrics import measure_store
-from actors.applier.v2_wait_matching import V2_WAIT_KINDS, V2Waits
+from actors.applier.v2_wait_matching import V2Waits
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
 from config.cluster_settings import ClusterConfig
@@ -38,11 +38,17 @@ from protocol.messages.applier_gateway import (
     ResumeCall,
 )
 from protocol.messages.early_replies import AwaitEntry
-from protocol.messages.event_subscription import EventsUnreadable, ReadEvents, SubscribeEvents
+from protocol.messages.event_subscription import (
+    EventsCaughtUp,
+    EventsConsumed,
+    EventsUnreadable,
+    ReadEvents,
+    SubscribeEvents,
+    UnsubscribeEvents,
+)
 from protocol.messages.maintenance import TableDefragmented
 from protocol.messages.raft_applier import (
     ApplyEntries,
-    FlushStore,
     OpenStore,
     OwnLeadershipChanged,
     ServeLeaseRequests,
@@ -52,10 +58,11 @@ from protocol.messages.raft_applier import (
     UpkeepRefused,
 )
 from protocol.messages.snapshot_transfer import (
-    DropSnapshot,
+    CheckpointFlushed,
     InstallSnapshot,
     SnapshotInstalled,
 )
+from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait
 from protocol.node_identity import NodeIdentity
 from protocol.types import Incarnation, Index, Millis, Revision
 from storage.engine.disk_interface import Disk
@@ -66,7 +73,7 @@ from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads.status_response import StatusFields
 from storage.spool import SpoolDirectory
 
-BACKGROUND_KINDS: Final = ("StoreFlushed", "TableDefragmented")
+BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointFlushed, TableDefragmented)
 """Results of background jobs; other messages may wait for them."""
 
 
@@ -101,32 +108,38 @@ class ApplierActor:
         self._v2_waits = V2Waits(self._errors)
         self._hash_checks = HashChecks(self._errors)
         self._defragmentation = Defragmentation()
-        self._checkpoints = Checkpoints(disk, self._spools, self._errors)
+        self._checkpoints = Checkpoints(self._require_store, self._spools, self._errors)
         self._auth_known_to = Incarnation(0)
         """The incarnation of the gateway that has received the authentication state."""
         self._now = Millis(0)
         self._source = Source("none")
-        self._handlers: dict[str, Callable[..., list[Effect]]] = {
-            "ApplyEntries": self._on_apply_entries,
-            "ServeReads": self._on_serve_reads,
-            "AwaitEntry": self._on_await_entry,
-            "ResumeCall": self._on_resume_call,
-            "DropCalls": self._on_drop_calls,
-            "OpenStore": self._on_open_store,
-            "OwnLeadershipChanged": self._on_own_leadership_changed,
-            "ServeLeaseRequests": self._on_serve_lease_requests,
-            "UpkeepRefused": self._on_upkeep_refused,
-            "FlushStore": self._on_flush_store,
-            "StoreFlushed": self._on_store_flushed,
-            **dict.fromkeys(("BuildSnapshot", *EXPORT_KINDS), self._on_checkpoint_message),
-            "DropSnapshot": self._on_drop_snapshot,
-            "TableDefragmented": self._on_table_defragmented,
-            "InstallSnapshot": self._on_install_snapshot,
-            **dict.fromkeys(WATCH_KINDS, self._on_watch_message),
-            **dict.fromkeys(V2_WAIT_KINDS, self._on_v2_wait),
-            "ActorStarted": self._on_actor_started,
-            "StopActor": self._on_stop_actor,
-        }
+        self._handlers: Handlers[[], list[Effect]] = Handlers()
+        self._add_handlers(self._handlers)
+
+    def _add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+        handlers.add(ApplyEntries, self._on_apply_entries)
+        handlers.add(ServeReads, self._on_serve_reads)
+        handlers.add(AwaitEntry, self._on_await_entry)
+        handlers.add(ResumeCall, self._on_resume_call)
+        handlers.add(DropCalls, self._on_drop_calls)
+        handlers.add(OpenStore, self._on_open_store)
+        handlers.add(OwnLeadershipChanged, self._on_own_leadership_changed)
+        handlers.add(ServeLeaseRequests, self._on_serve_lease_requests)
+        handlers.add(UpkeepRefused, self._on_upkeep_refused)
+        handlers.add(StoreFlushed, self._on_store_flushed)
+        handlers.add(CheckpointFlushed, self._on_checkpoint_flushed)
+        handlers.add(TableDefragmented, self._on_table_defragmented)
+        handlers.add(InstallSnapshot, self._on_install_snapshot)
+        handlers.add(SubscribeEvents, self._on_watch_message)
+        handlers.add(UnsubscribeEvents, self._on_watch_message)
+        handlers.add(EventsConsumed, self._on_watch_message)
+        handlers.add(EventsCaughtUp, self._on_watch_message)
+        handlers.add(ReadEvents, self._on_watch_message)
+        handlers.add(BeginV2Wait, self._on_v2_wait)
+        handlers.add(EndV2Wait, self._on_v2_wait)
+        handlers.add(ActorStarted, self._on_actor_started)
+        handlers.add(StopActor, self._on_stop_actor)
+        self._checkpoints.add_handlers(handlers)
 
     # --- the actor interface ---------------------------------------------------------------------
 
@@ -156,10 +169,8 @@ class ApplierActor:
             return []
         self._now = now
         self._source = source
-        handler = self._handlers.get(message.kind)
-        if handler is None:
-            return [Log("warning", "message_ignored", {"kind": message.kind, "source": repr(source)})]
-        if self._held_for_job and message.kind not in BACKGROUND_KINDS:
+        handler = self._handlers.of(message)
+        if self._held_for_job and not isinstance(message, BACKGROUND_KINDS):
             if isinstance(message, ActorStarted) and message.actor == "gateway":
                 self._held_for_job = deque([each for each in self._held_for_job if each[1].actor != "gateway"])
             self._held_for_job.append((message, source))
@@ -409,7 +420,7 @@ class ApplierActor:
             messages = self._event_publisher.skip(store)
         return [Send("gateway", message) for message in messages]
 
-    def _on_watch_message(self, message: Message) -> list[Effect]:
+    def _on_watch_message(self, message: EventRequest) -> list[Effect]:
         store, publisher = self.store, self._event_publisher
         answers: list[LocalMessage]
         try:
@@ -425,7 +436,7 @@ class ApplierActor:
         effects = [auth_update(store)] if isinstance(message, SubscribeEvents) and store is not None else []
         return effects + [Send("gateway", answer) for answer in answers]
 
-    def _on_v2_wait(self, message: Message) -> list[Effect]:
+    def _on_v2_wait(self, message: BeginV2Wait | EndV2Wait) -> list[Effect]:
         return self._v2_waits.handle(message, self.store)
 
     # --- leases ----------------------------------------------------------------------------------
@@ -448,18 +459,13 @@ class ApplierActor:
 
     # --- flush and snapshot ----------------------------------------------------------------------
 
-    def _on_flush_store(self, message: FlushStore) -> list[Effect]:
-        return [self._checkpoints.flush(self._require_store(), message.ticket)]
-
     def _on_store_flushed(self, message: StoreFlushed) -> list[Effect]:
-        return self._checkpoints.on_flushed(message, self._require_store()) + self._handle_after_background()
+        self._checkpoints.flushing -= 1
+        return [Send("raft", message), *self._handle_after_background()]
 
-    def _on_checkpoint_message(self, message: Message) -> list[Effect]:
-        return self._checkpoints.handle(message, self._require_store())
-
-    def _on_drop_snapshot(self, message: DropSnapshot) -> list[Effect]:
-        self._checkpoints.drop(message.name)
-        return []
+    def _on_checkpoint_flushed(self, message: CheckpointFlushed) -> list[Effect]:
+        self._checkpoints.flushing -= 1
+        return self._checkpoints.make(message.name) + self._handle_after_background()
 
     # --- start, stop, metrics --------------------------------------------------------------------
 

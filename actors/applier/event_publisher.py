@@ -5,13 +5,13 @@ The gateway subscribes while it has watchers, and distributes the events to them
 Invariants: without a subscription no events are collected, so that writes cost no more; each message continues where
 the last one ended, or its `after` shows the gap, which the gateway reads from the history; at most `EVENT_CREDIT_BYTES`
 and one message are unacknowledged; a compaction does not take events that watchers have missed through no fault of
-theirs, unless they are not read within `GAP_MS_MAX`.
+theirs, unless they are not read within `READER_WAIT_MS_MAX`.
 """
 
 from collections.abc import Mapping
 from typing import Final
 
-from protocol.message import LocalMessage, Message
+from protocol.message import LocalMessage
 from protocol.messages.event_subscription import (
     EventsApplied,
     EventsCaughtUp,
@@ -23,11 +23,13 @@ from protocol.messages.event_subscription import (
     UnsubscribeEvents,
 )
 from protocol.types import Incarnation, Millis, Revision
+from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.record_format import LOG, trailer
 from storage.mvcc.watch_event_history import HistorySlice, previous_pair, ranges_of, read_history
 
-WATCH_KINDS: Final = ("SubscribeEvents", "UnsubscribeEvents", "EventsConsumed", "EventsCaughtUp", "ReadEvents")
+EventRequest = SubscribeEvents | UnsubscribeEvents | EventsConsumed | EventsCaughtUp | ReadEvents
+
 EVENT_CREDIT_BYTES: Final = 8 * 1024 * 1024
 """Limit of event bytes that the gateway has not acknowledged. It reads further events from the history."""
 EVENT_MESSAGE_BYTES: Final = 512 * 1024
@@ -36,8 +38,6 @@ TURN_BYTES_MAX: Final = 4 * 1024 * 1024
 TURN_EVENTS_MAX: Final = 5000
 """Limits of the events that one turn publishes, with the pairs that they replace, so that turns stay short and
 messages small. The gateway reads further events in slices."""
-GAP_MS_MAX: Final = 60_000
-"""How long a compaction waits for the gateway to read events that were not published."""
 _LOG_BYTE: Final = LOG[0]
 
 
@@ -65,7 +65,7 @@ class EventPublisher:
         """Return the revision beyond which the running compaction must not walk yet."""
         if self._gap is not None and self._gap_blocks_since is None:
             self._gap_blocks_since = now
-        elif self._gap_blocks_since is not None and now - self._gap_blocks_since > GAP_MS_MAX:
+        elif self._gap_blocks_since is not None and now - self._gap_blocks_since > READER_WAIT_MS_MAX:
             self._close_gap()
         return self._kept_after(store)
 
@@ -183,19 +183,20 @@ class EventPublisher:
 
     # --- requests of the gateway -------------------------------------------------------------------
 
-    def handle(self, message: Message, store: MvccStore | None) -> list[LocalMessage]:
+    def handle(self, message: EventRequest, store: MvccStore | None) -> list[LocalMessage]:
         """Return the answers to a message of the gateway."""
         if isinstance(message, SubscribeEvents):
             return self.follow(message, store)
         if isinstance(message, ReadEvents):
             return [self.read(message, store)]
+        if message.session != self._session:
+            return []
         if isinstance(message, EventsConsumed):
-            self.acknowledged(message.session, message.size)
-        elif isinstance(message, EventsCaughtUp):
-            if message.session == self._session and self._gap is not None and message.revision + 1 >= self._gap.stop:
-                self._close_gap()
+            self._unacknowledged_bytes = max(0, self._unacknowledged_bytes - message.size)
         elif isinstance(message, UnsubscribeEvents):
-            self.unfollow(message.session, store)
+            self.stop(store)
+        elif self._gap is not None and message.revision + 1 >= self._gap.stop:
+            self._close_gap()
         return []
 
     def follow(self, message: SubscribeEvents, store: MvccStore | None) -> list[LocalMessage]:
@@ -217,11 +218,6 @@ class EventPublisher:
         self.store_opened(store)
         return self.publish(store)
 
-    def unfollow(self, session: int, store: MvccStore | None) -> None:
-        """End the session."""
-        if session == self._session:
-            self.stop(store)
-
     def gateway_started(self, incarnation: Incarnation, store: MvccStore | None) -> None:
         """End the session of the previous gateway."""
         if incarnation != self._incarnation:
@@ -234,15 +230,10 @@ class EventPublisher:
         if store is not None:
             store.on_commit = None
 
-    def acknowledged(self, session: int, size: int) -> None:
-        """Note that the gateway has consumed `size` bytes of events."""
-        if session == self._session:
-            self._unacknowledged_bytes = max(0, self._unacknowledged_bytes - size)
-
     def read(self, message: ReadEvents, store: MvccStore | None) -> EventsRead:
         """Return a slice of the history. It ends at the published revision, where live events continue."""
         if store is None:
-            return _read(message, HistorySlice([], [], 0, 0), 0, 0)
+            return _read(message, HistorySlice([], [], message.main, message.sub), 0, 0)
         kept_after = self._kept_after(store)
         kept_from = min(kept_after + 1, store.compacted)
         if message.main < kept_from:

@@ -3,15 +3,16 @@
 Invariant: an index that is reported as durable was applied before the flush began.
 """
 
+from collections.abc import Callable
+
 from actors.applier.snapshot_export_jobs import SnapshotExports, is_export
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import DiskFailed
 from protocol.message import Message
-from protocol.messages.raft_applier import StoreFlushed
-from protocol.messages.snapshot_transfer import BuildSnapshot, SnapshotBuilt
-from protocol.types import Index
-from storage.engine.disk_interface import Disk
+from protocol.messages.raft_applier import FlushStore, StoreFlushed
+from protocol.messages.snapshot_transfer import BuildSnapshot, CheckpointFlushed, DropSnapshot, SnapshotBuilt
 from storage.mvcc.mvcc_store import MvccStore
 from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, snapshot_path
 from storage.spool import SpoolDirectory
@@ -20,50 +21,43 @@ from storage.spool import SpoolDirectory
 class Checkpoints:
     """The flushes in progress. Each checkpoint begins with a flush."""
 
-    def __init__(self, disk: Disk, spools: SpoolDirectory, errors: InternalErrors) -> None:
+    def __init__(self, store: Callable[[], MvccStore], spools: SpoolDirectory, errors: InternalErrors) -> None:
+        """`store` returns the open store."""
         self.flushing = 0
-        """The number of flushes in progress."""
+        """The number of flushes whose result the applier has not got yet."""
         self.exports = SnapshotExports(spools, self._begin, errors)
-        self._disk = disk
-        self._store: MvccStore | None = None
-        self._names: dict[int, str] = {}
-        """The checkpoints that wait for a flush, by its ticket. raft's tickets are positive, these are negative."""
-        self._last_ticket = 0
-
-    def handle(self, message: Message, store: MvccStore) -> list[Effect]:
-        """Process `BuildSnapshot` or a message of `EXPORT_KINDS`."""
+        self._disk = spools.disk
         self._store = store
-        return self._begin(message.name) if isinstance(message, BuildSnapshot) else self.exports.handle(message)
+
+    def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+        handlers.add(FlushStore, lambda _message: self._flush(StoreFlushed(durable=self._store().applied)))
+        handlers.add(BuildSnapshot, lambda message: self._begin(message.name))
+        handlers.add(DropSnapshot, self._on_drop)
+        self.exports.add_handlers(handlers)
 
     def _begin(self, name: str) -> list[Effect]:
-        assert self._store is not None, "`handle` has set it"
-        self._last_ticket -= 1
-        self._names[self._last_ticket] = name
-        return [self.flush(self._store, self._last_ticket, "build_snapshot")]
+        return self._flush(CheckpointFlushed(name=name), "build_snapshot")
 
-    def flush(self, store: MvccStore, ticket: int, label: str = "flush_store") -> Effect:
-        """Return the job that makes all applied entries durable. It ends with `StoreFlushed`."""
+    def _flush(self, result: Message, label: str = "flush_store") -> list[Effect]:
+        """Return the job that makes all applied entries durable, and ends with `result`."""
+        store = self._store()
         store.save_counts()
-        engine, durable = store.engine, store.applied
+        engine = store.engine
 
         def job() -> Message:
             engine.flush()
-            return StoreFlushed(ticket=ticket, durable=durable)
+            return result
 
         self.flushing += 1
-        return RunInBackground(job, label)
+        return [RunInBackground(job, label)]
 
-    def on_flushed(self, message: StoreFlushed, store: MvccStore) -> list[Effect]:
-        """Report the end of a flush to raft, or make the checkpoint that waited for it."""
-        self.flushing -= 1
-        return [Send("raft", message)] if message.ticket >= 0 else self._make(self._names.pop(message.ticket), store)
+    def _on_drop(self, message: DropSnapshot) -> list[Effect]:
+        self._disk.remove_tree(snapshot_path(message.name))
+        return []
 
-    def drop(self, name: str) -> None:
-        """Delete a checkpoint that no process reads any more."""
-        self._disk.remove_tree(snapshot_path(name))
-
-    def _make(self, name: str, store: MvccStore) -> list[Effect]:
+    def make(self, name: str) -> list[Effect]:
         """Make a checkpoint on this thread: after the flush little is left to write."""
+        store = self._store()
         path = snapshot_path(name)
         try:
             self._disk.make_dir(SNAPSHOT_DIR)
@@ -72,7 +66,7 @@ class Checkpoints:
         except DiskFailed as error:
             if is_export(name):
                 return self.exports.checkpointed(name, str(error))
-            failed = SnapshotBuilt(name=name, index=Index(0), term=store.term)
+            failed = SnapshotBuilt(name=name, index=None, term=store.term)
             return [Send("raft", failed), Log("error", "snapshot_failed", {"name": name, "reason": str(error)})]
         if is_export(name):
             return self.exports.checkpointed(name, "")

@@ -17,6 +17,7 @@ from protocol.messages.applier_gateway import CallAnswered, ReadsServed, ResumeC
 from protocol.types import Incarnation, Revision
 from storage.engine.duration_metrics import RANGE, RANGE_REFUSED
 from storage.mvcc.apply_commands import Result
+from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.mvcc_store import BatchResults, MvccStore
 from storage.mvcc.postponed import ROOM_BYTES
 from storage.mvcc.reads.range_read import plain_key
@@ -30,8 +31,6 @@ DISCARDED_READS_MAX: Final = 16
 BATCH_S_MAX: Final = 0.05
 """A read must be tried to find out whether it is short. After this many long ones of a batch, or after this time, only
 gets are tried."""
-HOLD_S_MAX: Final = 300
-"""A job of this age fails if a compaction waits for it."""
 _PENDING: Final = int(ErrorCode.PENDING)
 _QUEUED: Final = int(ErrorCode.QUEUED)
 
@@ -163,7 +162,7 @@ class ReadQueue:
         job = self._jobs.pop(ticket)
         timings = store.engine.timings
         holds_compaction = store.compacting and NO_COMPACTION < job.read.compaction_max < store.compacted
-        is_late = holds_compaction and timings.clock() - job.began > HOLD_S_MAX
+        is_late = holds_compaction and (timings.clock() - job.began) * 1000 > READER_WAIT_MS_MAX
         code, response = (int(ErrorCode.COMPACTED), b"") if is_late else self._next_slice(job, ticket)
         if code == _PENDING:
             return []

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Send, SpawnHelper
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import DiskFailed
@@ -22,8 +23,6 @@ from storage.snapshots.snapshot_directories import export_dir, export_path, snap
 from storage.spool import SpoolDirectory
 
 HELPER: Final = "snapshot_exporter"
-EXPORT_KINDS: Final = ("ExportSnapshot", "DropExport", "ExportWritten", "HelperEnded")
-"""The messages that `SnapshotExports.handle` takes."""
 PREFIX: Final = "export-"
 
 
@@ -43,29 +42,26 @@ class SnapshotExports:
         self._is_current_dropped = False
         """Whether the client of the current export has gone."""
 
-    def handle(self, message: object) -> list[Effect]:
-        """Return the effects of one message of `EXPORT_KINDS`."""
-        if isinstance(message, ExportSnapshot):
-            self._waiting.append((f"{PREFIX}{message.incarnation}-{message.export_number}", message.export_number))
-            return self._begin()
-        if isinstance(message, DropExport):
-            return self._drop(message.export_number)
-        if (
-            isinstance(message, ExportWritten)
-            and self._current_export is not None
-            and message.name == self._current_export[0]
-        ):
-            if message.is_bug:
-                self._errors.count()  # a helper has no metrics
-            return self._end(message.failure, is_bug=message.is_bug)
-        if (
-            isinstance(message, HelperEnded)
-            and message.helper == HELPER
-            and self._current_export is not None
-            and message.failure
-        ):
-            return self._end(message.failure)
-        return []
+    def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+        handlers.add(ExportSnapshot, self._on_export)
+        handlers.add(DropExport, self._on_drop)
+        handlers.add(ExportWritten, self._on_written)
+        handlers.add(HelperEnded, self._on_helper_ended)
+
+    def _on_export(self, message: ExportSnapshot) -> list[Effect]:
+        self._waiting.append((f"{PREFIX}{message.incarnation}-{message.export_number}", message.export_number))
+        return self._begin()
+
+    def _on_written(self, message: ExportWritten) -> list[Effect]:
+        if self._current_export is None or message.name != self._current_export[0]:
+            return []
+        if message.is_bug:
+            self._errors.count()  # a helper has no metrics
+        return self._end(message.failure, is_bug=message.is_bug)
+
+    def _on_helper_ended(self, message: HelperEnded) -> list[Effect]:
+        has_failed = message.helper == HELPER and self._current_export is not None and message.failure
+        return self._end(message.failure) if has_failed else []
 
     def checkpointed(self, name: str, failure: str) -> list[Effect]:
         """Start the helper that writes the checkpoint as one file; end the export if the checkpoint failed."""
@@ -106,7 +102,8 @@ class SnapshotExports:
             return None
         return spool
 
-    def _drop(self, export_number: int) -> list[Effect]:
+    def _on_drop(self, message: DropExport) -> list[Effect]:
+        export_number = message.export_number
         if self._current_export is not None and self._current_export[1] == export_number:
             self._is_current_dropped = True
         self._waiting = deque(waiting for waiting in self._waiting if waiting[1] != export_number)

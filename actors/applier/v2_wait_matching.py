@@ -16,7 +16,6 @@ from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import WIRE_ERRORS, ErrorCode
-from protocol.message import Message
 from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.v2.v2_command import V2_REMOVALS
 from protocol.v2.v2_errors import V2Error, V2ErrorCode
@@ -30,7 +29,6 @@ from storage.v2.v2_index import INDEXES_PER_REVISION, SUB_MAX
 from storage.v2.v2_json import Event, error_json, event_json
 from storage.v2.v2_record_format import raised_index, range_below
 
-V2_WAIT_KINDS: Final = ("BeginV2Wait", "EndV2Wait")
 EVENT_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 2
 """Only reached if `max_request_bytes` is increased: an event has the old and the new value."""
 
@@ -63,7 +61,7 @@ class V2Waits:
         """The group of each parked wait, so that ten thousand clients can disconnect at the same time."""
         self._next_main = 0
 
-    def handle(self, message: Message, store: MvccStore | None) -> list[Effect]:
+    def handle(self, message: BeginV2Wait | EndV2Wait, store: MvccStore | None) -> list[Effect]:
         """Begin or end a wait."""
         if isinstance(message, EndV2Wait):
             number = message.wait_number
@@ -72,7 +70,7 @@ class V2Waits:
             later = self._later.pop(number, None)
             if later is not None:
                 del self._later_order[bisect_left(self._later_order, (later.main, later.sub, number))]
-        elif isinstance(message, BeginV2Wait) and store is not None:
+        elif store is not None:
             try:
                 return [self._begin(message, store)]
             except Exception as error:  # noqa: BLE001 - only this wait fails

@@ -28,7 +28,7 @@ class NodeHealth:
         """Whether another node should lead."""
         return any(self._stalled.values())
 
-    def on_stalled(self, core: Raft | None, message: ActorStalled, now: Millis) -> None:
+    def on_stalled(self, message: ActorStalled, core: Raft | None, now: Millis) -> None:
         """Note that another actor of this node is stalled, or makes progress again."""
         if message.actor not in WATCHED_ACTORS:
             return
@@ -50,5 +50,5 @@ class NodeHealth:
         if self._retry_at is not None and now < self._retry_at:
             return
         self._retry_at = Millis(now + RETRY_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        if core.transfer.start(NO_MEMBER):
+        if core.transfer.start_to_best():
             self._actor.log("stalled_leader_transfers", {"stalled": stalled_actor})

@@ -7,6 +7,7 @@ So a malformed request must be refused here. Whether a well-formed one is grante
 from collections.abc import Callable
 from typing import Final
 
+from actors.runtime.dispatch import Handlers
 from protocol.errors import ClientError, Corruption, PeerFault
 from protocol.log_entries.caller_identity import decode_token_assignment, decode_with_identity
 from protocol.log_entries.command_batch import (
@@ -91,18 +92,15 @@ def _check_lease_request(kind: int, body: bytes) -> None:
         raise PeerFault(f"a lease request of kind {kind}")
 
 
-def _check_proposal(sender: MemberId, message: peer.PeerMessage) -> None:
-    assert isinstance(message, peer.ForwardProposal), f"{message.kind} is not a proposal"
+def _check_proposal(message: peer.ForwardProposal, sender: MemberId) -> None:
     _check_batch(message.data, sender, _check_command)
 
 
-def _check_lease_requests(sender: MemberId, message: peer.PeerMessage) -> None:
-    assert isinstance(message, peer.ForwardLeaseRequests), f"{message.kind} has no lease requests"
+def _check_lease_requests(message: peer.ForwardLeaseRequests, sender: MemberId) -> None:
     _check_batch(message.data, sender, _check_lease_request)
 
 
-def _check_change(sender: MemberId, message: peer.PeerMessage) -> None:
-    assert isinstance(message, peer.ForwardMemberChange), f"{message.kind} is not a membership change"
+def _check_change(message: peer.ForwardMemberChange, sender: MemberId) -> None:
     change = message.change
     if change.kind in (ChangeKind.ADD, ChangeKind.UPDATE) and parse_peer_urls(change.peer_urls) != change.peer_urls:
         raise PeerFault(f"{sender:x} requests a member with invalid peer URLs {change.peer_urls!r:.200}")
@@ -112,9 +110,8 @@ def _check_change(sender: MemberId, message: peer.PeerMessage) -> None:
         raise PeerFault(f"{sender:x} requests a member without an id, or with too long a name")
 
 
-CHECKS: Final[dict[str, Callable[[MemberId, peer.PeerMessage], None]]] = {
-    "ForwardProposal": _check_proposal,
-    "ForwardLeaseRequests": _check_lease_requests,
-    "ForwardMemberChange": _check_change,
-}
-"""The check for each message kind; it raises `PeerFault` for a malformed request."""
+CHECKS: Final["Handlers[[MemberId], None]"] = Handlers()
+"""A check gets the message and its sender, and raises `PeerFault` for a malformed request."""
+CHECKS.add(peer.ForwardProposal, _check_proposal)
+CHECKS.add(peer.ForwardLeaseRequests, _check_lease_requests)
+CHECKS.add(peer.ForwardMemberChange, _check_change)

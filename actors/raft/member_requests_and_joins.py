@@ -10,10 +10,10 @@ from typing import Final
 from actors.links.peer_listener import PEER_WARNING_INTERVAL_MS
 from actors.raft.actor_effects import ActorEffects
 from actors.raft.lost_data import empty_directory
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Log, Send, SendPeer
 from protocol import codec
 from protocol.errors import ErrorCode
-from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, Millis
@@ -34,7 +34,12 @@ class MembershipRequests:
         self._join_answered_at: dict[MemberId, Millis] = {}
         self._log_refusal_at: dict[MemberId, Millis] = {}
 
-    def on_join_request(self, core: Raft, request: peer.JoinRequest) -> None:
+    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(peer.JoinRequest, self._on_join_request)
+        handlers.add(gateway_raft.ChangeMembers, self._on_change)
+        handlers.add(gateway_raft.ListMembers, self._on_list)
+
+    def _on_join_request(self, request: peer.JoinRequest, core: Raft, _now: Millis) -> None:
         """Tell a node without data its member id, or why it must not start. The answer goes to that member's URL.
 
         Only the committed table is used: a node keeps its id even if the change that added it is rolled back.
@@ -80,34 +85,22 @@ class MembershipRequests:
 
     # --- requests of the gateway --------------------------------------------------------------------
 
-    def on_local(self, core: Raft, message: Message, now: Millis) -> bool:
-        """Process a membership request of the gateway; return False for other messages."""
-        if isinstance(message, peer.JoinRequest):
-            self.on_join_request(core, message)
-        elif isinstance(message, gateway_raft.ChangeMembers):
-            core.request_membership_change(message.batch_number, message.change, now)
-        elif isinstance(message, gateway_raft.ListMembers):
-            members = configuration_changes.committed_configuration(core).views()
-            self._answer(message.batch_number, ErrorCode.OK, members)
-        else:
-            return False
-        return True
+    def _on_change(self, message: gateway_raft.ChangeMembers, core: Raft, now: Millis) -> None:
+        core.request_membership_change(message.batch_number, message.change, now)
 
-    def refuse(self, message: Message) -> None:
-        """Refuse a membership request before the core runs."""
-        if isinstance(message, gateway_raft.ChangeMembers | gateway_raft.ListMembers):
-            self._answer(message.batch_number, ErrorCode.NO_LEADER, ())
+    def _on_list(self, message: gateway_raft.ListMembers, core: Raft, _now: Millis) -> None:
+        self.answer(message.batch_number, ErrorCode.OK, configuration_changes.committed_configuration(core).views())
 
-    def _answer(self, batch_number: int, code: int, members: tuple[membership.MemberView, ...]) -> None:
+    def answer(self, batch_number: int, code: int, members: tuple[membership.MemberView, ...]) -> None:
         answered = gateway_raft.MembersAnswered(batch_number=batch_number, code=code, members=members)
         self._actor.emit(Send("gateway", answered))
 
     def send_answers(self, core: Raft) -> None:
         """Send the answers of the core to the gateway."""
         for batch_number, code in core.changes.take_refused():
-            self._answer(batch_number, code, ())
+            self.answer(batch_number, code, ())
         for batch_number, members in core.changes.take_answered():
-            self._answer(batch_number, ErrorCode.OK, members)
+            self.answer(batch_number, ErrorCode.OK, members)
 
     def wake(self, core: Raft, now: Millis) -> None:
         """Publish again if that had no effect."""

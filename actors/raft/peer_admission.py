@@ -37,9 +37,9 @@ REMOVAL_INTERVAL_MS: Final = 1000
 """Minimum time between refusals to a removed member; shorter, because the member waits for them."""
 REASON_CHARS_MAX: Final = 500
 """Limit of the logged part of another member's refusal."""
-_REQUESTS: Final = frozenset({"ForwardProposal", "ProbeProposal", "ForwardLeaseRequests", "ForwardMemberChange"})
+_REQUESTS: Final = (peer.ForwardProposal, peer.ProbeProposal, peer.ForwardLeaseRequests, peer.ForwardMemberChange)
 """The kinds with which a member acts in the name of users."""
-_OF_LEADERS: Final = frozenset({"AppendEntries", "Heartbeat", "OfferSnapshot"})
+_OF_LEADERS: Final = (peer.AppendEntries, peer.Heartbeat, peer.OfferSnapshot)
 
 
 class PeerAdmission:
@@ -71,7 +71,7 @@ class PeerAdmission:
             return False
         record = _record(core, member)
         can_bind = self._actor.identity.store != NO_STORE  # the nodes of scenario tests have no directories
-        if can_bind and (record is None or record.store == NO_STORE) and message.kind in _REQUESTS:
+        if can_bind and (record is None or record.store == NO_STORE) and isinstance(message, _REQUESTS):
             self._actor.metrics.count("actd_peer_refused_total")
             return False
         if record is None:
@@ -95,7 +95,7 @@ class PeerAdmission:
                 configuration_changes.bind_store(core, member, source.store)
         elif isinstance(message, peer.ClusterDescription) and message.store == self._actor.identity.store:
             self._introduced.add(member)
-        elif message.kind in _OF_LEADERS and member not in self._introduced and _is_bound(core):
+        elif isinstance(message, _OF_LEADERS) and member not in self._introduced and _is_bound(core):
             return self._introduces(core, member, message, now)
         return True
 

@@ -1,9 +1,7 @@
 """The raft actor: passes messages to the consensus core `raft.core` and turns its output into effects.
 
 It starts in phases: read the log, open the store, run. Per turn it emits at most one `PersistEntries` (more if the
-entries exceed `WRITE_BYTES_MAX`), one `ApplyEntries`, and one append per follower. If the gateway has already computed
-the replies to a batch, it gets `BatchCommitted` as soon as the batch is committed, and the applier sends no replies for
-it.
+entries exceed `WRITE_BYTES_MAX`), one `ApplyEntries`, and one append per follower.
 
 Invariants: no peer message leaves before the store is open; the applier gets entries and reads in log order; the
 gateway gets refusals before the `LeadershipChanged` that explains them.
@@ -11,7 +9,6 @@ gateway gets refusals before the `LeadershipChanged` that explains them.
 
 import random
 from collections.abc import Callable
-from enum import Enum
 
 from actors.raft import raft_metrics
 from actors.raft.actor_effects import ActorEffects
@@ -26,29 +23,21 @@ from actors.raft.raft_trace import RaftTrace
 from actors.raft.snapshot_scheduling import SnapshotScheduler
 from actors.raft.stop_after_removal import OwnRemoval
 from actors.runtime.actor_interface import Source
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster_settings import RaftConfig
 from protocol import codec
 from protocol.errors import Corruption, EntriesLost, ErrorCode, PeerFault
-from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal
 from protocol.messages.early_replies import BatchCommitted
 from protocol.node_identity import NodeIdentity
-from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, StoreId, Term
 from raft import invariants
 from raft.core import Raft
 from raft.log.pending_writes import NOTHING_READY, Ready
 from raft.membership import configuration_changes
 from raft.membership.configuration import Configuration, founding_configuration
-
-
-class Phase(Enum):
-    """The phases of a start."""
-
-    READING_LOG = "reading_log"
-    OPENING_STORE = "opening_store"
-    RUNNING = "running"
 
 
 class RaftActor(ActorEffects):
@@ -68,7 +57,6 @@ class RaftActor(ActorEffects):
         self.is_connected: Callable[[MemberId], bool] = lambda _member: False
         """Returns whether there is a connection to a member, for the metrics only; set by the process."""
         self.config = config
-        self.phase = Phase.READING_LOG
         self.core: Raft | None = None
         self.members = MembershipRequests(self)
         self.addresses = PeerAddresses(self)
@@ -85,11 +73,30 @@ class RaftActor(ActorEffects):
         self._leading_term: Term | None = None
         """The term that the applier knows as led by this member; None: it knows that this member does not lead."""
         self._last_leadership: tuple[int, MemberId, Configuration] | None = None
-        self._early_reply: tuple[int, LogPosition] | None = None
-        """The batch whose replies the gateway has computed, and its position in the log, until the applier gets it."""
+        self._early_reply: BatchCommitted | None = None
+        """To be sent if the next entry for the applier has this index and term."""
         self._previous_leader = NO_MEMBER
         self._transfer_batch_number: int | None = None
         self._stopping_until: Millis | None = None
+        self._handlers: Handlers[[Raft, Millis], None] = Handlers()
+        self._add_handlers(self._handlers)
+
+    def _add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(raft_wal.EntriesPersisted, self._on_persisted)
+        handlers.add(raft_applier.EntriesApplied, self._on_applied)
+        handlers.add(raft_applier.LeaseRequestsServed, self._on_lease_requests_served)
+        handlers.add(raft_applier.ProposeUpkeep, self._on_propose_upkeep)
+        handlers.add(gateway_raft.ProposeBatch, self._on_propose)
+        handlers.add(gateway_raft.RequestReads, self._on_request_reads)
+        handlers.add(gateway_raft.SendLeaseRequests, self._on_lease_requests)
+        handlers.add(gateway_raft.ServingClientsChanged, lambda _message, core, now: core.note_clients(now))
+        handlers.add(gateway_raft.TransferLeadership, self._on_transfer)
+        handlers.add(gateway_raft.TraceRaft, lambda message, _core, _now: self._on_trace_raft(message))
+        handlers.add(actor_lifecycle.ActorStarted, self._on_actor_started)
+        handlers.add(actor_lifecycle.ActorStalled, self.health.on_stalled)
+        handlers.add(actor_lifecycle.StopActor, self._on_stop)
+        self.members.add_handlers(handlers)
+        self.snapshots.add_handlers(handlers)
 
     # --- the actor interface ------------------------------------------------------------------------
 
@@ -125,7 +132,7 @@ class RaftActor(ActorEffects):
             if source.member != NO_MEMBER:
                 self._on_peer(message, source, now)
             elif self.core is not None:
-                self._on_local(self.core, message, now)
+                self._handlers.of(message)(message, self.core, now)
             else:
                 self._on_local_while_starting(message, now)
         except Corruption as error:
@@ -182,11 +189,9 @@ class RaftActor(ActorEffects):
 
     def check_invariants(self) -> None:
         """Assert the invariants of the core and of snapshots."""
-        if self.core is None:
-            assert self.phase is not Phase.RUNNING, "a running actor has a core"
-            return
-        invariants.check(self.core)
-        self.snapshots.check()
+        if self.core is not None:
+            invariants.check(self.core)
+            self.snapshots.check()
 
     def log(self, event: str, fields: dict[str, object]) -> None:
         """Queue a log line, and keep it for clients that watch Raft."""
@@ -200,44 +205,31 @@ class RaftActor(ActorEffects):
         if isinstance(message, raft_wal.LogRecovered):
             self._replay.on_recovered(message)
             if message.final:
-                self.phase = Phase.OPENING_STORE
                 self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark)))
             else:
                 self.emit(Send("wal", raft_wal.RecoverLog()))
         elif isinstance(message, raft_applier.StoreOpened):
             self._open(message, now)
         elif isinstance(message, gateway_raft.ProposeBatch):
-            self.emit(
-                Send(
-                    "gateway", gateway_raft.ProposalRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER)
-                )
-            )
+            self._refuse(gateway_raft.ProposalRefused, message.batch_number, ErrorCode.NO_LEADER)
         elif isinstance(message, gateway_raft.RequestReads):
-            self.emit(
-                Send("gateway", gateway_raft.ReadsRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER))
-            )
+            self._refuse(gateway_raft.ReadsRefused, message.batch_number, ErrorCode.NO_LEADER)
         elif isinstance(message, gateway_raft.SendLeaseRequests):
-            self.emit(
-                Send(
-                    "gateway",
-                    gateway_raft.LeaseRequestsRefused(batch_number=message.batch_number, code=ErrorCode.NO_LEADER),
-                )
-            )
+            self._refuse(gateway_raft.LeaseRequestsRefused, message.batch_number, ErrorCode.NO_LEADER)
         elif isinstance(message, gateway_raft.TransferLeadership):
-            self.emit(
-                Send(
-                    "gateway",
-                    gateway_raft.LeadershipTransferEnded(batch_number=message.batch_number, code=ErrorCode.NOT_LEADER),
-                )
-            )
+            self._transfer_batch_number = message.batch_number
+            self._end_transfer(ErrorCode.NOT_LEADER)
+        elif isinstance(message, gateway_raft.ChangeMembers | gateway_raft.ListMembers):
+            self.members.answer(message.batch_number, ErrorCode.NO_LEADER, ())
         elif isinstance(message, gateway_raft.TraceRaft):
             self._on_trace_raft(message)
         elif isinstance(message, actor_lifecycle.ActorStalled):
-            self.health.on_stalled(None, message, now)
+            self.health.on_stalled(message, None, now)
         elif isinstance(message, actor_lifecycle.StopActor):
             self.halt(Halt("stopped"))
         else:
-            self.members.refuse(message)
+            # Raises for an unknown kind. The known ones concern only a running core, and are repeated if they matter.
+            self._handlers.of(message)
 
     def _open(self, opened: raft_applier.StoreOpened, now: Millis) -> None:
         recovered = self._replay.begin(opened.applied, now)
@@ -250,7 +242,6 @@ class RaftActor(ActorEffects):
         core.replication.observe_round_trip = self._observe_round_trip
         core.elections.avoids_leadership = self.health.avoids_leadership
         self.core = core
-        self.phase = Phase.RUNNING
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
 
     def _observe_round_trip(self, member: MemberId, elapsed_ms: int) -> None:
@@ -272,9 +263,8 @@ class RaftActor(ActorEffects):
             return
         try:
             if isinstance(message, peer.PeerMessage):
-                check = CHECKS.get(message.kind)
-                if check is not None:
-                    check(source.member, message)
+                if CHECKS.has(message):
+                    CHECKS.of(message)(message, source.member)
                 core.step(source.member, message, now)
                 if known and isinstance(message, peer.ConfirmMembership):
                     self.addresses.on_announced(core, source.member, message.peer_urls)
@@ -286,6 +276,8 @@ class RaftActor(ActorEffects):
                 self.addresses.on_described(core, source.member, message)
             elif isinstance(message, peer.PeerRefused):
                 self.admission.on_refused(core, source.member, message, now)
+            else:
+                self.admission.on_fault(source.member, PeerFault(f"{message.kind} is not for raft"), now)
         except PeerFault as error:
             self.admission.on_fault(source.member, error, now)
         except EntriesLost as lost:
@@ -297,61 +289,47 @@ class RaftActor(ActorEffects):
 
     # --- other actors of this node -----------------------------------------------------------------
 
-    def _on_local(self, core: Raft, message: Message, now: Millis) -> None:
-        if isinstance(message, raft_wal.EntriesPersisted):
-            core.persisted(message.ticket, message.last, now)
-        elif isinstance(message, raft_applier.EntriesApplied):
-            core.applied_to(message.applied, now)
-        elif isinstance(message, gateway_raft.ProposeBatch):
-            self._on_propose(core, message, now)
-        elif isinstance(message, gateway_raft.RequestReads):
-            core.read(message.batch_number, message.data, now)
-        elif isinstance(message, gateway_raft.SendLeaseRequests):
-            core.submit_lease_requests(message.batch_number, message.data, now)
-        elif isinstance(message, raft_applier.LeaseRequestsServed):
-            core.lease_requests_served(message.requester, message.context, message.results, now)
-        elif isinstance(message, raft_applier.ProposeUpkeep):
-            self._on_propose_upkeep(core, message, now)
-        elif isinstance(message, gateway_raft.ServingClientsChanged):
-            core.note_clients(now)
-        elif isinstance(message, gateway_raft.TransferLeadership):
-            self._on_transfer(core, message)
-        elif isinstance(message, gateway_raft.TraceRaft):
-            self._on_trace_raft(message)
-        elif isinstance(message, actor_lifecycle.ActorStarted):
-            if message.actor == "gateway":
-                self._on_gateway_started(core)
-        elif isinstance(message, actor_lifecycle.ActorStalled):
-            self.health.on_stalled(core, message, now)
-        elif isinstance(message, actor_lifecycle.StopActor):
-            self._on_stop(core, now)
-        elif not self.members.on_local(core, message, now):
-            self.snapshots.on_local(core, message, now)
+    def _on_persisted(self, message: raft_wal.EntriesPersisted, core: Raft, now: Millis) -> None:
+        core.persisted(message.ticket, message.last, now)
 
-    def _on_gateway_started(self, core: Raft) -> None:
-        """Drop the requests of the previous gateway process; the new one gets the current leadership."""
-        core.forget_batches()
-        self._transfer_batch_number = None
-        self._last_leadership = None
-        self._early_reply = None
-        self._is_traced = False
+    def _on_applied(self, message: raft_applier.EntriesApplied, core: Raft, now: Millis) -> None:
+        core.applied_to(message.applied, now)
 
-    def _on_propose(self, core: Raft, message: gateway_raft.ProposeBatch, now: Millis) -> None:
-        """Propose the batch; remember it if it has the log position for which the gateway computed the replies."""
-        last = core.log.last.index
+    def _on_propose(self, message: gateway_raft.ProposeBatch, core: Raft, now: Millis) -> None:
+        before = core.log.last.index
         core.submit(message.batch_number, message.data, now)
-        if last == message.after and core.log.last.index > last:
-            self._early_reply = (message.batch_number, core.log.last)
+        term, index = core.log.last
+        # Raft's part of the condition in `actors.gateway.early_replies`: the batch is the entry directly after `after`.
+        if message.after == before and index > before:
+            self._early_reply = BatchCommitted.make(batch_number=message.batch_number, term=term, index=index)
+
+    def _on_request_reads(self, message: gateway_raft.RequestReads, core: Raft, now: Millis) -> None:
+        core.read(message.batch_number, message.data, now)
+
+    def _on_lease_requests(self, message: gateway_raft.SendLeaseRequests, core: Raft, now: Millis) -> None:
+        core.submit_lease_requests(message.batch_number, message.data, now)
+
+    def _on_lease_requests_served(self, message: raft_applier.LeaseRequestsServed, core: Raft, now: Millis) -> None:
+        core.lease_requests_served(message.requester, message.context, message.results, now)
+
+    def _on_actor_started(self, message: actor_lifecycle.ActorStarted, core: Raft, _now: Millis) -> None:
+        """Drop the requests of the previous gateway process; the new one gets the current leadership."""
+        if message.actor == "gateway":
+            core.forget_batches()
+            self._transfer_batch_number = None
+            self._last_leadership = None
+            self._early_reply = None
+            self._is_traced = False
 
     def _on_trace_raft(self, message: gateway_raft.TraceRaft) -> None:
         self._is_traced = message.enabled
         self._trace.start()
 
-    def _on_propose_upkeep(self, core: Raft, message: raft_applier.ProposeUpkeep, now: Millis) -> None:
+    def _on_propose_upkeep(self, message: raft_applier.ProposeUpkeep, core: Raft, now: Millis) -> None:
         if core.propose_upkeep(message.term, message.data, now) is not ErrorCode.OK:
             self.emit(Send("applier", raft_applier.UpkeepRefused(term=message.term)))
 
-    def _on_transfer(self, core: Raft, message: gateway_raft.TransferLeadership) -> None:
+    def _on_transfer(self, message: gateway_raft.TransferLeadership, core: Raft, _now: Millis) -> None:
         self._end_transfer(ErrorCode.TIMEOUT)
         self._transfer_batch_number = message.batch_number
         if message.target == core.member and core.leading is not None:
@@ -360,8 +338,8 @@ class RaftActor(ActorEffects):
             code = ErrorCode.NOT_LEADER if core.leading is None else ErrorCode.BAD_LEADER_TRANSFEREE
             self._end_transfer(code)
 
-    def _on_stop(self, core: Raft, now: Millis) -> None:
-        if core.leading is not None and core.transfer.start(NO_MEMBER):
+    def _on_stop(self, _message: actor_lifecycle.StopActor, core: Raft, now: Millis) -> None:
+        if core.leading is not None and core.transfer.start_to_best():
             self._stopping_until = Millis(now + self.config.election_timeout_ms)
         else:
             self.halt(Halt("stopped"))
@@ -399,38 +377,19 @@ class RaftActor(ActorEffects):
             self._send_own_leadership(core, leading_term)
         entries = core.take_committed()
         if entries:
-            committed = None if self._early_reply is None else self._take_early_reply(entries[0])
-            answered = Index(0)
-            if committed is not None:
-                # The gateway is first because a client waits for it. Later reads name the entry that the applier must
-                # have.
-                answered = committed.index
-                self._effects.append(Send("gateway", committed))
+            early, self._early_reply = self._early_reply, None
+            answered = None
+            # With another term, a later leader has replaced the batch, and the gateway has given it up.
+            if early is not None and early.index == entries[0].index and early.term == entries[0].term:
+                answered = early.index
+                self.emit(Send("gateway", early))  # before the applier's message, because a client waits
             apply = raft_applier.ApplyEntries.make(entries=entries, commit=core.commit, answered=answered)
-            self._effects.append(Send("applier", apply))
-        for released in core.take_reads() if core.reads.released else ():
-            _, number, data = released
-            self._effects.append(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
-        for call in core.take_lease_requests() if core.reads.released_lease_requests else ():
-            _, requester, context, data, confirmed_at = call
-            self._effects.append(
-                Send(
-                    "applier",
-                    raft_applier.ServeLeaseRequests(
-                        requester=requester, context=context, data=data, confirmed_at=confirmed_at
-                    ),
-                )
-            )
-
-    def _take_early_reply(self, first: Entry) -> BatchCommitted | None:
-        """Return `BatchCommitted` if `first`, the next entry for the applier, is the batch with early replies.
-
-        Otherwise another entry has taken its place in the log, and the gateway has already given the batch up.
-        """
-        early_reply, self._early_reply = self._early_reply, None
-        if early_reply is None or early_reply[1].index != first.index or early_reply[1].term != first.term:
-            return None
-        return BatchCommitted.make(batch_number=early_reply[0], term=first.term, index=first.index)
+            self.emit(Send("applier", apply))
+        for _, number, data in core.take_reads() if core.reads.released else ():
+            self.emit(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
+        for _, requester, context, data, at in core.take_lease_requests() if core.reads.released_lease_requests else ():
+            serve = raft_applier.ServeLeaseRequests(requester=requester, context=context, data=data, confirmed_at=at)
+            self.emit(Send("applier", serve))
 
     def _send_own_leadership(self, core: Raft, leading_term: Term | None) -> None:
         """Tell the applier whether this member leads, and in which term: its lessor expires leases only as leader."""
@@ -440,11 +399,11 @@ class RaftActor(ActorEffects):
     def _send_to_gateway(self, core: Raft) -> None:
         if core.proposals.refused:
             for batch_number, code in core.proposals.take_refused():
-                self.emit(Send("gateway", gateway_raft.ProposalRefused(batch_number=batch_number, code=code)))
+                self._refuse(gateway_raft.ProposalRefused, batch_number, code)
         if core.reads.refused:
             for batch_number, code in core.reads.take_refused():
                 self.metrics.count("etcd_server_read_indexes_failed_total")
-                self.emit(Send("gateway", gateway_raft.ReadsRefused(batch_number=batch_number, code=code)))
+                self._refuse(gateway_raft.ReadsRefused, batch_number, code)
         if core.lease_requests.answered or core.lease_requests.refused:
             self._send_lease_answers(core)
         if core.changes.answered or core.changes.refused:
@@ -462,9 +421,12 @@ class RaftActor(ActorEffects):
         ):
             self._send_leadership(core, configuration)
 
+    def _refuse(self, kind: type[gateway_raft.BatchRefused], batch_number: int, code: ErrorCode) -> None:
+        self.emit(Send("gateway", kind(batch_number=batch_number, code=code)))
+
     def _send_lease_answers(self, core: Raft) -> None:
         for batch_number, code in core.lease_requests.take_refused():
-            self.emit(Send("gateway", gateway_raft.LeaseRequestsRefused(batch_number=batch_number, code=code)))
+            self._refuse(gateway_raft.LeaseRequestsRefused, batch_number, code)
         for batch_number, results in core.lease_requests.take_answered():
             self.emit(Send("gateway", gateway_raft.LeaseRequestsAnswered(batch_number=batch_number, results=results)))
 

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 from actors.raft.actor_effects import ActorEffects
 from actors.raft.peer_addresses import PeerAddresses
 from actors.raft.raft_metrics import Direction, SnapshotTransferMetrics
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Send, SendPeer, SpawnHelper
 from protocol import codec
 from protocol.errors import PeerFault
 from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
-from protocol.message import Message
 from protocol.messages import actor_lifecycle, peer, raft_applier, raft_wal, snapshot_transfer
 from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.core import Raft
@@ -57,7 +57,6 @@ class SnapshotScheduler:
         self._delivered: dict[MemberId, None] = {}
         """Followers that have received their last snapshot and may still install it."""
         self._flushing = False
-        self._flush_ticket = 0
         self._cut_ticket = 0
         self._install_ticket = 0
         self._snapshots_named = 0
@@ -93,8 +92,7 @@ class SnapshotScheduler:
                     break
         if not self._flushing and log_cuts.should_cut(core, hold=self._keeps_log_for_follower(core)):
             self._flushing = True
-            self._flush_ticket += 1
-            self._actor.emit(Send("applier", raft_applier.FlushStore(ticket=self._flush_ticket)))
+            self._actor.emit(Send("applier", raft_applier.FlushStore()))
 
     def _forget_installed(self, core: Raft) -> None:
         """Drop the retry delay of followers that have installed their snapshot: they can get another one now."""
@@ -116,26 +114,18 @@ class SnapshotScheduler:
         assert self.installing == (self._staged is not None), "only a staged snapshot is installed"
         assert self._outgoing is None or not self._outgoing.spawned or self._sender_runs, "a spawned sender runs"
 
-    def on_local(self, core: Raft, message: Message, now: Millis) -> None:
-        """Process a message from the applier, the WAL actor or a helper."""
-        if isinstance(message, raft_applier.StoreFlushed):
-            self._on_flushed(core, message)
-        elif isinstance(message, raft_wal.LogCut):
-            self._on_log_cut(core, message)
-        elif isinstance(message, snapshot_transfer.SnapshotBuilt):
-            self._on_built(core, message, now)
-        elif isinstance(message, snapshot_transfer.SnapshotSendEnded):
-            self._end_sending(core, now, delivered=message.delivered)
-        elif isinstance(message, actor_lifecycle.HelperEnded):
-            self._on_helper_ended(core, message, now)
-        elif isinstance(message, snapshot_transfer.SnapshotStaged):
-            self._on_staged(core, message)
-        elif isinstance(message, snapshot_transfer.SnapshotInstalled):
-            self._on_installed(core, message)
+    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(raft_applier.StoreFlushed, self._on_flushed)
+        handlers.add(raft_wal.LogCut, self._on_log_cut)
+        handlers.add(snapshot_transfer.SnapshotBuilt, self._on_built)
+        handlers.add(snapshot_transfer.SnapshotSendEnded, self._on_send_ended)
+        handlers.add(snapshot_transfer.SnapshotStaged, self._on_staged)
+        handlers.add(snapshot_transfer.SnapshotInstalled, self._on_installed)
+        handlers.add(actor_lifecycle.HelperEnded, self._on_helper_ended)
 
     # --- log cuts ----------------------------------------------------------------------------------
 
-    def _on_flushed(self, core: Raft, message: raft_applier.StoreFlushed) -> None:
+    def _on_flushed(self, message: raft_applier.StoreFlushed, core: Raft, _now: Millis) -> None:
         self._flushing = False
         if self.installing:
             return
@@ -148,7 +138,7 @@ class SnapshotScheduler:
         self._cut_ticket += 1
         self._actor.emit(Send("wal", raft_wal.CutLog(ticket=self._cut_ticket, mark=mark)))
 
-    def _on_log_cut(self, core: Raft, message: raft_wal.LogCut) -> None:
+    def _on_log_cut(self, message: raft_wal.LogCut, core: Raft, _now: Millis) -> None:
         staged = self._staged
         if staged is not None and message.ticket == self._install_ticket:
             snapshot_install.mark_durable(core)
@@ -165,12 +155,13 @@ class SnapshotScheduler:
         self._actor.log("snapshot_requested", {"peer": f"{to:x}", "name": name})
         self._actor.emit(Send("applier", snapshot_transfer.BuildSnapshot(name=name)))
 
-    def _on_built(self, core: Raft, message: snapshot_transfer.SnapshotBuilt, now: Millis) -> None:
+    def _on_built(self, message: snapshot_transfer.SnapshotBuilt, core: Raft, now: Millis) -> None:
         outgoing = self._outgoing
         if outgoing is None or outgoing.name != message.name:
             self._actor.emit(Send("applier", snapshot_transfer.DropSnapshot(name=message.name)))
             return
-        configuration = snapshot_install.configuration_for(core, message.index, message.term) if message.index else None
+        index = message.index
+        configuration = None if index is None else snapshot_install.configuration_for(core, index, message.term)
         if configuration is None or core.leading is None:
             self._end_sending(core, now, delivered=False)
             return
@@ -184,6 +175,9 @@ class SnapshotScheduler:
             "configuration": configuration,
         }
         self._actor.emit(SpawnHelper("snapshot_sender", arguments | self._addresses.address_of(core, outgoing.to)))
+
+    def _on_send_ended(self, message: snapshot_transfer.SnapshotSendEnded, core: Raft, now: Millis) -> None:
+        self._end_sending(core, now, delivered=message.delivered)
 
     def _end_sending(self, core: Raft, now: Millis, *, delivered: bool) -> None:
         outgoing, self._outgoing = self._outgoing, None
@@ -200,7 +194,7 @@ class SnapshotScheduler:
         self._actor.log("snapshot_sent", {"peer": f"{outgoing.to:x}", "delivered": delivered})
         self._actor.emit(Send("applier", snapshot_transfer.DropSnapshot(name=outgoing.name)))
 
-    def _on_helper_ended(self, core: Raft, message: actor_lifecycle.HelperEnded, now: Millis) -> None:
+    def _on_helper_ended(self, message: actor_lifecycle.HelperEnded, core: Raft, now: Millis) -> None:
         if message.helper == "snapshot_sender":
             self._sender_runs = False
             if self._outgoing is not None and self._outgoing.spawned:
@@ -253,7 +247,7 @@ class SnapshotScheduler:
         if self._receiving == (sender, probe.transfer):
             self._actor.emit(Send("snapshot_receiver", probe))
 
-    def _on_staged(self, core: Raft, message: snapshot_transfer.SnapshotStaged) -> None:
+    def _on_staged(self, message: snapshot_transfer.SnapshotStaged, core: Raft, _now: Millis) -> None:
         self._end_receiving(core.now, succeeded=True)
         if self.installing:
             return
@@ -269,7 +263,7 @@ class SnapshotScheduler:
         self._install_ticket = self._cut_ticket
         self._actor.log("snapshot_install_started", {"index": message.index, "term": message.term})
 
-    def _on_installed(self, core: Raft, message: snapshot_transfer.SnapshotInstalled) -> None:
+    def _on_installed(self, message: snapshot_transfer.SnapshotInstalled, core: Raft, _now: Millis) -> None:
         if self._staged is None or message.index != self._staged.index:
             return
         self.installing = False

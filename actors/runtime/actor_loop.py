@@ -10,7 +10,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
 
 from actors.links.local_links import LocalLinks
 from actors.links.peer_links import PeerLinks
@@ -28,9 +27,6 @@ from protocol.messages import actor_lifecycle, peer
 from protocol.messages.raft_wal import PeerReached
 from protocol.peer_header import PeerHeader
 from protocol.types import NO_MEMBER, MemberId, Millis
-
-PEER_HELPERS: Final = ("snapshot_sender", "snapshot_receiver")
-"""Helpers that other members send messages to. The raft process receives and relays them."""
 
 
 def now_ms() -> Millis:
@@ -182,11 +178,18 @@ class ActorLoop(BaseActorLoop):
             self._perform([Send("wal", PeerReached(member=member))])
 
     def _relay(self, peer_listener: PeerListener, header: PeerHeader, bodies: list[bytes], now: Millis) -> None:
-        if header.actor in PEER_HELPERS:
-            if peer_listener.is_known_member(header.sender, header.store) and self._links is not None:
-                self._links.relay(header.actor, bodies)
-        else:
+        """Pass messages on to a helper. It trusts its links and would end at an invalid one, so check them here."""
+        kinds = peer.HELPER_KINDS.get(header.actor)
+        if kinds is None:
             self._report_peer_fault(header.sender, f"frames for {header.actor!r}, which peers do not speak to", now)
+        elif peer_listener.is_known_member(header.sender, header.store) and self._links is not None:
+            try:
+                for body in bodies:
+                    codec.decode(body, kinds)
+            except PeerFault as error:
+                self._report_peer_fault(header.sender, str(error), now)
+            else:
+                self._links.relay(header.actor, bodies)
 
     def _report_peer_fault(self, member: MemberId, reason: str, now: Millis) -> None:
         self._actor.metrics.count("actd_peer_faults_total")

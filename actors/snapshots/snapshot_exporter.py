@@ -9,6 +9,7 @@ from typing import Final
 
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import Corruption, DiskFailed
@@ -39,7 +40,9 @@ class SnapshotExporter:
         self._disk = disk
         self._open_engine = open_engine
         self._name = str(arguments["name"])
-        self._work: Iterator[int] = iter(())
+        self._work: Iterator[int | None] = iter(())
+        self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
+        self._handlers.add(actor_lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
 
     def start(self, now: Millis) -> list[Effect]:
         """Prepare the export; each `wake` writes a slice."""
@@ -48,8 +51,7 @@ class SnapshotExporter:
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Stop on `StopActor`; ignore everything else."""
-        return [Halt("stopped")] if isinstance(message, actor_lifecycle.StopActor) else []
+        return self._handlers.of(message)(message, now)
 
     def wake(self, now: Millis) -> list[Effect]:
         """Write one slice; report the result after the last one."""
@@ -64,7 +66,7 @@ class SnapshotExporter:
             errors = InternalErrors(self.metrics)
             errors.report(error, "export")
             return errors.take() + self._end(0, repr(error), is_bug=True)
-        return self._end(size, "") if size else []
+        return [] if size is None else self._end(size, "")
 
     def end_turn(self, now: Millis) -> list[Effect]:
         """Do nothing: `wake` has returned all effects."""
@@ -76,8 +78,8 @@ class SnapshotExporter:
     def check_invariants(self) -> None:
         """Do nothing: there are no invariants between the attributes."""
 
-    def _export(self) -> Iterator[int]:
-        """Write the file; yield 0 after each slice and the size of the file at the end."""
+    def _export(self) -> Iterator[int | None]:
+        """Write the file; yield None after each slice and the size of the file at the end."""
         engine = self._open_engine(snapshot_path(self._name))
         file = self._disk.open(export_path(self._name), create=True)
         try:
@@ -89,7 +91,7 @@ class SnapshotExporter:
                 for key, value in pairs:
                     writer.put(key, value)
                     if budget.is_spent_by(value):
-                        yield 0
+                        yield None
                 writer.end()
             size = writer.finish()
             buffered.flush()

@@ -10,6 +10,7 @@ import google_crc32c
 
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
 from protocol import codec
 from protocol.errors import DiskFailed, PeerFault
@@ -52,6 +53,11 @@ class SnapshotReceiver:
         self._open_file: DiskFile | None = None
         self._early_chunks: dict[int, peer.SnapshotChunk] = {}
         self._staged = False
+        self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
+        self._handlers.add(actor_lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
+        self._handlers.add(peer.OfferSnapshot, self._on_offer)
+        self._handlers.add(peer.ProbeSnapshot, self._on_probe)
+        self._handlers.add(peer.SnapshotChunk, self._on_chunk)
 
     def start(self, now: Millis) -> list[Effect]:
         """Create an empty stage directory and accept the offer."""
@@ -67,15 +73,19 @@ class SnapshotReceiver:
         return [self._progress("receiving")]
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Process a chunk, a probe or a repeated offer; reply with the progress."""
-        if isinstance(message, actor_lifecycle.StopActor):
-            return [Halt("stopped")]
-        if isinstance(message, peer.OfferSnapshot) and message.transfer == self._transfer:
-            return [self._progress("staged" if self._staged else "receiving")]
-        if isinstance(message, peer.ProbeSnapshot) and message.transfer == self._transfer:
-            reply = peer.ProbeSnapshotReply(transfer=self._transfer, number=message.number, next_chunk=self._next_chunk)
-            return [SendPeer(self._sender, codec.encode(reply), actor="snapshot_sender")]
-        if not isinstance(message, peer.SnapshotChunk) or message.transfer != self._transfer:
+        return self._handlers.of(message)(message, now)
+
+    def _on_offer(self, message: peer.OfferSnapshot, _now: Millis) -> list[Effect]:
+        return [self._progress("staged" if self._staged else "receiving")] if message.transfer == self._transfer else []
+
+    def _on_probe(self, message: peer.ProbeSnapshot, _now: Millis) -> list[Effect]:
+        if message.transfer != self._transfer:
+            return []
+        reply = peer.ProbeSnapshotReply(transfer=self._transfer, number=message.number, next_chunk=self._next_chunk)
+        return [SendPeer(self._sender, codec.encode(reply), actor="snapshot_sender")]
+
+    def _on_chunk(self, message: peer.SnapshotChunk, now: Millis) -> list[Effect]:
+        if message.transfer != self._transfer:
             return []
         if self._staged:
             return [self._progress("staged")]
@@ -155,7 +165,7 @@ class SnapshotReceiver:
         )
         return [Send("raft", staged), self._progress("staged")]
 
-    def _progress(self, state: str) -> Effect:
+    def _progress(self, state: peer.TransferState) -> Effect:
         progress = peer.SnapshotProgress(transfer=self._transfer, next_chunk=self._next_chunk, state=state)
         return SendPeer(self._sender, codec.encode(progress), actor="snapshot_sender")
 

@@ -12,6 +12,7 @@ import google_crc32c
 
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
 from protocol import codec
 from protocol.errors import DiskFailed
@@ -57,6 +58,10 @@ class SnapshotSender:
         self._sent_before_probe: dict[int, int] = {}
         """The number of chunks that were sent before each unanswered probe."""
         self._ended = False
+        self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
+        self._handlers.add(actor_lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
+        self._handlers.add(peer.SnapshotProgress, self._on_progress)
+        self._handlers.add(peer.ProbeSnapshotReply, self._on_probe_reply)
 
     def start(self, now: Millis) -> list[Effect]:
         """List the files of the snapshot; `wake` hashes them."""
@@ -66,12 +71,10 @@ class SnapshotSender:
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Process the receiver's progress and send the next chunks."""
-        if isinstance(message, actor_lifecycle.StopActor):
-            return [Halt("stopped")]
-        if isinstance(message, peer.ProbeSnapshotReply) and message.transfer == self._transfer:
-            return self._on_probe_reply(message)
-        if not isinstance(message, peer.SnapshotProgress) or message.transfer != self._transfer:
+        return self._handlers.of(message)(message, now)
+
+    def _on_progress(self, message: peer.SnapshotProgress, now: Millis) -> list[Effect]:
+        if message.transfer != self._transfer:
             return []
         if message.state == "staged":
             return self._end(delivered=True, reason="staged")
@@ -87,9 +90,9 @@ class SnapshotSender:
         self.deadline = Millis(now + PROBE_MS)
         return self._stream_or_end()
 
-    def _on_probe_reply(self, reply: peer.ProbeSnapshotReply) -> list[Effect]:
+    def _on_probe_reply(self, reply: peer.ProbeSnapshotReply, _now: Millis) -> list[Effect]:
         """Go back to the first missing chunk. That is the very first one if the receiver was started again."""
-        if reply.next_chunk >= self._sent_before_probe.pop(reply.number, 0):
+        if reply.transfer != self._transfer or reply.next_chunk >= self._sent_before_probe.pop(reply.number, 0):
             return []
         self._sent_before_probe.clear()  # the other probes would report the same loss
         self._acknowledged = self._sent = reply.next_chunk

@@ -12,7 +12,6 @@ from typing import Final
 import structlog
 from setproctitle import setproctitle
 
-from actors.runtime.actor_loop import PEER_HELPERS
 from actors.runtime.base_actor_loop import REASON_CHARS_MAX
 from actors.runtime.process_entry_points import ProcessContext, Role
 from actors.supervisor.child_process import EXIT_FAILED, die_with_parent
@@ -24,10 +23,11 @@ from config.node_addresses_and_directories import NodeConfig
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import actor_lifecycle
+from protocol.messages.peer import HELPER_KINDS
 from protocol.node_identity import NodeIdentity
 from protocol.types import Incarnation
 
-HELPERS: Final = (*PEER_HELPERS, "snapshot_exporter")
+HELPERS: Final = (*HELPER_KINDS, "snapshot_exporter")
 """All helpers: actors that run for one task."""
 HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
 """The actor that starts a helper and receives `HelperEnded`, if it is not raft."""

@@ -9,13 +9,13 @@ from collections.abc import Callable
 
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
 from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StartRefused
 from protocol.log_entries.entry_and_hard_state import Entry, HardState
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, raft_wal
-from protocol.messages.raft_wal import PeerReached
 from protocol.node_identity import NodeIdentity
 from protocol.types import Millis
 from storage.engine.disk_interface import Disk
@@ -53,6 +53,14 @@ class WalActor:
         """The acknowledgement that raft has not received yet; it must be sent at `deadline`."""
         self._unsent_entries: deque[Entry] = deque()
         """Recovered entries that raft has not requested yet."""
+        self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
+        self._handlers.add(raft_wal.PersistEntries, self._on_persist)
+        self._handlers.add(raft_wal.CutLog, self._on_cut)
+        self._handlers.add(raft_wal.RecoverLog, lambda _message, _now: self._send_recovered())
+        self._handlers.add(raft_wal.PeersChanged, lambda message, _now: [UpdatePeers(dict(message.peers))])
+        self._handlers.add(raft_wal.PeerReached, lambda message, _now: [DialPeer(message.member)])
+        self._handlers.add(actor_lifecycle.ActorStarted, lambda _message, _now: [])
+        self._handlers.add(actor_lifecycle.StopActor, self._on_stop)
 
     def start(self, now: Millis) -> list[Effect]:
         """Recover the log; halt with the reason if that fails."""
@@ -67,24 +75,7 @@ class WalActor:
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Collect writes for the end of the turn; a cut first writes what came before it."""
-        if isinstance(message, raft_wal.PersistEntries):
-            self._pending.append(message)
-            return []
-        if isinstance(message, raft_wal.RecoverLog):
-            return self._send_recovered()
-        if isinstance(message, raft_wal.CutLog):
-            return self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer(), *self._cut(message)])
-        if isinstance(message, raft_wal.PeersChanged):
-            return [UpdatePeers(dict(message.peers))]
-        if isinstance(message, PeerReached):
-            return [DialPeer(message.member)]
-        if isinstance(message, actor_lifecycle.StopActor):
-            effects = self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer()])
-            if self._wal is not None:
-                self._wal.close()
-            return [*effects, Halt("stopped")]
-        return []
+        return self._handlers.of(message)(message, now)
 
     def wake(self, now: Millis) -> list[Effect]:
         """Send a delayed acknowledgement when it is due."""
@@ -101,6 +92,19 @@ class WalActor:
         """Assert that the collected tickets are in order."""
         tickets = [message.ticket for message in self._pending]
         assert tickets == sorted(tickets), f"tickets are not in order: {tickets}"
+
+    def _on_persist(self, message: raft_wal.PersistEntries, _now: Millis) -> list[Effect]:
+        self._pending.append(message)
+        return []
+
+    def _on_cut(self, message: raft_wal.CutLog, now: Millis) -> list[Effect]:
+        return self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer(), *self._cut(message)])
+
+    def _on_stop(self, _message: actor_lifecycle.StopActor, now: Millis) -> list[Effect]:
+        effects = self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer()])
+        if self._wal is not None:
+            self._wal.close()
+        return [*effects, Halt("stopped")]
 
     def _halt_on_disk_failure(self, work: Callable[[], list[Effect]]) -> list[Effect]:
         try:

@@ -87,7 +87,7 @@ class EventsRead(LocalMessage):
     It has no revision that was not published on this link before. With `next_sub` above 0 the part ends inside a
     revision. With `kept_from` above the requested revision, the history there is incomplete and nothing was read.
     `kept_from` is `compacted`, or lower while the compaction waits for `EventsCaughtUp`.
-    `next_main` 0: the store is not open.
+    While the store is not open, nothing is read either.
     """
 
     read_number: int

@@ -8,13 +8,13 @@ from protocol.types import Index, MemberId, Term
 class ProposeBatch(LocalMessage):
     """Append `data` (a `protocol.log_entries.command_batch`) to the log, here or at the leader, at most once.
 
-    `after` not 0: the gateway already knows the responses, provided that no entry comes between the entry `after` and
+    With `after`, the gateway already knows the responses, provided that no entry comes between the entry `after` and
     this batch. Raft then reports the commit (`protocol.messages.early_replies`).
     """
 
     batch_number: int
     data: bytes
-    after: Index = Index(0)
+    after: Index | None = None
 
 
 class RequestReads(LocalMessage):
@@ -42,7 +42,7 @@ class ServingClientsChanged(LocalMessage):
 
 
 class TransferLeadership(LocalMessage):
-    """Transfer leadership to `target`; NO_MEMBER means the most up-to-date voter."""
+    """Transfer leadership to `target`; answered by `LeadershipTransferEnded`."""
 
     batch_number: int
     target: MemberId

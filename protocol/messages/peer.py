@@ -3,7 +3,7 @@
 The network can lose, duplicate, delay and reorder messages; every kind here tolerates all four.
 """
 
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, Literal
 
 from pydantic import AfterValidator
 
@@ -250,15 +250,15 @@ class SnapshotChunk(Message):
     data: bytes
 
 
-class SnapshotProgress(Message):
-    """The receiver has all chunks before `next_chunk` and accepts a window of chunks from there.
+TransferState = Literal["receiving", "staged", "refused"]
 
-    `state` is "receiving", "staged" or "refused".
-    """
+
+class SnapshotProgress(Message):
+    """The receiver has all chunks before `next_chunk` and accepts a window of chunks from there."""
 
     transfer: Count
     next_chunk: Count
-    state: str
+    state: TransferState
 
 
 class ProbeSnapshot(Message):
@@ -278,10 +278,14 @@ class ProbeSnapshotReply(Message):
 
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
-    | {"ClusterDescription", "OfferSnapshot", "PeerRefused"}
-    | {"SnapshotChunk", "SnapshotProgress", "ProbeSnapshot", "ProbeSnapshotReply"}
+    | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "ProbeSnapshot"}
 )
-"""The kinds that a node accepts from other members."""
+"""The kinds that the raft actor accepts from other members."""
+HELPER_KINDS: Final = {
+    "snapshot_sender": frozenset({"SnapshotProgress", "ProbeSnapshotReply"}),
+    "snapshot_receiver": frozenset({"SnapshotChunk"}),
+}
+"""The helpers that other members send messages to, and the kinds that the raft process relays to each."""
 JOINER: Final = "joiner"
 """The actor in the packet header of an answer to `JoinRequest`."""
 JOINING_NODE_KINDS: Final = frozenset({"JoinRequest"})

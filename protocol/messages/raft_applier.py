@@ -25,12 +25,12 @@ class StoreOpened(LocalMessage):
 class ApplyEntries(LocalMessage):
     """Apply these entries in order. They are committed and durable in this node's WAL; `commit` is raft's commit index.
 
-    The gateway itself answers the commands of the entry `answered` (0: none).
+    The gateway itself answers the commands of the entry `answered`, if there is one.
     """
 
     entries: tuple[Entry, ...]
     commit: Index
-    answered: Index = Index(0)
+    answered: Index | None = None
 
 
 class ServeReads(LocalMessage):
@@ -94,11 +94,8 @@ class EntriesApplied(LocalMessage):
 class FlushStore(LocalMessage):
     """Make everything that is applied durable, in the background; answered by `StoreFlushed`."""
 
-    ticket: int
-
 
 class StoreFlushed(LocalMessage):
     """Everything up to `durable` survives a power failure."""
 
-    ticket: int
     durable: Index

@@ -10,11 +10,17 @@ class BuildSnapshot(LocalMessage):
     name: str
 
 
-class SnapshotBuilt(LocalMessage):
-    """The checkpoint `name` has everything up to `index`; 0 means that it failed, and the log says why."""
+class CheckpointFlushed(LocalMessage):
+    """From the applier's background thread to the applier: the flush before the checkpoint `name` has ended."""
 
     name: str
-    index: Index
+
+
+class SnapshotBuilt(LocalMessage):
+    """The checkpoint `name` has everything up to `index`; None if it failed, and the log says why."""
+
+    name: str
+    index: Index | None
     term: Term
 
 

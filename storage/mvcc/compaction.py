@@ -8,7 +8,7 @@ Invariants: each slice is one atomic write that includes the cursor, so a slice 
 Results of reads and HashKV do not depend on the progress of the walk.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.command_batch import Origin
@@ -19,6 +19,9 @@ from storage.engine.slice_budget import row_cost
 from storage.mvcc.key_writer import LOG_KEY_BYTES
 from storage.mvcc.record_format import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.v2.v2_compaction import delete_events
+
+READER_WAIT_MS_MAX: Final = 300_000
+"""How long the walk waits for a read, or for watchers to read events that were not published; then those fail."""
 
 
 class PendingPhysicalCompaction(NamedTuple):

@@ -1,7 +1,7 @@
 """Responses to plain puts that are sent at commit, before the puts are applied.
 
-Such a response is only a header, and each put increments the revision by one. The caller must know the store's revision
-and that nothing refuses the puts: no permissions, no alarm, no duplicate batch.
+Such a response is only a header, and each put increments the revision by one. `actors.gateway.early_replies` says
+when that is certain before the puts are applied.
 Invariant: the responses equal those of `MvccStore.apply`, byte for byte.
 """
 

@@ -168,7 +168,7 @@ class Node:
             )
             self.deliver(served, "applier")
         elif isinstance(job, raft_applier.FlushStore):
-            self.deliver(raft_applier.StoreFlushed(ticket=job.ticket, durable=self.applied_index), "applier")
+            self.deliver(raft_applier.StoreFlushed(durable=self.applied_index), "applier")
         elif isinstance(job, snapshot_transfer.BuildSnapshot):
             self.deliver(
                 snapshot_transfer.SnapshotBuilt(name=job.name, index=self.applied_index, term=self._applied_term()),

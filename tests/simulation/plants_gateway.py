@@ -13,7 +13,6 @@ from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft
-from protocol.messages.early_replies import BatchCommitted
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf.rpc_pb2 import PutResponse
 from protocol.types import Index, Millis, Revision
@@ -140,11 +139,10 @@ def replies_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft reports a batch as committed when it is only in its own log."""
     propose = RaftActor._on_propose
 
-    def propose_and_report_commit(self: RaftActor, core: Raft, message: gateway_raft.ProposeBatch, now: Millis) -> None:
-        propose(self, core, message, now)
+    def propose_and_report_commit(self: RaftActor, message: gateway_raft.ProposeBatch, core: Raft, now: Millis) -> None:
+        propose(self, message, core, now)
         if self._early_reply is not None:
-            batch_number, place = self._early_reply
-            self.emit(Send("gateway", BatchCommitted(batch_number=batch_number, term=place.term, index=place.index)))
+            self.emit(Send("gateway", self._early_reply))
 
     monkeypatch.setattr(RaftActor, "_on_propose", propose_and_report_commit)
 

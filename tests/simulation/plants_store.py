@@ -177,8 +177,8 @@ def compacts_live_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every version at or below the compacted revision is removed, also the newest."""
     original = mvcc_store.compaction_slice
 
-    def compaction_slice(engine: Any, cursor: int, target: int, rows: int) -> Any:
-        step = original(engine, cursor, target, rows)
+    def compaction_slice(engine: Any, cursor: int, target: int, rows: int, needed: int) -> Any:
+        step = original(engine, cursor, target, rows, needed)
         for row_key, record in engine.scan(log_key(max(cursor, 0), 0), log_key(step.cursor, 0)):
             if trailer(record).kind != TOMBSTONE:
                 step.changes[row_key] = None
@@ -190,9 +190,9 @@ def compacts_live_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
 class _TombstoneLosingStore(MvccStore):
     """Also removes the tombstone at the compacted revision."""
 
-    def compact_step(self, rows: int) -> list[PendingPhysicalCompaction]:
+    def compact_step(self, rows: int, needed: int | None = None) -> list[PendingPhysicalCompaction]:
         begin, target = max(self.cursor, 0), self.compacted
-        ended = super().compact_step(rows)
+        ended = super().compact_step(rows, needed)
         for row_key, record in list(self.engine.scan(log_key(begin, 0), log_key(target + 1, 0))):
             if trailer(record).kind == TOMBSTONE:
                 tombstone_key = old_key(record_key(record), *parse_log_key(row_key))

@@ -146,7 +146,7 @@ class Machine:
 
     def cut(self, behind: int) -> None:
         """Flush the store, then cut the log `behind` entries before the durable index."""
-        self.deliver(self.applier, raft_applier.FlushStore(ticket=1))
+        self.deliver(self.applier, raft_applier.FlushStore())
         durable = self.last(raft_applier.StoreFlushed).durable
         mark = LogMark(Index(durable - behind), TERM, b"configuration", "")
         self.deliver(self.wal, raft_wal.CutLog(ticket=1, mark=mark))

@@ -33,7 +33,7 @@ def test_seeds_include_early_replies(monkeypatch: pytest.MonkeyPatch) -> None:
         seen["early"] += seen["answers"] - before
 
     def count_suppressed(self: ApplierActor, message: ApplyEntries) -> list[Effect]:
-        seen["suppressed"] += message.answered > 0
+        seen["suppressed"] += message.answered is not None
         return apply(self, message)
 
     monkeypatch.setattr(GatewayCore, "_on_commands_applied", count_answer)

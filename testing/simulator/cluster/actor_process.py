@@ -197,8 +197,6 @@ class Process:
             source = item.source
             message = self._decode(item)
             if message is None:
-                if source.member == NO_MEMBER:
-                    return [Halt("a relayed frame of a peer is not a message", failed=True)]
                 continue
             if isinstance(message, ActorStarted):
                 self._connect(message, effects)
@@ -226,7 +224,7 @@ class Process:
         try:
             return decode(item.body, PEER_KINDS) if foreign else decode(item.body)
         except PeerFault:
-            if not foreign and self.name not in HELPERS:
+            if not foreign:
                 raise
             self.world.counts["frame_faults"] += 1
             return None

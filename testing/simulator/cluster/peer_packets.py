@@ -14,7 +14,7 @@ from protocol.codec import decode, encode
 from protocol.errors import PeerFault
 from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.messages.actor_lifecycle import StopActor
-from protocol.messages.peer import JOINING_NODE_KINDS, Heartbeat, PeerRefused, SnapshotChunk
+from protocol.messages.peer import HELPER_KINDS, JOINING_NODE_KINDS, Heartbeat, PeerRefused, SnapshotChunk
 from protocol.messages.raft_wal import EntriesPersisted
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
@@ -123,11 +123,12 @@ class PeerTraffic:
         if header is None:
             return
         if is_from_joining_node(header):
-            self._receive_unidentified(raft, body)
+            if self._is_valid(body, JOINING_NODE_KINDS):
+                raft.deliver(MailboxItem(Source("raft"), body))
         elif header.actor == "raft":
             raft.deliver(MailboxItem(Source("raft", header.sender, header.store), body))
-        elif header.actor in HELPERS:
-            if self._is_known_sender(raft, header):
+        elif header.actor in HELPER_KINDS:
+            if self._is_known_sender(raft, header) and self._is_valid(body, HELPER_KINDS[header.actor]):
                 raft.relay(header.actor, body)
         else:
             world.counts["frame_faults"] += 1
@@ -137,14 +138,13 @@ class PeerTraffic:
         actor: Any = raft.actor
         return bool(actor.is_known_member(header.sender, header.store))
 
-    def _receive_unidentified(self, raft: Process, body: bytes) -> None:
-        """Deliver a message whose header names no sender, if its kind is allowed for joining nodes."""
+    def _is_valid(self, body: bytes, kinds: frozenset[str]) -> bool:
         try:
-            decode(body, JOINING_NODE_KINDS)
+            decode(body, kinds)
         except PeerFault:
             self._world.counts["frame_faults"] += 1
-        else:
-            raft.deliver(MailboxItem(Source("raft"), body))
+            return False
+        return True
 
     def _check_header(self, raft: Process, head: bytes) -> PeerHeader | None:
         """Return the unpacked header; None if the frame is rejected."""

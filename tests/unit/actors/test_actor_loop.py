@@ -232,7 +232,7 @@ def test_result_of_a_background_job_is_handled_by_the_actor(make_harness: MakeHa
 
     def job() -> Message:
         threads.append(threading.current_thread().name)
-        return raft_applier.StoreFlushed(ticket=1, durable=Index(8))
+        return raft_applier.StoreFlushed(durable=Index(8))
 
     actor = ScriptedActor(StoreFlushed=lambda _: [Halt("flushed")])
     actor.started = [RunInBackground(job, "flush")]
@@ -276,7 +276,7 @@ def test_failed_actor_reports_recent_events_and_sends_nothing_more(make_harness:
     actor = ScriptedActor(LogCut=answer, StoreFlushed=fail)
     actor.started = [Log("info", "opened", {"at": 3})]
     harness = make_harness(actor)
-    harness.send_packet(numbered_message(1), raft_applier.StoreFlushed(ticket=1, durable=Index(8)))
+    harness.send_packet(numbered_message(1), raft_applier.StoreFlushed(durable=Index(8)))
     with capture_logs() as logs:
         halt = harness.run()
     assert halt.failed
@@ -485,16 +485,24 @@ def test_connection_with_another_protocol_is_logged_with_the_reason(make_harness
     assert [line["reason"] for line in logs if line["event"] == "peer_fault"] == ["not ZeroMQ"]
 
 
-def test_messages_for_helpers_are_relayed_without_decoding(make_harness: MakeHarness) -> None:
-    """The raft process only forwards the bytes."""
+def test_message_for_a_helper_is_relayed(make_harness: MakeHarness) -> None:
     harness = make_harness(ScriptedActor())
     receiver = LocalLinks(harness.sockets, "snapshot_receiver", Incarnation(4))
     harness.supervisor.send(actor_lifecycle.ActorStarted(actor="snapshot_receiver", incarnation=Incarnation(4)))
-    send(harness, harness.other_member(), b"\xffopaque", actor="snapshot_receiver")
+    chunk = codec.encode(peer.SnapshotChunk(transfer=1, chunk_number=0, file=0, offset=0, data=b"x"))
+    send(harness, harness.other_member(), chunk, actor="snapshot_receiver")
     harness.run_through()
     assert arrives(harness.sockets, receiver)
-    assert receiver.receive()[0] == ("raft", [b"\xffopaque"])
+    assert receiver.receive()[0] == ("raft", [chunk])
     assert harness.actor.seen == [("supervisor", "ActorStarted"), ("supervisor", "StopActor")]
+
+
+@pytest.mark.parametrize("body", [b"\xffopaque", codec.encode(actor_lifecycle.StopActor())])
+def test_message_that_would_end_a_helper_is_a_fault(make_harness: MakeHarness, body: bytes) -> None:
+    harness = make_harness(ScriptedActor())
+    send(harness, harness.other_member(), body, actor="snapshot_receiver")
+    harness.run_through()
+    assert harness.actor.metrics.counters["actd_peer_faults_total"] >= 1
 
 
 @pytest.mark.parametrize("target", ["wal", "applier", "gateway", "", "../run/wal"])

@@ -278,7 +278,7 @@ def test_unknown_entry_halts_the_node(node: Node, entry: Entry) -> None:
     (halt,) = [effect for effect in effects if isinstance(effect, Halt)]
     assert halt.failed
     assert halt.fatal
-    assert node.turn(FlushStore(ticket=1)) == []
+    assert node.turn(FlushStore()) == []
     node.actor.store.engine.close()  # type: ignore[union-attr]
 
 
@@ -380,9 +380,9 @@ def test_compaction_waits_for_reads_at_older_revisions(node: Node) -> None:
 def test_flush_reports_the_index_applied_before_it_began(node: Node) -> None:
     """Entries applied during the flush are not reported as durable."""
     node.apply(node.puts(b"a"))
-    node.turn(FlushStore(ticket=4))
+    node.turn(FlushStore())
     node.apply(node.puts(b"b"))
-    assert sent(node.run_background(), StoreFlushed) == [StoreFlushed(ticket=4, durable=Index(1))]
+    assert sent(node.run_background(), StoreFlushed) == [StoreFlushed(durable=Index(1))]
 
 
 def test_snapshot_opens_as_a_store_at_its_index(node: Node) -> None:
@@ -399,12 +399,12 @@ def test_snapshot_opens_as_a_store_at_its_index(node: Node) -> None:
     assert not (node.root / "snapshots" / "s1").exists()
 
 
-def test_failed_snapshot_is_reported_as_index_0(node: Node) -> None:
+def test_failed_snapshot_is_reported_without_index(node: Node) -> None:
     """The reason is logged, and the store continues."""
     (node.root / "snapshots").write_text("a file, not a directory")
     node.turn(BuildSnapshot(name="s1"))
     effects = node.run_background()
-    assert sent(effects, SnapshotBuilt)[0].index == 0
+    assert sent(effects, SnapshotBuilt)[0].index is None
     assert [effect.event for effect in effects if isinstance(effect, Log)] == ["snapshot_failed"]
     assert sent(node.apply(node.puts(b"a")), CommandsApplied)
     (node.root / "snapshots").unlink()
@@ -441,7 +441,7 @@ def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path
 def test_install_waits_for_a_running_flush(node: Node, tmp_path: Path) -> None:
     """The engine is not closed during a background job. Messages that arrive after the install are handled after it."""
     node.apply(node.puts(b"a"))
-    node.turn(FlushStore(ticket=1))
+    node.turn(FlushStore())
     index = stage_snapshot(node, tmp_path, "t9")
     node.index = index
     behind = node.puts(b"behind")

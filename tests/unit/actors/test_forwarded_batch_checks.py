@@ -75,7 +75,8 @@ def batch(command: Command, number: int = 1) -> bytes:
 def is_accepted(data: bytes, kind: type[peer.ForwardProposal | peer.ForwardLeaseRequests]) -> bool:
     """Return whether the leader accepts the batch. Any error other than `PeerFault` would end its process."""
     try:
-        CHECKS[kind.kind](SENDER, kind(term=Term(1), context=1, data=data))
+        message = kind(term=Term(1), context=1, data=data)
+        CHECKS.of(message)(message, SENDER)
     except PeerFault:
         return False
     return True

@@ -7,12 +7,12 @@ from typing import Any, TypeVar
 import pytest
 
 from actors.raft.log_replay import REPLAY_LOG_INTERVAL_MS
-from actors.raft.raft_actor import Phase, RaftActor
+from actors.raft.raft_actor import RaftActor
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from config.cluster_settings import RaftConfig
 from protocol import codec
-from protocol.errors import ErrorCode
+from protocol.errors import ErrorCode, InvariantViolation
 from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.message import Message
 from protocol.messages import actor_lifecycle, gateway_raft, peer, raft_applier, raft_wal, snapshot_transfer
@@ -199,7 +199,7 @@ def test_start_reads_the_log_then_opens_the_store() -> None:
     driver.turn(raft_applier.StoreOpened(applied=Index(4), revision=Revision(7)))
 
     core = driver.actor.core
-    assert driver.actor.phase is Phase.RUNNING
+    assert driver.actor.core is not None
     assert core is not None
     assert (core.term, core.voted_for, core.commit, core.log.last.index) == (2, N1, 4, 5)
     assert [each.leader for each in driver.sent(gateway_raft.LeadershipChanged, "gateway")] == [NO_MEMBER]
@@ -432,7 +432,7 @@ def test_leadership_transfer_ends_with_an_answer(driver: RaftDriver) -> None:
     driver.lead()
     driver.persist()
     driver.acknowledge_all()
-    driver.turn(gateway_raft.TransferLeadership(batch_number=2, target=MemberId(77)))
+    driver.turn(gateway_raft.TransferLeadership(batch_number=2, target=MemberId(0)))
     driver.turn(gateway_raft.TransferLeadership(batch_number=3, target=N2))
     driver.acknowledge_all()
     assert {to for to, _ in driver.to_peers(peer.TimeoutNow)} == {N2}
@@ -553,8 +553,8 @@ def test_log_is_cut_after_a_flush() -> None:
     driver = RaftDriver(config=RaftConfig(snapshot_count=10, snapshot_catchup_entries=3))
     driver.open()
     lead_and_apply(driver, 12, N2, N3)
-    (flush,) = driver.sent(raft_applier.FlushStore, "applier")
-    driver.turn(raft_applier.StoreFlushed(ticket=flush.ticket, durable=Index(12)))
+    assert len(driver.sent(raft_applier.FlushStore, "applier")) == 1
+    driver.turn(raft_applier.StoreFlushed(durable=Index(12)))
     (cut,) = driver.sent(raft_wal.CutLog, "wal")
     assert cut.mark.index == 9
     assert cut.mark.stage == ""
@@ -568,7 +568,7 @@ def snapshot_driver() -> RaftDriver:
     driver = RaftDriver(config=RaftConfig(snapshot_count=5, snapshot_catchup_entries=0))
     driver.open()
     lead_and_apply(driver, 12, N2)
-    driver.turn(raft_applier.StoreFlushed(ticket=driver.sent(raft_applier.FlushStore)[-1].ticket, durable=Index(12)))
+    driver.turn(raft_applier.StoreFlushed(durable=Index(12)))
     core = driver.actor.core
     assert core is not None
     assert core.leading is not None
@@ -609,7 +609,7 @@ def test_failed_snapshot_is_retried_later() -> None:
     """Index 0 means that the applier has failed."""
     driver = snapshot_driver()
     (build,) = driver.sent(snapshot_transfer.BuildSnapshot)
-    driver.turn(snapshot_transfer.SnapshotBuilt(name=build.name, index=Index(0), term=Term(0)))
+    driver.turn(snapshot_transfer.SnapshotBuilt(name=build.name, index=None, term=Term(0)))
     assert not [effect for effect in driver.effects if isinstance(effect, SpawnHelper)]
     assert driver.sent(snapshot_transfer.DropSnapshot)
     assert driver.actor.deadline is not None
@@ -746,3 +746,20 @@ def test_paused_leader_waits_for_its_quorum_before_it_steps_down(driver: RaftDri
     while driver.now < until:
         driver.wait()
     assert core.leading is None
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_unknown_message_of_another_actor_is_an_error(is_running: bool) -> None:
+    driver = RaftDriver()
+    if is_running:
+        driver.open()
+    with pytest.raises(InvariantViolation, match="no handler for FlushStore"):
+        driver.turn(raft_applier.FlushStore())
+
+
+def test_unknown_message_of_another_member_is_dropped_and_counted() -> None:
+    driver = RaftDriver()
+    driver.open()
+    driver.turn(actor_lifecycle.StopActor(), sender=N2)
+    assert driver.actor.metrics.counters["actd_peer_faults_total"] == 1
+    assert driver.actor.deadline is not None, "it has not halted"

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from actors.applier.read_queue import DISCARDED_READS_MAX, EAGER_JOBS_MAX, HOLD_S_MAX, ReadQueue
+from actors.applier.read_queue import DISCARDED_READS_MAX, EAGER_JOBS_MAX, ReadQueue
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
@@ -16,6 +16,7 @@ from protocol.messages.applier_gateway import CallAnswered, ReadsServed, ResumeC
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import RESPONSE_BYTES_MAX, Incarnation
 from storage.engine.slice_budget import SLICE_ROWS
+from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.postponed import ROOM_BYTES
 from storage.mvcc.reads.status_response import StatusFields
 from storage.spool import FREE_BYTES_MIN, IN_MEMORY_BYTES_MAX, SPOOL_DIR, SpoolDirectory, whole
@@ -245,7 +246,7 @@ def test_very_long_read_fails_only_if_a_compaction_waits_for_it(reader: Reader, 
     if is_compacted:
         reader.driver.put(b"small")
         reader.driver.compact(reader.store.revision)
-    later = reader.store.engine.timings.clock() + HOLD_S_MAX + 1
+    later = reader.store.engine.timings.clock() + READER_WAIT_MS_MAX / 1000 + 1
     reader.store.engine.timings.clock = lambda: later
     while ticket not in reader.answers:
         reader.step()

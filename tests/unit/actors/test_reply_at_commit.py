@@ -73,7 +73,7 @@ def commit(driver: RaftDriver) -> None:
     driver.acknowledge_all()
 
 
-def answered(driver: RaftDriver) -> list[tuple[int, int]]:
+def answered(driver: RaftDriver) -> list[tuple[int, int | None]]:
     """Return the last entry of each `ApplyEntries`, and the entry that the applier must not answer."""
     return [(each.entries[-1].index, each.answered) for each in driver.sent(raft_applier.ApplyEntries, "applier")]
 
@@ -103,7 +103,7 @@ def test_commit_is_not_reported_if_the_batch_follows_another_entry(driver: RaftD
     propose(driver, 8, after=0)
     commit(driver)
     assert driver.sent(BatchCommitted) == []
-    assert answered(driver) == [(end + 3, 0)]
+    assert answered(driver) == [(end + 3, None)]
 
 
 def test_applier_answers_the_batches_after_one_with_an_early_reply(driver: RaftDriver) -> None:
@@ -141,7 +141,7 @@ def test_commit_of_a_replaced_entry_is_not_reported(driver: RaftDriver) -> None:
     )
     driver.turn(append, sender=N3, store=driver.store_of(N3))
     driver.persist()
-    assert answered(driver) == [(lost.index, 0)]
+    assert answered(driver) == [(lost.index, None)]
     assert driver.sent(BatchCommitted) == []
 
 
@@ -165,7 +165,7 @@ def test_new_gateway_receives_no_commit_of_the_previous_gateways_batch(driver: R
     driver.turn(actor_lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(9)))
     commit(driver)
     assert driver.sent(BatchCommitted) == []
-    assert answered(driver) == [(last(driver).index, 0)]
+    assert answered(driver) == [(last(driver).index, None)]
 
 
 # --- the applier -----------------------------------------------------------------------------------
@@ -235,7 +235,7 @@ def test_messages_of_raft_do_not_wait_for_an_awaited_entry(node: Node) -> None:
 
 def test_waiting_requests_of_a_dead_gateway_are_dropped_after_an_install(node: Node, tmp_path: Path) -> None:
     """Requests wait until the background job before the install has ended."""
-    node.turn(raft_applier.FlushStore(ticket=1))
+    node.turn(raft_applier.FlushStore())
     index = stage_snapshot(node, tmp_path, "t9")
     node.turn(snapshot_transfer.InstallSnapshot(stage="t9", index=index, term=Term(2)))
     node.turn(read(b"a", 7), SubscribeEvents(incarnation=GATEWAY, session=1, previous=True), source=GATEWAY_SOURCE)

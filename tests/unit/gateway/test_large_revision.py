@@ -3,11 +3,11 @@
 import pytest
 from watch_world import WatchWorld
 
-from actors.applier.event_publisher import GAP_MS_MAX
 from actors.gateway.open_streams import STREAM_UNSENT_BYTES_MAX
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.watch.large_revision import RESPONSES_MAX
 from protocol.protobuf import rpc_pb2 as rpc
+from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.spool import FREE_BYTES_MIN
 
 VALUE_BYTES = 500_000
@@ -90,7 +90,7 @@ def test_compaction_after_a_large_revision_waits_for_the_watchers_that_were_sync
     world.compact(5)
     world.applier_turn()
     assert world.driver.store.compacting
-    world.now += 0 if is_in_time else GAP_MS_MAX + 1
+    world.now += 0 if is_in_time else READER_WAIT_MS_MAX + 1
     world.applier_turn()
     world.gateway_turn()
     world.watch(client, b"idle", start_revision=3)
