@@ -1,28 +1,30 @@
 """Planted bugs of the store: atomic writes, repeated batches and compaction."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from plants import FLUSHES, PARTITIONS, WITHOUT_FAULTS, planted
+from plants import FLUSHES, PARTITIONS, WITHOUT_FAULTS, Nodes, planted
 
 from actors.applier.applier_actor import ApplierActor
 from actors.gateway.gateway_core import GatewayCore
 from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
+from protocol.log_entries.plain_put_parser import plain_put
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.raft_applier import ApplyEntries, OpenStore
 from protocol.node_identity import NodeIdentity
 from protocol.types import Index, Millis
 from storage.cluster_state import batch_deduplication
 from storage.cluster_state.batch_deduplication import AppliedBatches
-from storage.mvcc import mvcc_store
+from storage.mvcc import apply_commands, mvcc_store
 from storage.mvcc.compaction import PendingPhysicalCompaction
 from storage.mvcc.mvcc_store import MvccStore
 from storage.mvcc.reads import range_read
 from storage.mvcc.record_format import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.mvcc.txns import txn_execution
+from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node_and_supervisor import SimNode
 from testing.simulator.storage.memory_engine import SimEngine
@@ -276,3 +278,30 @@ def reads_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
 
     original = range_read.check_revision
     monkeypatch.setattr(range_read, "check_revision", check_revision)
+
+
+SKIPPED_FAST_PATHS = Nodes("nodes that skip fast paths", conditions={"skipped_fast_paths": 0.5})
+
+
+def _with_other_bytes(parse: Callable[[bytes], tuple[Any, ...] | None]) -> Callable[[bytes], tuple[Any, ...] | None]:
+    """Return a parser that gives the value's length in a longer encoding, which clients decode to the same."""
+
+    def parse_otherwise(body: bytes) -> tuple[Any, ...] | None:
+        parts = parse(body)
+        if parts is None or parts[2][0] > 127:
+            return parts
+        return (*parts[:2], bytes((parts[2][0] | 128, 0)) + parts[2][1:], *parts[3:])
+
+    return parse_otherwise
+
+
+@planted("a plain put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS, 5)
+def plain_put_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No response shows it, so only a member that has skipped the fast path can."""
+    monkeypatch.setattr(apply_commands, "plain_put", _with_other_bytes(plain_put))
+
+
+@planted("a guarded put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS, 5)
+def guarded_put_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No response shows it, so only a member that has skipped the fast path can."""
+    monkeypatch.setattr(apply_commands, "guarded_put", _with_other_bytes(guarded_put))

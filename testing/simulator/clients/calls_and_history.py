@@ -102,7 +102,7 @@ class SimClient:
 
     def make_workload(self, rng: random.Random) -> Workload:
         """Return the source of this client's requests."""
-        return Workload(rng, self.number)
+        return Workload(rng, self.number, guarded_puts=self.world.fault_plan.skipped_fast_paths > 0)
 
     @property
     def waiting(self) -> bool:

@@ -73,7 +73,9 @@ class Workload:
     prefix = PREFIX
     prefix_end = PREFIX_END
 
-    def __init__(self, rng: random.Random, client: int) -> None:
+    def __init__(self, rng: random.Random, client: int, *, guarded_puts: bool = False) -> None:
+        """With `guarded_puts`, half of the txns are those of Kubernetes, which have a fast path."""
+        self._guarded_puts = guarded_puts
         self._rng = rng
         self._client = client
         self._request_count = 0
@@ -168,6 +170,8 @@ class Workload:
         rng = self._rng
         key = self._key()
         known = (seen.mod_revisions or {}).get(key, 0)
+        if self._guarded_puts and rng.random() < 0.5:
+            return self._guarded_put(key, known)
         txn = TxnRequest()
         if rng.random() < 0.7:
             revision = max(0, known - rng.choice((0, 0, 0, 1)))
@@ -194,3 +198,12 @@ class Workload:
             txn.failure.append(RequestOp(request_txn=inner))
         txn.failure.append(RequestOp(request_range=RangeRequest(key=key)))
         return self._request("txn", txn, with_suffix=True)
+
+    def _guarded_put(self, key: bytes, mod_revision: int) -> Request:
+        lease = 77 if self._rng.random() < 0.05 else 0
+        txn = TxnRequest(
+            compare=[Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=mod_revision)],
+            success=[RequestOp(request_put=PutRequest(key=key, value=self._unique(), lease=lease))],
+            failure=[RequestOp(request_range=RangeRequest(key=key))] if mod_revision else [],
+        )
+        return self._request("txn", txn)

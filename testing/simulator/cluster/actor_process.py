@@ -20,6 +20,7 @@ from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.peer import PEER_KINDS
 from protocol.types import NO_MEMBER, Incarnation, MemberId
 from testing.simulator.cluster.network import held_up_us, local_delay_us
+from testing.simulator.faults.fast_paths import skip_fast_paths
 from testing.simulator.runs.run_failures import PowerCut, SimulationFailed
 
 if TYPE_CHECKING:
@@ -204,6 +205,9 @@ class Process:
             world.observe_handled(self, source, message)
             if has_read_bug:
                 node.read_bug.begin(message.kind)
+            if world.fault_plan.skipped_fast_paths:
+                received, message = message, skip_fast_paths(message, self._rng, world.fault_plan.skipped_fast_paths)
+                world.counts["fault_skipped_fast_paths"] += message != received
             effects += actor.handle(message, source, now)
             if _halts(effects):
                 return effects

@@ -63,6 +63,7 @@ PER_OPERATION_FAULTS: Final = (
     "held_up",
     "bandwidth",
     "distance",
+    "skipped_fast_paths",
 )
 """Faults that are decided for each frame, sync, boot, chunk or local message."""
 BYTES_PER_TIMEOUT: Final = (10_000, 30_000, 125_000)
@@ -86,6 +87,8 @@ class FaultPlan:
     """Probability that one bit of a snapshot chunk is flipped in transit."""
     held_up: float = 0.0
     """Probability that a local message is delayed while other actors already receive messages of the same turn."""
+    skipped_fast_paths: float = 0.0
+    """Probability that an actor takes the general path where it has a fast one."""
 
     @property
     def kinds(self) -> tuple[str, ...]:
@@ -144,4 +147,5 @@ def draw_fault_plan(seed: int, election_timeout_ms: int, kinds: Collection[str] 
         recovery_cut=coins.chance("recovery_cut", 0.3),
         chunk_rot=coins.chance("chunk_rot", 0.05, 0.3),
         held_up=coins.chance("held_up", 0.05, 0.3),
+        skipped_fast_paths=coins.chance("skipped_fast_paths", 0.1, 0.5),
     )
