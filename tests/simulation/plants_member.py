@@ -73,6 +73,7 @@ def lists_members_from_own_state(monkeypatch: pytest.MonkeyPatch) -> None:
     UNRELIABLE_MEMBERS,
     {"linearizable reads are fresh", "linearizable"},
     20,
+    first=9,
 )
 def learner_reads_locally(monkeypatch: pytest.MonkeyPatch) -> None:
     """A learner that serves clients answers from what it has applied."""
