@@ -57,17 +57,18 @@ class _SocketlessEndpoint(ZmqEndpoint):
         super().__init__(lone_gateway.gateway.dispatcher, context, IDENTITY, CONFIG, "127.0.0.1:3", ActorMetrics())
         self.fake_socket = _Socket()
         socket: Any = self.fake_socket
-        self._socket = self._clients.socket = socket
+        self._socket = socket
 
     def take(self, route: bytes, frame: bytes) -> None:
         """Receive a frame of a client."""
-        self._handle_message([route, frame], 1000.0)
+        for _ in self._handle_message([route, frame], 1000.0) or ():
+            pass
 
     def forget_all(self) -> None:
         """Disconnect all clients."""
-        holders = [client.holder for client in self._clients]
-        for route in self._clients.routing_ids():
-            self._clients.forget(route)
+        holders = [client.holder for client in self.clients.values()]
+        for route in list(self.clients):
+            self.forget(route)
         buffered_bytes = sum(holder.kept_bytes for holder in holders)
         expect(buffered_bytes == 0, f"{buffered_bytes} bytes are buffered without a client")
 

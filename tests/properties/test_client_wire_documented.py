@@ -8,7 +8,7 @@ import pytest
 import zmq
 from zmq_node import TIMEOUT_S, SingleNode
 
-from actors.gateway.zmq import zmq_limits_and_timeouts as zmq_limits
+from actors.gateway.zmq import zmq_clients, zmq_endpoint
 from config.cluster_settings import LimitsConfig
 from protocol import codec
 from protocol.message import REGISTRY, Message
@@ -66,15 +66,15 @@ def test_limits_in_the_text_equal_the_constants() -> None:
         ("at most 8 MiB", zmq_client.CLIENT_MESSAGE_BYTES_MAX / mib == 8),
         ("more than 1,000 items", zmq_client.CALLS_PER_BATCH_MAX == 1000),
         ("no more than 8,000 in all", zmq_client.CALLS_PER_BATCH_MAX * codec.ITEMS_PER_ARRAY_MAX == 8000),
-        ("at most 6 MiB.", zmq_limits.REPLY_FRAME_BYTES_MAX / mib == 4 and mib * 2 > zmq_limits.PIECE_BYTES_MAX),
-        ("response over 4 MiB", zmq_limits.REPLY_FRAME_BYTES_MAX / mib == 4),
+        ("at most 6 MiB.", zmq_clients.REPLY_FRAME_BYTES_MAX / mib == 4 and mib * 2 > zmq_clients.PIECE_BYTES_MAX),
+        ("response over 4 MiB", zmq_clients.REPLY_FRAME_BYTES_MAX / mib == 4),
         ("2 GiB in all", round(LimitsConfig().max_response_bytes / mib) == 2048),
-        ("no pieces for a minute", zmq_limits.STALLED_CLIENT_S == 60),
-        ("at most 64 MiB together", zmq_limits.CALL_BYTES_OPEN_MAX / mib == 64),
-        ("10,000 clients are connected", zmq_limits.CLIENTS_MAX == 10_000),
+        ("no pieces for a minute", zmq_clients.STALLED_CLIENT_S == 60),
+        ("at most 64 MiB together", zmq_clients.CALL_BYTES_OPEN_MAX / mib == 64),
+        ("10,000 clients are connected", zmq_endpoint.CLIENTS_MAX == 10_000),
         ("1 MiB more", mib == zmq_client.TAKEN_STEP_BYTES),
-        ("silent for ten minutes", zmq_limits.IDLE_CLIENT_S == 600),
-        ("heartbeats every 10 s", zmq_limits.HEARTBEAT_MS == 10_000),
+        ("silent for ten minutes", zmq_clients.IDLE_CLIENT_S == 600),
+        ("heartbeats every 10 s", zmq_endpoint.HEARTBEAT_MS == 10_000),
     ):
         assert actual, words
         assert words in " ".join(PAGE.split()), words

@@ -49,7 +49,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/watch": (
         "delivery delivery_and_catch_up periodic_progress_notifications watch_responses watch_service"
     ),
-    "actors/gateway/zmq": "zmq_clients zmq_endpoint zmq_limits_and_timeouts zmq_streams",
+    "actors/gateway/zmq": "zmq_clients zmq_endpoint",
     "actors/links": (
         "local_links packets peer_links peer_listener pull_socket push_socket send_window socket_poller zmtp"
     ),

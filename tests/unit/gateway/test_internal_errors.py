@@ -41,7 +41,6 @@ NOT_FOR_A_CLIENT = (
 """The calls of these functions get nothing from a client, unless they handle a message."""
 SHARED = (
     "ZmqEndpoint.flush",
-    "ZmqClients.flush",
     "ZmqEndpoint._receive",
     "ZmqEndpoint._run_scheduled_receive",
     "ZmqEndpoint._schedule_receive",

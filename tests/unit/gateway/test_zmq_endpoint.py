@@ -107,7 +107,7 @@ def test_hello_reply_has_member_endpoints_and_limits(node: SingleNode, make_peer
     assert (reply.cluster, reply.member, reply.name) == (CLUSTER, node.member, "n1")
     assert reply.endpoints == (node.endpoint,)
     assert reply.max_request_bytes == node.config.limits.max_request_bytes
-    assert reply.max_open_calls == zmq_endpoint.CALLS_OPEN_MAX
+    assert reply.max_open_calls == zmq_clients.CALLS_OPEN_MAX
 
 
 def test_repeated_hello_continues_the_session(node: SingleNode, peer: RawZmqClient) -> None:
@@ -163,7 +163,7 @@ def test_client_over_the_limit_is_refused(
     node: SingleNode, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All existing clients have made calls; they can repeat their hello."""
-    monkeypatch.setattr(node.client_port._clients._limit, "limit", 1)
+    monkeypatch.setattr(node.client_port._limit, "limit", 1)
     existing = make_peer()
     existing.greet()
     existing.send(batch((1, RANGE, get(b"a"))))
@@ -172,14 +172,14 @@ def test_client_over_the_limit_is_refused(
     late.send(ClientHello(protocol_version=2, client="late", cluster=ClusterId(0)))
     assert refused(late).code == "too_many_clients"
     existing.greet()
-    assert node.client_port.clients == 1
+    assert len(node.client_port.clients) == 1
 
 
 def test_client_without_calls_is_removed_for_a_new_one(
     node: SingleNode, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its next call is refused with `hello_first`."""
-    monkeypatch.setattr(node.client_port._clients._limit, "limit", 2)
+    monkeypatch.setattr(node.client_port._limit, "limit", 2)
     idle = make_peer()
     idle.greet()
     others = [make_peer(), make_peer()]
@@ -187,7 +187,7 @@ def test_client_without_calls_is_removed_for_a_new_one(
         other.greet()
         other.send(batch((1, RANGE, get(b"a"))))
         replies(other, 1)
-    assert node.client_port.clients == 2
+    assert len(node.client_port.clients) == 2
 
     idle.send(batch((7, RANGE, get(b"a"))))
 
@@ -244,7 +244,7 @@ def test_number_of_open_calls_is_limited_per_client(
     node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Calls over the limit fail immediately; other clients are not affected."""
-    monkeypatch.setattr(zmq_endpoint, "CALLS_OPEN_MAX", 2)
+    monkeypatch.setattr(zmq_clients, "CALLS_OPEN_MAX", 2)
     node.hold()
     peer.send(batch(*((call_id, PUT, put(b"k")) for call_id in range(3))))
     assert replies(peer, 1) == [
@@ -264,7 +264,7 @@ def test_size_of_open_calls_is_limited_per_client(
     node: SingleNode, peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Finished and cancelled calls no longer count."""
-    monkeypatch.setattr(zmq_endpoint, "CALL_BYTES_OPEN_MAX", 1000)
+    monkeypatch.setattr(zmq_clients, "CALL_BYTES_OPEN_MAX", 1000)
     node.hold()
     large = put(b"k", b"x" * 600)
     peer.send(batch((1, PUT, large), (2, PUT, large)))
@@ -379,7 +379,7 @@ def test_large_reply_is_sent_in_pieces_as_client_acknowledges(node: SingleNode, 
     values = [rpc.RangeResponse.FromString(client.answers[call_id][1]).kvs[0].value for call_id in (4, 5, 6)]
     assert values == [b"x" * 50_000, b"y" * 2_000, b"v"]
     assert node.on_loop(lambda: node.client_port.idle)
-    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port._clients)) == 0
+    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port.clients.values())) == 0
 
 
 @pytest.mark.usefixtures("small_limits")
@@ -392,12 +392,12 @@ def test_client_that_acknowledges_no_pieces_is_removed(
     peer.send(batch((2, RANGE, get(b"a"))))
     assert isinstance(peer.receive(), ReplyPiece)
     node.on_loop(node.client_port._forget_idle)
-    assert node.client_port.clients == 1
+    assert len(node.client_port.clients) == 1
     monkeypatch.setattr(zmq_clients, "STALLED_CLIENT_S", -1.0)
     node.on_loop(node.client_port._forget_idle)
-    assert node.client_port.clients == 0
+    assert len(node.client_port.clients) == 0
     assert node.core.metrics.counters["actd_slow_clients_disconnected_total"] == 1
-    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port._clients)) == 0
+    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port.clients.values())) == 0
 
 
 def test_client_that_acknowledges_no_replies_is_removed(
@@ -412,7 +412,7 @@ def test_client_that_acknowledges_no_replies_is_removed(
         peer.send(batch((call_id, RANGE, get(b"a"))))
         replies(peer, 1)
     peer.send(batch((4, RANGE, get(b"a"))))
-    wait_until(lambda: node.client_port.clients == 0, TIMEOUT_S, "the client is removed")
+    wait_until(lambda: len(node.client_port.clients) == 0, TIMEOUT_S, "the client is removed")
     assert node.core.metrics.counters["actd_slow_clients_disconnected_total"] == 1
     assert peer.greet().session != session
 
@@ -448,7 +448,7 @@ def test_unread_replies_are_limited_over_all_clients(monkeypatch: pytest.MonkeyP
         memory = ClientMemory(1 << 20, node.core.metrics)
         memory.sources.append(node.client_port.buffering_connections)
         node.asyncio_loop.call_soon_threadsafe(memory.start, node.asyncio_loop)
-        wait_until(lambda: node.client_port.clients == 1, TIMEOUT_S, "the slow client is removed")
+        wait_until(lambda: len(node.client_port.clients) == 1, TIMEOUT_S, "the slow client is removed")
         other.send(batch((1, RANGE, get(b"none"))))
         assert replies(other, 1)[0][1] == 0
     finally:
@@ -535,7 +535,7 @@ def test_calls_of_disconnected_client_are_cancelled(node: SingleNode, make_peer:
     gone.send(CallBatch(calls=((1, PUT, 200, put(b"k")), (2, PUT, 60_000, put(b"l")))))
     node.await_calls(2)
     gone.close()
-    wait_until(lambda: node.client_port.clients == 0, TIMEOUT_S, "the client is removed")
+    wait_until(lambda: len(node.client_port.clients) == 0, TIMEOUT_S, "the client is removed")
     assert node.core.cancelled == 1
     assert node.client_port.idle
 
@@ -551,7 +551,7 @@ def test_idle_client_is_removed(
     node.await_calls(1)
     monkeypatch.setattr(zmq_clients, "IDLE_CLIENT_S", -1.0)
     node.on_loop(node.client_port._forget_idle)
-    assert node.client_port.clients == 1
+    assert len(node.client_port.clients) == 1
     peer.send(batch((1, PUT, put(b"k"))))
     assert refused(peer).code == "hello_first"
 
