@@ -75,6 +75,8 @@ def test_alarm_of_unknown_kind_is_applied_again_after_kill(node: Cluster) -> Non
         assert json.load(page)["alarms"] == [{"memberID": "1", "alarm": 3}]
     node.kill_everything()
     node.start()
+    with urllib.request.urlopen(f"http://{node.client_address('n1')}/v3/maintenance/alarm", b"{}", START_S) as page:
+        assert json.load(page)["alarms"] == [{"memberID": "1", "alarm": 3}]
 
 
 def test_node_starts_with_third_of_core_and_deletes_300000_keys(node: Cluster) -> None:

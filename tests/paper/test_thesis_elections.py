@@ -353,8 +353,13 @@ def test_split_vote_is_followed_by_election() -> None:
     cluster.core(2).tick(cluster.now)
     cluster[1].turn()
     cluster[2].turn()
+    cluster.links_cut = {frozenset(map(MemberId, pair)) for pair in ((1, 4), (2, 3))}
+    cluster.settle()
+    assert [cluster.core(number).voted_for for number in (1, 2, 3, 4)] == [1, 2, 1, 2]
+    cluster.heal()
     cluster.advance(2000)
 
+    assert cluster.leader.core.term > 1
     assert cluster.leader.core.commit >= 1
 
 

@@ -5,7 +5,14 @@ import pytest
 from config.cluster_settings import RaftConfig
 from protocol.errors import PeerFault
 from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, LogPosition
-from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, RequestReadIndex
+from protocol.messages.peer import (
+    AppendEntries,
+    AppendEntriesReply,
+    Heartbeat,
+    PeerMessage,
+    ReadIndexReply,
+    RequestReadIndex,
+)
 from protocol.types import Index, MemberId, Millis, Term
 from raft.follower_progress import ProgressState
 from raft.role_transition_table import Role
@@ -461,7 +468,10 @@ def test_request_of_voter_waits_for_commit_of_own_term() -> None:
     """A new leader does not know the commit index yet (section 6.4, step 1)."""
     cluster, leader = leader_without_commit()
     cluster.step(leader, MemberId(2), RequestReadIndex(term=leader.core.term, context=1))
-    assert "ReadIndexReply" not in {wire.message.kind for wire in cluster.wire}
+    sent: list[PeerMessage] = [wire.message for wire in cluster.wire]
+    cluster.on_send = lambda wire: sent.append(wire.message)
+    cluster.settle()
+    assert [message.index for message in sent if isinstance(message, ReadIndexReply)] == [1]
 
 
 def test_reads_of_a_turn_share_heartbeat_round() -> None:

@@ -354,6 +354,7 @@ def test_concurrent_transfers_keep_total_balance(node: SingleNode, client: Clien
             assert total == 500
 
     run_in_threads(node, 4, move)
+    assert sum(pair.version for pair in client.get_prefix("account ").pairs) == 5 + 2 * 4 * 12
 
 
 def test_transaction_reads_its_writes_and_one_revision(client: Client) -> None:

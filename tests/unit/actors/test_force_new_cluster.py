@@ -40,7 +40,7 @@ def test_only_this_member_is_left_in_log(tmp_path: Path) -> None:
     assert alone.members[directory.member].name == "n1"
 
 
-def test_node_that_has_never_started_is_not_changed(tmp_path: Path) -> None:
+def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:
     """It has no log yet."""
     config = ClusterConfig.model_validate({"nodes": NODES})
     assert force_new_cluster(tmp_path, config, "n1", config.founding()) == ()

@@ -210,7 +210,9 @@ def test_refusal_of_another_term_is_ignored(world: LeaseWorld) -> None:
     world.run(4_999)
     world.now = Millis(world.now + 1)
     world.wake()
+    due = world.lessor.deadline
     world.lessor.upkeep_refused(Term(world.driver.term - 1), world.now)
+    assert world.lessor.deadline == due, "no second attempt is planned"
     world.commit()
     assert world.leases == []
 

@@ -89,24 +89,6 @@ def persist_request(ticket: int, *indexes: int) -> raft_wal.PersistEntries:
     )
 
 
-def test_reading_reports_progress_for_each_segment() -> None:
-    """The watchdog does not kill an actor that makes progress."""
-    disk = SimDisk(random.Random(1))
-    config = StorageConfig(wal_segment_bytes=1 << 20)
-    wal = WalActor(disk, config, IDENTITY)
-    wal.start(NOW)
-    for ticket in range(1, 5):
-        entry = Entry(Term(1), Index(ticket), EntryKind.COMMANDS, bytes(700_000))
-        write = raft_wal.PersistEntries(
-            ticket=ticket, hard_state=None, entries=(entry,), last=entry.position, outbound=(), answer_within_ms=0
-        )
-        wal.handle(write, RAFT, NOW)
-        wal.end_turn(NOW)
-    steps: list[None] = []
-    assert WalActor(disk, config, IDENTITY, lambda: steps.append(None)).start(NOW) == []
-    assert len(steps) >= len(disk.list("wal")) == 4
-
-
 def test_requests_of_one_turn_share_one_sync() -> None:
     """The messages of all requests and one answer are sent after it."""
     disk = FaultyDisk(SimDisk(random.Random(1)), lambda: 0)

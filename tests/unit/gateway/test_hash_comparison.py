@@ -63,8 +63,10 @@ def test_hashes_of_an_older_check_are_ignored() -> None:
     comparison = HashComparison()
     assert comparison.add(Index(9), A, 1, [A, B, C]) == []
     assert comparison.add(Index(8), B, 2, [A, B, C]) == []
+    assert comparison.add(Index(9), C, 1, [A, B, C]) == [], "B would differ from the majority"
     assert comparison.add(Index(10), B, 2, [A, B, C]) == []
-    assert comparison.add(Index(10), A, 2, [A, B, C]) == []
+    assert comparison.add(Index(10), A, 2, [A, B, C]) == [], "so would C"
+    assert comparison.add(Index(10), C, 1, [A, B, C]) == [C]
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.integers(-1, 2)), max_size=12))

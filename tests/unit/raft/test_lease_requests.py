@@ -1,5 +1,6 @@
 """Lease requests on their way to the leader's lessor and back."""
 
+from protocol.errors import ErrorCode
 from protocol.types import MemberId
 from raft.client_requests.forwarded_lease_requests import LEASE_REQUESTS_QUEUED_MAX
 from testing.simulator.raft_core.core_cluster import CoreCluster
@@ -55,3 +56,15 @@ def test_leader_limits_waiting_lease_requests() -> None:
     submit(cluster, 8)
     cluster.settle()
     assert len(leader.take_lease_requests()) == 1
+
+
+def test_leader_that_steps_down_refuses_the_unconfirmed_batch_of_a_follower() -> None:
+    cluster = CoreCluster(5)
+    leader = cluster.elect(1)
+    cluster.isolate(1, 2)
+    submit(cluster, 7)
+    cluster.settle()
+    leader.core.elections.step_down("test")
+    leader.turn()
+    (reply,) = [wire.message for wire in cluster.wire if wire.message.kind == "ForwardLeaseRequestsReply"]
+    assert (reply.code, [reply.context]) == (ErrorCode.NOT_LEADER, list(cluster.core(2).lease_requests.pending))

@@ -155,12 +155,52 @@ def test_log_keeps_entries_for_slow_follower() -> None:
     for number in range(12):
         cluster.propose(1, b"x", number)
     cluster.settle()
-    assert log_cuts.cut(leader.core, leader.applied_index) is None or leader.core.log.mark.index <= 1
+    leader.cut_log()
+    assert (leader.core.log.mark.index, leader.applied_index) == (1, 13)
     for number in range(log_cuts.SLOW_ENTRIES_MIN):
         cluster.propose(1, b"x", 100 + number)
     cluster.settle()
     leader.cut_log()
     assert leader.core.log.mark.index > 12, "the follower is too far behind and needs a snapshot"
+
+
+def test_log_is_cut_after_snapshot_count_entries_unless_it_is_held() -> None:
+    cluster = CoreCluster(1, config=RaftConfig(snapshot_count=5, snapshot_catchup_entries=2))
+    core = cluster.elect(1).core
+    for index in range(2, 9):
+        cluster.propose(1, b"x", index)
+        cluster.settle()
+        assert log_cuts.should_cut(core, hold=False) == (index >= 5 + 2)
+        assert not log_cuts.should_cut(core, hold=True)
+
+
+def test_follower_that_lacks_only_entries_in_the_log_gets_no_snapshot() -> None:
+    """Its hint is the mark, or else an entry whose term could match."""
+    cluster = CoreCluster(1, config=RaftConfig(snapshot_count=1, snapshot_catchup_entries=3))
+    leader = cluster.elect(1)
+    for number in range(7):
+        cluster.propose(1, b"x", number)
+    cluster.settle()
+    leader.cut_log()
+    assert leader.core.log.mark.index == 5
+    for at, hint, state in [(8, 4, "snapshot"), (5, 5, "snapshot"), (8, 5, "probe"), (7, 7, "probe")]:
+        progress = Progress(N2, Index(at + 1), cluster.now)
+        progress.rejected(Index(at), LogPosition(Term(1), Index(hint)), leader.core.log, cluster.now)
+        assert progress.state is ProgressState(state), (at, hint)
+
+
+def test_commit_updates_take_the_link_of_the_entries() -> None:
+    """An update that overtook its entries would be rejected."""
+    cluster = CoreCluster()
+    leader = cluster.elect(1)
+    cluster.propose(1, b"x")
+    leader.persist()
+    cluster.deliver_to(2)
+    cluster[2].persist()
+    (reply,) = [wire for wire in cluster.wire if wire.to == N1]
+    leader.core.step(N2, reply.message, cluster.now)
+    sent = leader.core.end_turn(cluster.now).messages
+    assert {(each.message.commit_only, each.bulk) for each in sent} == {(True, True)}
 
 
 def test_log_over_memory_limit_is_cut() -> None:
@@ -191,6 +231,17 @@ def test_late_rejection_changes_nothing() -> None:
     probing = Progress(N3, Index(6), cluster.now)
     probing.rejected(Index(2), LogPosition(Term(1), Index(1)), leader.core.log, cluster.now)
     assert (probing.state, probing.next_index) == (ProgressState.PROBE, 6)
+
+
+def test_lost_read_index_request_is_repeated_after_two_heartbeat_intervals() -> None:
+    cluster = CoreCluster()
+    cluster.elect(1)
+    cluster.read(2, 1)
+    cluster.wire.clear()
+    cluster.advance(2 * cluster.config.heartbeat_interval_ms - 1)
+    assert cluster[2].reads == []
+    cluster.advance(1)
+    assert [read.index for read in cluster[2].reads] == [1]
 
 
 def test_unanswered_reads_time_out() -> None:

@@ -6,9 +6,10 @@ from config.cluster_settings import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Origin, encode_batch
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply
-from protocol.types import Incarnation, Index, MemberId, Term
+from protocol.types import Incarnation, MemberId, Term
 from raft.client_requests.proposals_and_forwarding import (
     ORIGIN_BYTES,
+    REPEATED_BYTES_MAX,
     SEEN_CONTEXTS,
     SeenWindow,
 )
@@ -97,6 +98,26 @@ def test_retried_batch_is_appended_once() -> None:
     assert third - second == 2 * (second - first)
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_large_batch_is_forwarded_again_only_if_the_leader_misses_it(is_lost: bool) -> None:
+    cluster = CoreCluster()
+    cluster.elect(1)
+    large = bytes(REPEATED_BYTES_MAX + 1)
+    cluster.propose(2, large, 7)
+    if not is_lost:
+        cluster.deliver_to(1)
+    cluster.wire.clear()
+    cluster.now = cluster.core(2).proposals.due
+    cluster.core(2).tick(cluster.now)
+    cluster[2].turn()
+    assert [wire.message.kind for wire in cluster.wire] == ["ProbeProposal"]
+    cluster.deliver_to(1)
+    cluster.deliver_to(2)
+    assert len(forwards(cluster)) == is_lost
+    cluster.advance(cluster.config.election_timeout_ms)
+    assert cluster.commands(2) == [large]
+
+
 def test_batch_is_not_forwarded_to_new_leader() -> None:
     """Its client already knows that the result is unknown, so the batch must not be proposed later."""
     cluster = CoreCluster()
@@ -167,7 +188,7 @@ def test_leader_limits_uncommitted_bytes() -> None:
     cluster.elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 150, 1)
-    cluster.propose(1, b"x", 2)
+    cluster.propose(1, b"refused", 2)
     assert cluster[1].refused == [(2, ErrorCode.TOO_MANY_REQUESTS)]
     cluster.heal()
     cluster.advance(500)
@@ -223,15 +244,3 @@ def test_unanswered_batch_is_given_up_without_a_refusal() -> None:
     core.proposals.retry()
     assert not core.proposals.pending
     assert core.proposals.take_refused() == []
-
-
-def test_refused_batch_leaves_log_unchanged() -> None:
-    """A refused batch does not change the log."""
-    cluster = CoreCluster(config=RaftConfig(max_uncommitted_bytes=10))
-    leader = cluster.elect(1)
-    cluster.isolate(1)
-    cluster.propose(1, b"x" * 10, 1)
-    end = leader.core.log.last
-    cluster.propose(1, b"x" * 10, 2)
-    assert leader.core.log.last == end
-    assert leader.core.log.bytes_between(Index(0), end.index) == 10

@@ -39,17 +39,6 @@ def test_head_is_decoded() -> None:
     assert unpack_head(data) == (HEAD, crc)
 
 
-def test_head_of_another_version_is_refused() -> None:
-    """A newer format raises an error that names its version."""
-    data = bytearray(pack_head(HEAD)[0])
-    data[8:10] = struct.pack(">H", 77)
-    import google_crc32c
-
-    data[60:64] = struct.pack(">I", google_crc32c.value(bytes(data[:60])))
-    with pytest.raises(Corruption, match="WAL format 77"):
-        unpack_head(bytes(data))
-
-
 @pytest.mark.parametrize("offset", range(HEAD_BYTES))
 def test_head_with_a_wrong_byte_is_invalid(offset: int) -> None:
     """The CRC covers the whole head, including padding."""

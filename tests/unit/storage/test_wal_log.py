@@ -1,12 +1,16 @@
 """The write-ahead log: recovery, cuts, and refusal of damaged logs."""
 
 import random
+import struct
 
+import google_crc32c
 import pytest
 
 from protocol.errors import Corruption, StartRefused
 from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
 from protocol.types import Index, MemberId, Term
+from storage.wal.wal_format import begins_segment
+from storage.wal.wal_reader_and_checks import scan_segment
 from storage.wal.wal_writer_and_repair import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -87,18 +91,20 @@ def test_mark_deletes_older_segments_and_keeps_later_entries() -> None:
     assert again.hard_state == state(3, 9)
 
 
-def test_mark_with_stage_empties_the_log() -> None:
-    """The log restarts empty, and the next entry follows the mark."""
+@pytest.mark.parametrize("index", [5, 50, 150])
+def test_mark_with_stage_empties_the_log(index: int) -> None:
+    """Also the entries after the mark are gone, with their segments, and the next entry follows the mark."""
     disk = fresh()
     wal = reopen(disk)
-    wal.append(None, tuple(entry(index) for index in range(1, 10)))
-    wal.set_mark(mark(50, 4, "stage-1"))
-    assert reopen(disk).recovered == ()
+    for old in range(1, 100):
+        wal.append(None, (entry(old),))
+    wal.set_mark(mark(index, 4, "stage-1"))
+    assert len(disk.list("wal")) == 1
     wal = reopen(disk)
-    wal.append(None, (entry(51, 4),))
+    assert (wal.recovered, wal.last_index) == ((), index)
+    wal.append(None, (entry(index + 1, 4),))
     again = reopen(disk)
-    assert again.mark == mark(50, 4, "stage-1")
-    assert [found.index for found in again.recovered] == [51]
+    assert (again.mark, again.recovered) == (mark(index, 4, "stage-1"), (entry(index + 1, 4),))
 
 
 def test_torn_last_frame_is_erased() -> None:
@@ -160,6 +166,73 @@ def test_damage_in_older_segment_is_refused() -> None:
     disk.flip_bit(f"wal/{disk.list('wal')[1]}", 700)
     with pytest.raises(Corruption, match=r"wal/0+2-0+\d+\.wal: offset"):
         reopen(disk)
+
+
+def log_of_three_segments(data: bytes = b"x" * 900) -> SimDisk:
+    """Return a disk with a log whose third segment was just begun."""
+    disk = fresh()
+    wal = reopen(disk)
+    while len(disk.list("wal")) < 3:
+        wal.append(None, (entry(wal.last_index + 1, data=data),))
+    return disk
+
+
+def test_segment_of_another_history_is_refused() -> None:
+    disk, other = log_of_three_segments(), log_of_three_segments(b"y" * 900)
+    replace(disk, last(disk), content(other, last(other)))
+    with pytest.raises(Corruption, match=f"{last(disk)}: offset 0: does not continue the segment before it"):
+        reopen(disk)
+
+
+@pytest.mark.parametrize("written", [0, 9])
+def test_missing_or_torn_seal_is_written_again(written: int) -> None:
+    """The process has died between the creation of a segment and the seal of the previous one."""
+    disk = log_of_three_segments()
+    path = f"wal/{disk.list('wal')[1]}"
+    sealed = content(disk, path)
+    replace(disk, path, sealed[: scan_segment(path, sealed).end + written].ljust(len(sealed), b"\0"))
+    reopen(disk)
+    assert content(disk, path) == sealed
+
+
+def test_damaged_last_frame_of_older_segment_is_refused() -> None:
+    disk = log_of_three_segments()
+    path = f"wal/{disk.list('wal')[1]}"
+    scan = scan_segment(path, content(disk, path))
+    replace(disk, path, content(disk, path)[: scan.end - 20].ljust(SEGMENT_BYTES, b"\0"))
+    with pytest.raises(Corruption, match=f"{path}: offset {scan.frames[-1][0]}: the frame here is damaged; segments"):
+        reopen(disk)
+
+
+def test_gap_after_the_mark_is_refused() -> None:
+    disk = fresh()
+    wal = reopen(disk)
+    wal.set_mark(mark(3, stage="stage-1"))
+    wal.last_index = Index(6)  # or else `append` refuses the gap
+    wal.append(None, (entry(7),))
+    with pytest.raises(Corruption, match=r"wal: entries 4\.\.6 are missing after the mark at 3"):
+        reopen(disk)
+
+
+def test_segment_of_a_later_format_is_recognised_and_refused_with_its_name() -> None:
+    disk = fresh()
+    reopen(disk)
+    data = bytearray(content(disk, last(disk)))
+    data[8:10] = struct.pack(">H", 77)
+    data[60:64] = struct.pack(">I", google_crc32c.value(bytes(data[:60])))
+    assert begins_segment(bytes(data))
+    assert not begins_segment(bytes(data[:1]) + bytes(63))
+    replace(disk, last(disk), bytes(data))
+    with pytest.raises(Corruption, match=f"{last(disk)}: offset 8: WAL format 77"):
+        reopen(disk)
+
+
+def test_frames_fill_no_segment_beyond_its_size() -> None:
+    disk = fresh()
+    wal = reopen(disk)
+    for index in range(1, 300):
+        wal.append(None, (entry(index, data=bytes(index % 23)),))
+    assert {len(content(disk, f"wal/{name}")) for name in disk.list("wal")} == {SEGMENT_BYTES}
 
 
 @pytest.mark.parametrize("position", [0, 1, 2, -2, -1])
@@ -307,5 +380,5 @@ def test_log_of_another_owner_is_refused() -> None:
     """The log of another cluster, member or store does not open."""
     disk = fresh()
     reopen(disk).append(None, (entry(1),))
-    with pytest.raises(StartRefused, match="belongs to cluster 1"):
+    with pytest.raises(StartRefused, match=f"{last(disk)} belongs to cluster 1"):
         reopen(disk, WalOwner(9, 2, 3))
