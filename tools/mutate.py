@@ -1,7 +1,7 @@
 """Mutation testing: `python -m tools.mutate raft` prints the small changes of the code that no quick test notices.
 
 mutmut makes the mutants. Its own runner instruments all of them and runs every test that enters the function, which
-takes hours here. This one draws a sample, and runs only the tests that reach the changed statement, the fastest first.
+takes hours here. This one draws a sample, and runs only the tests that reach the changed statement.
 Each mutant lives in a forked process, so no file is changed.
 """
 
@@ -47,6 +47,10 @@ PARTS: Final = {
         "unit/actors/test_read_queue.py",
         "unit/actors/test_reply_at_commit.py",
         "unit/actors/test_unusual_commands.py",
+        "unit/actd/test_range_stream.py",
+        "unit/gateway/test_watch_*.py",
+        "unit/gateway/test_large_revision.py",
+        "unit/gateway/test_request_batching.py",
         "properties/test_guarded_put.py",
         "properties/test_txn_compares.py",
         "properties/test_unfinished_entries.py",
@@ -55,7 +59,7 @@ PARTS: Final = {
     "gateway": ("actors/gateway/core/**/*.py", "unit/gateway"),
 }
 """The sources of each part, and then its tests in `tests/`."""
-TEST_CPU_S: Final = 1.5
+TEST_CPU_S: Final = 5.0
 """A test that needs more is not used."""
 MUTANT_CPU_S: Final = 3.0
 """After this time no further test is started, and the mutant has survived."""
@@ -126,6 +130,16 @@ def mutants_of(path: Path, seed: int) -> Iterator[Mutant]:
             yield Mutant(f"{path}:{digest}", path, range(start, line + 1), module, mutation)
 
 
+def _files_in_turn(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the first test of each file, then the second, and so on. Else many fast tests use up a mutant's time."""
+    seen: Counter[Path] = Counter()
+    ranks = {}
+    for item in items:
+        seen[item.path] += 1
+        ranks[item] = seen[item.path]
+    return sorted(items, key=ranks.__getitem__)
+
+
 class Trial:
     """A plugin of pytest that runs the tests once to see which lines they reach, and then for each mutant."""
 
@@ -162,14 +176,15 @@ class Trial:
         for mutant in self._mutants:
             numbers = {number for line in mutant.lines for number in reached[str(mutant.path)].get(line, ())}
             fastest_first = sorted(numbers & seconds.keys(), key=lambda number: float(seconds[number]))
+            items = _files_in_turn([session.items[int(number)] for number in fastest_first])
             if os.fork() == 0:
-                self._attack(mutant, [session.items[int(number)] for number in fastest_first])
+                self._attack(mutant, items)
             status = os.waitstatus_to_exitcode(os.wait()[1])
             assert status == _KILLED or status <= 0, f"{mutant.name} could not be tried"
             if status:
                 killed += 1
             else:
-                print(f"reached by {len(fastest_first)} tests, survived: {mutant}", flush=True)
+                print(f"reached by {len(items)} tests, survived: {mutant}", flush=True)
         print(f"killed {killed} of {len(self._mutants)}")
         return True
 

@@ -6,7 +6,7 @@ In these tests, the store writes every change immediately, as it does for parts 
 import random
 from collections.abc import Iterable
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from test_mvcc_model import grants, keys, leases, requests
 
@@ -95,6 +95,7 @@ class Store:
 
 @settings(max_examples=40)
 @given(steps=steps)
+@example(steps=[[rpc.PutRequest(key=b"b", lease=7), rpc.DeleteRangeRequest(key=b"a", range_end=b"b")]])
 def test_interrupted_entry_is_rolled_back(steps: list[Step]) -> None:
     """Early writes do not change the final state, and opening the store reverts those of an incomplete entry."""
     whole, early = Store(pending_bytes_max=1 << 20), Store()

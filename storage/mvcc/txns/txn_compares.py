@@ -61,7 +61,7 @@ class Compares:
         elif self._pairs_left > 0:
             holds = self._scan(compare, operand, field_of)
         else:
-            holds = self._result(compare, operand, field_of)
+            holds = self._result(compare, field_of)
         return _holds_for_nothing(compare, operand) if holds is None else holds
 
     def _scan(self, compare: Compare, operand: Any, field_of: Callable[[bytes], Any]) -> bool | None:
@@ -70,14 +70,14 @@ class Compares:
         found = False
         for _, record in self._keys.live_pairs(self._reader, *request_bounds(compare.key, compare.range_end)):
             if self._pairs_left <= 0:
-                return self._result(compare, operand, field_of)
+                return self._result(compare, field_of)
             self._pairs_left -= 1
             if not _fits(compare.result, field_of(record), operand):
                 return False
             found = True
         return True if found else None
 
-    def _result(self, compare: Compare, operand: Any, field_of: Callable[[bytes], Any]) -> bool | None:
+    def _result(self, compare: Compare, field_of: Callable[[bytes], Any]) -> bool | None:
         """Return the same as `_scan`, from one pass for all compares of this field."""
         target = compare.target
         results = self._results.get(target)

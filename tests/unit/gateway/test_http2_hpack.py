@@ -87,6 +87,7 @@ def test_trailers_that_change_the_table_clear_the_cache() -> None:
     encoder, decoder = Encoder(), HeaderDecoder(1 << 16)
     for _ in range(2):
         decoder.request(encoder.encode([*GET, (b"x", b"1")]))
+    assert decoder.cache
 
     decoder.trailers(encoder.encode([(b"checksum", b"7")]))
 

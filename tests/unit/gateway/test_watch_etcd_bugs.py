@@ -98,7 +98,7 @@ def test_15271_watch_sends_no_event_again_after_the_store_opens_older(world: Wat
     world.settle()
 
     assert mains(client) == [2, 3, 4, 5, 6]
-    assert mains(late) in ([6], [])
+    assert mains(late) == [6]
 
 
 def test_17247_event_is_not_sent_again_after_a_restart(world: WatchWorld) -> None:

@@ -84,7 +84,7 @@ def test_message_over_the_limit_closes_the_websocket(gateway: EchoGateway, conne
     websocket = connect("/v3/kv/put")
     websocket.send("x" * (BODY_FACTOR * gateway.shared.message_bytes_max + 1))
     answer = websocket.receive()
-    assert answer is None or answer["code"] == 8
+    assert answer is None or (answer["code"], websocket.receive()) == (8, None)
     wait_until(lambda: gateway.kept_bytes() == 0, TIMEOUT_S, "the buffer is empty")
 
 

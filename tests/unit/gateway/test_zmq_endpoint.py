@@ -237,7 +237,7 @@ def test_cancelled_call_gets_no_reply(node: SingleNode, peer: RawZmqClient) -> N
     answers = {call_id: body for call_id, _, body in replies(peer, 2)}
     assert node.core.cancelled == 1
     assert sorted(answers) == [1, 2]
-    rpc.RangeResponse.FromString(answers[1])
+    assert [pair.key for pair in rpc.RangeResponse.FromString(answers[1]).kvs] == [b"l"]
 
 
 def test_number_of_open_calls_is_limited_per_client(

@@ -12,6 +12,7 @@ from protocol.protobuf.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from storage.mvcc import key_writer
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER, StoreDriver
 
 
@@ -172,3 +173,14 @@ def test_rule_06_range_end(store: StoreDriver, key: bytes, range_end: bytes, fou
     store.delete(b"other")
     assert [pair.key for pair in store.range(key, range_end, revision=6).response.kvs] == found
     assert store.delete(key, range_end).response.deleted == len(found)
+
+
+@pytest.mark.sources
+def test_versions_continue_after_they_have_left_the_cache(store: StoreDriver, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cache has two generations; after them the version is read from the engine."""
+    monkeypatch.setattr(key_writer, "CACHED_VERSIONS_MAX", 1)
+    for version in range(1, 8):
+        store.put(b"a")
+        assert store.range(b"a").response.kvs[0].version == version
+        for other in range(version):
+            store.put(b"%d" % other)

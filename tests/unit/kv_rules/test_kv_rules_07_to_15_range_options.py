@@ -2,6 +2,7 @@
 DeleteRange.
 """
 
+from itertools import product
 from typing import Any
 
 import pytest
@@ -130,13 +131,13 @@ def test_rule_12_count_at_old_revision(five: StoreDriver, monkeypatch: pytest.Mo
     """The count is the same with both methods: from the log, and for distant revisions from the index, without reading
     old versions.
     """
-    for revision in range(2, 8):
-        near = five.range(*ALL, count_only=True, revision=revision).response.count
-        listed = len(five.range(*ALL, revision=revision).response.kvs)
+    for revision, keys in product(range(2, 8), (ALL, (b"b", b"d"))):
+        near = five.range(*keys, count_only=True, revision=revision).response.count
+        listed = len(five.range(*keys, revision=revision).response.kvs)
         with monkeypatch.context() as patch:
             patch.setattr(range_read, "_LOG_COUNT_REVISIONS_MAX", -1)
             patch.setattr(range_read, "_logged", lambda *_place: pytest.fail("an old version was read"))
-            far = five.range(*ALL, count_only=True, revision=revision).response.count
+            far = five.range(*keys, count_only=True, revision=revision).response.count
         assert (near, far) == (listed, listed)
 
 
@@ -213,3 +214,16 @@ def test_rule_15_tombstone_has_only_key_and_mod_revision(store: StoreDriver) -> 
     previous = store.store.engine.get(log_key(2, 0))
     assert previous is not None
     assert KeyValue.FromString(key_value_bytes(previous)).value == b"1"
+
+
+def test_serializable_range_is_not_taken_for_a_single_key(five: StoreDriver) -> None:
+    """The fast path for one key looks only at the first and the last bytes."""
+    assert keys_of(five, serializable=True) == [b"a", b"b", b"c", b"d", b"e"]
+
+
+@pytest.mark.parametrize("key_bytes", [1, 127, 128, 20_000])
+def test_keys_only_omits_just_the_value(store: StoreDriver, key_bytes: int) -> None:
+    key = b"k" * key_bytes
+    store.put(key, b"value")
+    (pair,) = store.range(*ALL, keys_only=True).response.kvs
+    assert pair == KeyValue(key=key, create_revision=2, mod_revision=2, version=1)

@@ -267,3 +267,13 @@ def test_rule_23_response_does_not_depend_on_the_other_commands_of_its_entry(sto
     first, put, second, deleted = store.do(txn, putting, txn, DeleteRangeRequest(key=b"big", prev_kv=True))
     found = [answer.response.responses[0].response_range.kvs[0].value for answer in (first, second)]
     assert found == [put.response.prev_kv.value, deleted.response.prev_kvs[0].value] == [old, new]
+
+
+def test_postponed_range_counts_the_keys_of_its_own_revision(store: StoreDriver) -> None:
+    store.store.room_bytes = 50_000
+    for key in (b"a", b"b", b"c"):
+        store.put(key, bytes(60_000))
+    page = RequestOp(request_range=RangeRequest(key=b"a", range_end=b"z", limit=1))
+    answer, _ = store.do(TxnRequest(success=[page, put_op(b"d")]), PutRequest(key=b"e"))
+    found = answer.response.responses[0].response_range
+    assert (len(found.kvs), found.more, found.count) == (1, True, 3)

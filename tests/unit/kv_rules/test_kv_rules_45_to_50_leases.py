@@ -19,6 +19,7 @@ from protocol.protobuf.rpc_pb2 import (
     Compare,
     LeaseLeasesRequest,
     LeaseLeasesResponse,
+    LeaseTimeToLiveResponse,
     PutRequest,
     RequestOp,
     TxnRequest,
@@ -258,3 +259,16 @@ def test_invalid_upkeep_raises_corruption(data: bytes) -> None:
     """The node must halt, because a member that skips the entry would differ from the others."""
     with pytest.raises(Corruption):
         decode_upkeep(data)
+
+
+def test_rule_47_time_to_live_lists_all_attached_keys(store: StoreDriver) -> None:
+    """They need several slices. If the lease has ended since the leader's answer, its TTL is -1."""
+    keys = [b"%05d" % number for number in range(SLICE_ROWS + 1)]
+    store.grant(7)
+    store.do(*(PutRequest(key=key, lease=7) for key in keys))
+    times = LeaseTimeToLiveResponse(ID=7, TTL=50, grantedTTL=60)
+    found = store.read(ReadKind.LEASE_KEYS, times, LeaseTimeToLiveResponse).response
+    assert (found.TTL, list(found.keys)) == (50, keys)
+    store.revoke(7)
+    found = store.read(ReadKind.LEASE_KEYS, times, LeaseTimeToLiveResponse).response
+    assert (found.TTL, list(found.keys)) == (-1, [])

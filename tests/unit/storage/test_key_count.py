@@ -8,9 +8,12 @@ import pytest
 
 from config.cluster_settings import StorageConfig
 from protocol.errors import Corruption
+from protocol.protobuf.rpc_pb2 import PutRequest
 from storage.engine.rocksdb_engine import RocksEngine
 from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount
 from storage.mvcc.record_format import COUNTS_END, COUNTS_KEY
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
 
 
@@ -219,3 +222,13 @@ def test_open_updates_saved_counts_from_log(tmp_path: Path, saved: str) -> None:
     assert (driver.store.engine.get(COUNTS_KEY) is None) == (saved == "never")
     assert driver.range(b"\x00", b"\x00", count_only=True).response.count == before == driver.store.keys.total
     driver.store.engine.close()
+
+
+def test_open_splits_a_block_that_has_grown_since_the_counts_were_saved() -> None:
+    engine = SimEngine(SimDisk(random.Random(0)), "store")
+    driver = StoreDriver(lambda: engine)
+    driver.store.save_counts()
+    driver.do(*(PutRequest(key=b"%05d" % number) for number in range(BLOCK_KEYS_MAX + 1)))
+    counts = KeyCount()
+    counts.restore(engine)
+    assert max(counts._counts) <= BLOCK_KEYS_MAX < counts.total
