@@ -97,4 +97,4 @@ def test_replacement_that_needs_all_members_is_detected(monkeypatch: pytest.Monk
         return connected if connected == len(members) else 0
 
     monkeypatch.setattr(membership_rules, "_connected", require_all_members)
-    assert _first_seed_that_fails(17, 20) is not None
+    assert _first_seed_that_fails(24, 80) is not None
