@@ -301,7 +301,6 @@ class ClusterConfig(BaseModel):
 
     @property
     def cluster_id(self) -> ClusterId:
-        """The id of the cluster."""
         return cluster_id_of([self.member_id(node.name) for node in self.nodes])
 
     def founding(self) -> InitialCluster:

@@ -27,7 +27,7 @@ from actors.supervisor.ports_in_use import check_ports
 from actors.supervisor.previous_process import wait_for_previous_process
 from actors.supervisor.rotating_log import RotatingLog
 from actors.supervisor.supervisor import Supervisor
-from actors.supervisor.systemd_notify import Notifier, ReadyNotifier, notifier
+from actors.supervisor.systemd_notify import Notifier, ReadyNotifier
 from actors.tls.certificate_choice import check_tls
 from config.discovery.initial_members import find_initial_members
 from config.flags.command_line import CommandLineError, HelpRequested, read_command_line
@@ -111,7 +111,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except Exception as error:  # noqa: BLE001 - no command ends with a traceback
         return refuse(describe(error), EXIT_REFUSED)
     configure_logs(node.log.style, node.log.level, outputs)
-    systemd = notifier()
+    systemd = Notifier(os.environ)
     if takes_over:
         with_v2 = "enable-v2" in settings.given and node.config.http.v2_api
         options = TakeoverOptions(node.force_new_cluster, with_v2)

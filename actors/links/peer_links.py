@@ -142,7 +142,6 @@ class PeerLinks:
         self.connect_all(addresses)
 
     def has_address(self, member: MemberId) -> bool:
-        """Whether the address of this member is known."""
         return member in self._addresses
 
     def is_connected(self, member: MemberId) -> bool:
@@ -167,7 +166,6 @@ class PeerLinks:
                         self._open(member, bulk=bulk)
 
     def close(self) -> None:
-        """Close all links."""
         for link in self._links.values():
             link.close(drain=False)
         self._links = {}

@@ -30,7 +30,6 @@ class ActorMetrics:
         self.counters[key] = self.counters.get(key, 0) + amount
 
     def gauge(self, key: str, value: float) -> None:
-        """Set a gauge."""
         self.gauges[key] = value
 
     def observe(self, key: str, value: float, times: int = 1) -> None:

@@ -62,7 +62,6 @@ class InternalErrors:
                     file.write(json.dumps(fields) + "\n")
 
     def count(self) -> None:
-        """Count an error that is logged elsewhere."""
         self._metrics.count(INTERNAL_ERRORS)
 
     def report_now(self, error: Exception, during: str, log: Callable[..., object]) -> None:

@@ -62,12 +62,10 @@ class JoinedCluster:
         return cls(InitialCluster(header.cluster, initial_members), header.receiver)
 
     def pack(self) -> bytes:
-        """Return the bytes that `unpack` reads."""
         return json.dumps([self.founding.cluster, self.member, self.founding.initial_members]).encode()
 
     @classmethod
     def unpack(cls, data: bytes) -> "JoinedCluster":
-        """Return the object that `pack` encoded."""
         cluster, member, initial_members = json.loads(data)
         members = tuple(
             InitialMember(MemberId(each), name, tuple(peers), tuple(clients), is_learner, auto_promote)

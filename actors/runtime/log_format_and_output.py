@@ -69,13 +69,11 @@ class Tee:
         self._files = files
 
     def write(self, text: str) -> int:
-        """Write to all files."""
         for file in self._files:
             file.write(text)
         return len(text)
 
     def flush(self) -> None:
-        """Flush all files."""
         for file in self._files:
             file.flush()
 

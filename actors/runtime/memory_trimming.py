@@ -14,17 +14,12 @@ BEATS_BETWEEN_TRIMS: Final = 30
 """The actor loop calls `beat` once a second."""
 
 
-def _trimmer() -> Callable[[int], int] | None:
-    """Return glibc's `malloc_trim`; None with another C library."""
-    trim: Callable[[int], int] | None = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    return trim
-
-
 class MemoryTrimmer:
     """Returns freed memory on some of the calls of `beat`."""
 
     def __init__(self, trim: Callable[[int], int] | None = None) -> None:
-        self._trim = trim or _trimmer()
+        self._trim: Callable[[int], int] | None = trim or getattr(ctypes.CDLL(None), "malloc_trim", None)
+        """None with another C library than glibc."""
         self._beats_left = BEATS_BEFORE_FIRST_TRIM
 
     def beat(self) -> None:

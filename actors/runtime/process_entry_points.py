@@ -73,7 +73,6 @@ class ProcessContext:
         return connect
 
     def clock(self) -> Callable[[], Millis]:
-        """Return the clock of this process."""
         return now_ms
 
     def disk(
@@ -152,7 +151,6 @@ def run_actor_loop(
 
 
 def run_raft(context: ProcessContext) -> int:
-    """Run the raft actor."""
     from actors.raft.raft_actor import RaftActor
 
     rng = random.Random(os.urandom(16))
@@ -171,7 +169,6 @@ def run_raft(context: ProcessContext) -> int:
 
 
 def run_wal(context: ProcessContext) -> int:
-    """Run the wal actor."""
     from actors.wal.wal_actor import WalActor
 
     disk = context.disk(
@@ -187,7 +184,6 @@ WRITE_SECONDS = "etcd_disk_wal_write_duration_seconds"
 
 
 def run_applier(context: ProcessContext) -> int:
-    """Run the applier."""
     from actors.applier.applier_actor import ApplierActor
 
     on_progress = context.supervisor_link.progress.step

@@ -6,6 +6,7 @@ The supervisor runs such functions in a process of their own, so that it has no 
 import ctypes
 import os
 import select
+import signal
 from collections.abc import Callable
 from typing import Final
 
@@ -29,10 +30,11 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
     Raises:
         StartRefused: `work` failed, or `stopping` returned True.
     """
-    read_end, write_end = os.pipe()
+    parent, (read_end, write_end) = os.getpid(), os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
+            die_with_parent(parent, signal.SIGKILL)  # it has the lock of the data directory, and maybe the peer port
             os.close(read_end)
             try:
                 result = b"1" + work()
@@ -48,7 +50,7 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
         result = _read_result(read_end, stopping)
     finally:
         os.close(read_end)
-        os.kill(pid, 9)
+        os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
     if result[:1] == b"1":
         return result[1:]

@@ -90,7 +90,6 @@ class Watchdog:
         return "" if self.no_progress_s < NO_PROGRESS_S_MIN else self._describe_hang(self.activity(), elapsed_s)
 
     def activity(self) -> Activity:
-        """Return the activity of the actor's process."""
         return activity_of(self._pid)
 
     def _describe_hang(self, activity: Activity, elapsed_s: float) -> str:

@@ -9,7 +9,7 @@ from protocol.urls import Address
 
 
 def check_ports(nodes: list[NodeConfig]) -> None:
-    """Check that no other process listens on the nodes' addresses.
+    """Check that no other process listens on the nodes' addresses. Unix sockets are not checked.
 
     Raises:
         ConfigError: an address is in use; the message names the node, the key and the address.
@@ -17,15 +17,10 @@ def check_ports(nodes: list[NodeConfig]) -> None:
     for node in nodes:
         for key, addresses in node.listeners().items():
             for address in addresses:
-                check_port(node.name, key, address)
+                _check_port(node.name, key, address)
 
 
-def check_port(name: str, key: str, address: Address) -> None:
-    """Check that no other process listens on `address`. Unix sockets are not checked.
-
-    Raises:
-        ConfigError: the address is in use; the message names the node, the key and the address.
-    """
+def _check_port(name: str, key: str, address: Address) -> None:
     if address.is_unix:
         return
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET

@@ -5,7 +5,6 @@ They have ended when the lock of the data directory and the ports are free.
 
 import fcntl
 import os
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -43,7 +42,6 @@ def wait_for_previous_process(directory: Path, check_ports: Callable[[], None], 
         ConfigError: from `check_ports`, if a port is not free in time.
     """
     give_up_at = time.monotonic() + wait_s
-    pause = threading.Event()
     while True:
         try:
             check_ports()
@@ -53,4 +51,4 @@ def wait_for_previous_process(directory: Path, check_ports: Callable[[], None], 
         else:
             if not is_locked(directory) or time.monotonic() > give_up_at:
                 return
-        pause.wait(POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)

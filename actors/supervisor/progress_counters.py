@@ -30,22 +30,18 @@ class Progress:
         self._counts[_STEPS] += 1
 
     def started(self) -> None:
-        """Note that the start has succeeded."""
         self._counts[_STARTED] = 1
 
     @property
     def turns(self) -> int:
-        """The number of calls of `turned`."""
         return self._counts[_TURNS]
 
     @property
     def steps(self) -> int:
-        """The number of calls of `step`."""
         return self._counts[_STEPS]
 
     @property
     def has_started(self) -> bool:
-        """Whether `started` was called."""
         return bool(self._counts[_STARTED])
 
     @property

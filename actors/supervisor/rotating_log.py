@@ -42,11 +42,9 @@ class RotatingLog:
             self._open_new_file_if_needed()
 
     def isatty(self) -> bool:
-        """Return False: it is not a terminal."""
         return False
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
     def _open_new_file_if_needed(self) -> None:

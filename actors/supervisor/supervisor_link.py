@@ -35,7 +35,6 @@ class SupervisorLink:
         return SupervisorLink(left, progress), SupervisorLink(right, progress)
 
     def fileno(self) -> int:
-        """Return the descriptor for polling."""
         return self._end.fileno()
 
     def send(self, message: Message) -> bool:
@@ -72,5 +71,4 @@ class SupervisorLink:
             arrived.append(codec.decode(packet))
 
     def close(self) -> None:
-        """Close this end."""
         self._end.close()

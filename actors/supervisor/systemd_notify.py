@@ -3,7 +3,6 @@
 A notification is a datagram to the socket in `NOTIFY_SOCKET`. Without the variable nothing is sent.
 """
 
-import os
 import socket
 from collections.abc import MutableMapping
 from typing import Final
@@ -38,11 +37,6 @@ class Notifier:
         except OSError:
             return False
         return True
-
-
-def notifier() -> Notifier:
-    """Return the notifier of this process."""
-    return Notifier(os.environ)
 
 
 class ReadyNotifier:

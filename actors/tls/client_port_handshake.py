@@ -15,7 +15,7 @@ Invariants:
 import asyncio
 import ssl
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, cast
@@ -91,7 +91,6 @@ class Handshakes:
             self.loop.call_soon(self._begin_waiting)
 
     def succeeded(self) -> None:
-        """Count a successful handshake."""
         self._metrics.count("actd_tls_handshakes_total")
 
     def failed(self, reason: str, peer: object, detail: str) -> None:
@@ -114,13 +113,14 @@ class Handshakes:
         self._unlogged = 0
 
 
-class TlsConnection(asyncio.Protocol):
-    """One connection; the protocol of its socket from the first byte."""
+class TlsConnection(asyncio.Protocol, asyncio.Transport):
+    """One connection: the protocol of its socket from the first byte, and the transport of the protocol above."""
 
     buffered_bytes = 50_000
     """The memory that OpenSSL needs for a handshake."""
 
     def __init__(self, listener: TlsListener, handshakes: Handshakes) -> None:
+        super().__init__()
         self._listener = listener
         self._handshakes = handshakes
         self._began = handshakes.loop.time()
@@ -151,7 +151,7 @@ class TlsConnection(asyncio.Protocol):
             return
         if self._app_protocol is not None:
             self._incoming.write(data)
-            self.read()
+            self._read()
         elif self._ssl is not None:
             self._incoming.write(data)
             self._continue_handshake()
@@ -220,16 +220,13 @@ class TlsConnection(asyncio.Protocol):
         self._handshakes.succeeded()
         self._listener.remove(self)
         app_protocol = self._app_protocol = self._listener.protocol_after_handshake(name)
-        app_protocol.connection_made(TlsTransport(self, self._ssl))
-        self.read()
+        app_protocol.connection_made(self)
+        self._read()
 
     def _refuse(self, reason: str, detail: str) -> None:
         self._failed = True
         self._handshakes.failed(reason, self.raw.get_extra_info("peername"), detail)
-        if self._ssl is not None:
-            with suppress(ssl.SSLError, ValueError):
-                self._ssl.unwrap()
-            self._flush()
+        self._send_closure_alert()
         self._half_close()
 
     def _half_close(self) -> None:
@@ -263,18 +260,26 @@ class TlsConnection(asyncio.Protocol):
         self.raw.abort()
 
     def abort(self) -> None:
-        """Close the connection immediately."""
         self.raw.abort()
 
     def close(self) -> None:
-        """Close the connection after the pending output."""
+        """Send the pending output and the TLS closure alert, and close without waiting for the client's alert."""
         if self._app_protocol is None:
             self._failed = True
-        self.shutdown()
+        if not self.raw.is_closing():
+            self._send_closure_alert()
+            self.raw.close()
+
+    def _send_closure_alert(self) -> None:
+        if self._ssl is not None:
+            # unwrap raises if the client has not sent its alert, or if the handshake has failed; ours is sent anyway.
+            with suppress(ssl.SSLError, ValueError):
+                self._ssl.unwrap()
+            self._flush()
 
     # --- after the handshake ----------------------------------------------------------------------
 
-    def read(self) -> None:
+    def _read(self) -> None:
         """Decrypt received data and pass it to the protocol above."""
         incoming, connection = self._incoming, self._ssl
         assert connection is not None, "the handshake is not done"
@@ -296,13 +301,12 @@ class TlsConnection(asyncio.Protocol):
         if chunks and self._app_protocol is not None:
             self._app_protocol.data_received(chunks[0] if len(chunks) == 1 else b"".join(chunks))
         if over:
-            self.shutdown()
+            self.close()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypt and send data."""
         connection = self._ssl
         assert connection is not None, "the handshake is not done"
-        if self.raw.is_closing():
+        if not data or self.raw.is_closing():
             return
         try:
             sent = connection.write(data)
@@ -313,13 +317,12 @@ class TlsConnection(asyncio.Protocol):
             return
         self._flush()
 
-    def pause(self) -> None:
-        """Stop reading."""
+    def pause_reading(self) -> None:
         if not self._paused and not self.raw.is_closing():
             self._paused = True
             self.raw.pause_reading()
 
-    def resume(self) -> None:
+    def resume_reading(self) -> None:
         """Read again, first the data that has already been received."""
         if self._paused and not self.raw.is_closing():
             self._paused = False
@@ -328,106 +331,27 @@ class TlsConnection(asyncio.Protocol):
 
     def _read_rest(self) -> None:
         if self._app_protocol is not None and not self.raw.is_closing():
-            self.read()
+            self._read()
 
-    def shutdown(self) -> None:
-        """Send the TLS closure alert and close the socket, without waiting for the client's alert."""
-        if self.raw.is_closing():
-            return
-        if self._ssl is not None:
-            # unwrap raises if the client has not sent its alert, or if the handshake has failed; ours is sent anyway.
-            with suppress(ssl.SSLError, ValueError):
-                self._ssl.unwrap()
-            self._flush()
-        self.raw.close()
+    def is_closing(self) -> bool:
+        return self.raw.is_closing()
 
-    @property
-    def app_protocol(self) -> asyncio.Protocol | None:
-        """The protocol above."""
-        return self._app_protocol
-
-    @app_protocol.setter
-    def app_protocol(self, protocol: asyncio.Protocol) -> None:
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         if self._app_protocol is not None:
-            self._app_protocol = protocol
+            self._app_protocol = cast("asyncio.Protocol", protocol)
 
-    @property
-    def paused(self) -> bool:
-        """Whether the protocol above has paused reading."""
-        return self._paused
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if self._ssl is not None and name in ("ssl_object", "sslcontext"):
+            return self._ssl if name == "ssl_object" else self._ssl.context
+        return self.raw.get_extra_info(name, default)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self.raw.set_write_buffer_limits(high, low)
+
+    def get_write_buffer_size(self) -> int:
+        """Return the number of unsent encrypted bytes."""
+        return self.raw.get_write_buffer_size()
 
     def _flush(self) -> None:
         if self._outgoing.pending and not self.raw.is_closing():
             self.raw.write(self._outgoing.read())
-
-
-class TlsTransport(asyncio.Transport):
-    """The transport of the protocol above a TLS connection."""
-
-    def __init__(self, connection: TlsConnection, secured: ssl.SSLObject) -> None:
-        super().__init__({"ssl_object": secured, "sslcontext": secured.context})
-        self._connection = connection
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return information about the connection; addresses come from the socket."""
-        own = super().get_extra_info(name)
-        return self._connection.raw.get_extra_info(name, default) if own is None else own
-
-    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Replace the protocol that receives the data."""
-        self._connection.app_protocol = cast("asyncio.Protocol", protocol)
-
-    def get_protocol(self) -> asyncio.BaseProtocol:
-        """Return the protocol that receives the data."""
-        app_protocol = self._connection.app_protocol
-        assert app_protocol is not None, "the connection is closed"
-        return app_protocol
-
-    def is_closing(self) -> bool:
-        """Return whether the connection is closed or closing."""
-        return self._connection.raw.is_closing()
-
-    def close(self) -> None:
-        """Close after the pending output."""
-        self._connection.shutdown()
-
-    def abort(self) -> None:
-        """Close immediately."""
-        self._connection.raw.abort()
-
-    def is_reading(self) -> bool:
-        """Return whether the protocol receives data."""
-        return not self._connection.paused
-
-    def pause_reading(self) -> None:
-        """Stop reading."""
-        self._connection.pause()
-
-    def resume_reading(self) -> None:
-        """Read again."""
-        self._connection.resume()
-
-    def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypt and send `data`."""
-        if data:
-            self._connection.write(data)
-
-    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Encrypt and send the concatenated data."""
-        self.write(b"".join(list_of_data))
-
-    def can_write_eof(self) -> bool:
-        """Return False: this transport cannot close one direction only."""
-        return False
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the limits of unsent bytes at which the protocol is paused and resumed."""
-        self._connection.raw.set_write_buffer_limits(high, low)
-
-    def get_write_buffer_limits(self) -> tuple[int, int]:
-        """Return these limits."""
-        return self._connection.raw.get_write_buffer_limits()
-
-    def get_write_buffer_size(self) -> int:
-        """Return the number of unsent encrypted bytes."""
-        return self._connection.raw.get_write_buffer_size()

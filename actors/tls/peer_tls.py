@@ -123,7 +123,6 @@ class PeerTls:
         return HandshakeThread(listener, self, take, InternalErrors(self._metrics)).close
 
     def begin(self, connection: socket.socket, host: str) -> TlsSocket:
-        """Return the TLS side of an accepted connection."""
         assert self._server_context is not None, "the listener has a context"
         return TlsSocket(connection, self._server_context.current(), None, partial(self._report, "in", host))
 
@@ -162,7 +161,6 @@ class PeerTls:
         self._report("in", host, error)
 
     def refuse(self, host: str, error: OSError) -> None:
-        """Count and log a failed handshake."""
         self._report("in", host, error)
 
     # --- failures -----------------------------------------------------------------------------------

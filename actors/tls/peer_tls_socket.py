@@ -47,11 +47,9 @@ class TlsSocket:
         """The size of the data that the last `send` has encrypted but not sent completely."""
 
     def fileno(self) -> int:
-        """Return the descriptor of the socket."""
         return self._connection.fileno()
 
     def close(self) -> None:
-        """Close the socket."""
         self._connection.close()
 
     # --- the handshake ----------------------------------------------------------------------------

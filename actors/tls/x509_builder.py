@@ -33,7 +33,6 @@ class CertificateAndKey(NamedTuple):
 
     @property
     def certificate_pem(self) -> bytes:
-        """The certificate as PEM."""
         return self.certificate.public_bytes(_PEM)
 
     @property

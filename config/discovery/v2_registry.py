@@ -36,7 +36,6 @@ class V2Registry:
         return str(self._node(self.size_key).get("value", ""))
 
     def members(self) -> list[Registration]:
-        """Return the registered members, the first one first."""
         try:
             nodes = sorted(self._node(self._url).get("nodes", []), key=lambda node: int(node["createdIndex"]))
             found = [Registration(node["key"].rpartition("/")[2], str(node.get("value", ""))) for node in nodes]

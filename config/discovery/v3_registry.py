@@ -35,7 +35,6 @@ class V3Registry:
         return _decode(found[0].get("value", "")) if found else ""
 
     def members(self) -> list[Registration]:
-        """Return the registered members, the first one first."""
         prefix = self._prefix
         request = {"key": _encode(prefix), "range_end": _encode(prefix[:-1] + "0")}  # the character after "/"
         found = self._call("/v3/kv/range", request).get("kvs", [])
@@ -45,7 +44,6 @@ class V3Registry:
         ]
 
     def register(self, own: Registration) -> None:
-        """Add a member."""
         self._call("/v3/kv/put", {"key": _encode(self._prefix + own.member), "value": _encode(own.urls)})
 
 

@@ -51,15 +51,12 @@ class Settings:
         return self.where.get(name, f"--{name}")
 
     def text(self, name: str) -> str:
-        """Return the value as text."""
         return self.given.get(name, FLAGS[name].default)
 
     def boolean(self, name: str) -> bool:
-        """Return the value of a boolean flag."""
         return go_value_parsers.boolean(self.text(name) or "false")
 
     def number(self, name: str) -> int:
-        """Return the value of a numeric flag."""
         return go_value_parsers.number(self.text(name))
 
     def milliseconds(self, name: str) -> int:

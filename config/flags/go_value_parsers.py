@@ -19,7 +19,6 @@ _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|µs|μs|ms|s|m|h)")
 
 
 def boolean(text: str) -> bool:
-    """Return a boolean."""
     if text in TRUE:
         return True
     if text in FALSE:

@@ -53,7 +53,6 @@ _SUPPORT_LABELS: Final = {
 
 
 def version_text() -> str:
-    """Return what `--version` prints."""
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
     return (
         f"etcd Version: {ETCD_VERSION}\n"
@@ -69,7 +68,6 @@ def _lines_of(flag: Flag) -> list[str]:
 
 
 def help_text() -> str:
-    """Return what `--help` prints."""
     lines = [USAGE]
     for group in GROUPS:
         lines += [f"{group.title}:", *(line for flag in group.flags for line in _lines_of(flag)), ""]

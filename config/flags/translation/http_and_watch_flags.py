@@ -6,7 +6,6 @@ from config.flags.given_values import Settings, adjusted
 
 
 def http_table(settings: Settings) -> dict[str, Any]:
-    """Return the section `http` of the configuration."""
     return {
         "allowed_origins": _allowed(settings, "cors"),
         "allowed_hosts": _allowed(settings, "host-whitelist"),
@@ -22,7 +21,6 @@ def _allowed(settings: Settings, name: str) -> tuple[str, ...]:
 
 
 def watch_table(settings: Settings) -> dict[str, int]:
-    """Return the section `watch` of the configuration."""
     interval_ms = settings.milliseconds("watch-progress-notify-interval")
     if interval_ms <= 0:
         return {}  # the default, as in etcd

@@ -31,7 +31,6 @@ def check_timing(settings: Settings) -> None:
 
 
 def raft_table(settings: Settings) -> dict[str, int | bool]:
-    """Return the section `raft` of the configuration."""
     table = {key: settings.number(flag) for key, flag in RAFT_FLAGS.items() if flag in settings.given}
     if not table.get("snapshot_count", 1):
         del table["snapshot_count"]  # 0 means the default, as in etcd

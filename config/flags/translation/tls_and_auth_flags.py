@@ -48,7 +48,6 @@ CURVE_FLAGS: Final = {
 
 
 def auth_table(settings: Settings) -> dict[str, Any]:
-    """Return the section `auth` of the configuration."""
     table: dict[str, Any] = {"token": settings.text("auth-token")}
     cost = settings.number("bcrypt-cost")
     if cost in BCRYPT_COSTS:

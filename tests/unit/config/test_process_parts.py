@@ -3,7 +3,10 @@
 import fcntl
 import io
 import json
+import signal
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +17,18 @@ from actors.supervisor.data_directory import LOCK_FILE
 from actors.supervisor.previous_process import is_locked, wait_for_previous_process
 from actors.supervisor.systemd_notify import READY, Notifier
 from protocol.errors import ConfigError
+
+
+def test_function_in_child_process_ends_when_its_parent_is_killed() -> None:
+    """A node that is killed while it joins would otherwise keep its lock and its peer port for half a minute."""
+    program = """if True:
+        import os, signal
+        from actors.supervisor.child_process import run_in_child_process
+        run_in_child_process(lambda: (os.kill(os.getppid(), signal.SIGKILL), signal.alarm(90), signal.pause()), bool)
+    """
+    # `run` returns when both processes have closed the pipe.
+    done = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, timeout=60, check=False)
+    assert done.returncode == -signal.SIGKILL
 
 
 def test_notifier_sends_one_datagram_and_removes_variable(tmp_path: Path) -> None:
