@@ -7,7 +7,7 @@ import pytest
 from flag_nodes import FlagNode, etcdctl, single_node
 
 from actd import Client
-from testing.chaos.cluster.cluster_slots_and_ports import free_ports
+from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
