@@ -17,7 +17,6 @@ _packer = msgpack.Packer()
 
 
 def pack(value: Any) -> bytes:
-    """Return the msgpack of `value`."""
     packed: bytes = _packer.pack(value)
     if len(packed) > PACKER_BYTES_MAX:
         _replace_packer()

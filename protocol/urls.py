@@ -27,12 +27,10 @@ class Address(NamedTuple):
 
     @property
     def is_unix(self) -> bool:
-        """Return whether this is a unix socket."""
         return self.scheme in UNIX_SCHEMES
 
     @property
     def secure(self) -> bool:
-        """Return whether the URL requires TLS."""
         return self.scheme in ("https", "unixs")
 
     @property

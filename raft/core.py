@@ -142,7 +142,6 @@ class Raft(MemberState):
         self.proposals.submit(batch_number, data)
 
     def note_clients(self, now: Millis) -> None:
-        """Note that this member serves clients now."""
         self._advance(now)
         self.serving_clients_until = Millis(now + self.config.election_timeout_ms)
 

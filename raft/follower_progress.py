@@ -124,7 +124,6 @@ class Progress:
         self.probe_sent = False
 
     def check(self) -> None:
-        """Assert the invariants."""
         assert self.matched < self.next_index, f"matched {self.matched}, next {self.next_index}"
         assert self.inflight_bytes == sum(size for _, size, _, _ in self.inflight), (
             "inflight_bytes is the sum of the appends in flight"

@@ -81,7 +81,6 @@ class RequestTable(ABC, Generic[Body]):
         self.refused = []
 
     def take_refused(self) -> list[tuple[int, ErrorCode]]:
-        """Return the refusals since the last call."""
         refused, self.refused = self.refused, []
         return refused
 

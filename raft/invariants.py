@@ -6,7 +6,6 @@ from raft.role_transition_table import Role
 
 
 def check(raft: Raft) -> None:
-    """Assert all invariants."""
     raft.log.check()
     _check_cursors(raft)
     _check_role(raft)

@@ -100,7 +100,6 @@ class MemberState:
         self.voted_for = NO_MEMBER
 
     def vote_for(self, candidate: MemberId) -> None:
-        """Vote in the current term."""
         assert self.voted_for in (NO_MEMBER, candidate), "one vote a term"
         self.voted_for = candidate
 
@@ -120,7 +119,6 @@ class MemberState:
         self.leading = LeaderState({}, first_own_index, quorum_checked_at=self.now, heartbeat_due=self.now)
 
     def stop_leading(self) -> None:
-        """Drop the state of a leader."""
         self.leading = None
 
     def truncate_log(self, first_dropped: Index) -> None:

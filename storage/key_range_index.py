@@ -106,7 +106,6 @@ class KeyRanges(Generic[Value]):
         return len(self._keys) + len(self._bounded) + len(self._open)
 
     def values(self) -> Iterator[Value]:
-        """Yield all values."""
         yield from self._keys.values()
         for key_range in self._bounded.values():
             yield key_range.value

@@ -500,7 +500,6 @@ class ApplierActor:
         return self.store
 
     def measure(self) -> None:
-        """Update the metrics from the store's state."""
         if self.store is not None:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
 

@@ -224,7 +224,6 @@ class EventPublisher:
             self.stop(store)
 
     def stop(self, store: MvccStore | None) -> None:
-        """Stop publishing."""
         self.active = False
         self._discard_records()
         if store is not None:

@@ -104,7 +104,6 @@ class LeaseRequests:
         return Send("raft", served)
 
     def on_upkeep_refused(self, message: UpkeepRefused, now: Millis) -> None:
-        """Note that raft did not append the proposed upkeep."""
         self.lessor.upkeep_refused(message.term, now)
 
     def advance(self, store: MvccStore, now: Millis) -> list[Effect]:

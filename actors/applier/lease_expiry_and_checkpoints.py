@@ -76,7 +76,6 @@ class Lessor:
         self.clear()
 
     def clear(self) -> None:
-        """Remove all timers."""
         self.timers_started_at = None
         self._timers: dict[LeaseId, LeaseTimer] = {}
         self._expiry_heap: list[tuple[Millis, LeaseId, Index]] = []
@@ -99,7 +98,6 @@ class Lessor:
         self.leader_term = term
 
     def stepped_down(self) -> None:
-        """Note that this member does not lead any more."""
         self.clear()
         self.leader_term = None
 
@@ -180,7 +178,6 @@ class Lessor:
             self._add(lease, record, Millis(now + record.ttl_s * 1000), Millis(now + self._checkpoint_interval_ms))
 
     def upkeep_applied(self) -> None:
-        """Note that the proposed upkeep is applied."""
         proposed, self._proposed = self._proposed, None
         if proposed is not None:
             self._schedule_checkpoints(proposed)
@@ -241,7 +238,6 @@ class Lessor:
         return upkeep
 
     def check(self) -> None:
-        """Assert the invariants."""
         if self.timers_started_at is None:
             assert not self._timers, "there are no timers before they start"
             return

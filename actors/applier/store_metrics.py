@@ -19,7 +19,6 @@ _ALARM: Final = "etcd_debugging_server_alarms{"
 def measure_store(
     store: MvccStore, lessor: Lessor, reads: ReadQueue, defragmentation: Defragmentation, metrics: ActorMetrics
 ) -> None:
-    """Update `metrics` from the store's state."""
     counters, gauges = metrics.counters, metrics.gauges
     for name in ("put", "delete", "txn"):
         counters[f"etcd_mvcc_{name}_total"] = store.counters[name]

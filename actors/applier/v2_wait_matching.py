@@ -62,7 +62,6 @@ class V2Waits:
         self._next_main = 0
 
     def handle(self, message: BeginV2Wait | EndV2Wait, store: MvccStore | None) -> list[Effect]:
-        """Begin or end a wait."""
         if isinstance(message, EndV2Wait):
             number = message.wait_number
             self._searching.pop(number, None)

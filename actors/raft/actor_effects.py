@@ -15,11 +15,9 @@ class ActorEffects:
         self._halted = False
 
     def emit(self, effect: Effect) -> None:
-        """Queue an effect."""
         self._effects.append(effect)
 
     def log(self, event: str, fields: dict[str, object]) -> None:
-        """Queue a log line."""
         self._effects.append(Log("info", event, fields))
 
     def halt(self, halt: Halt) -> None:

@@ -96,7 +96,6 @@ class MembershipRequests:
         self._actor.emit(Send("gateway", answered))
 
     def send_answers(self, core: Raft) -> None:
-        """Send the answers of the core to the gateway."""
         for batch_number, code in core.changes.take_refused():
             self.answer(batch_number, code, ())
         for batch_number, members in core.changes.take_answered():

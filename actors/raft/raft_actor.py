@@ -140,7 +140,6 @@ class RaftActor(ActorEffects):
         return self._take_effects()
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Do what is due at `now`."""
         core = self.core
         if core is None or self._halted:
             return []
@@ -183,12 +182,10 @@ class RaftActor(ActorEffects):
         return self._take_effects()
 
     def measure(self) -> None:
-        """Update the gauges."""
         if self.core is not None:
             raft_metrics.measure(self.core, self.metrics, self.is_connected)
 
     def check_invariants(self) -> None:
-        """Assert the invariants of the core and of snapshots."""
         if self.core is not None:
             invariants.check(self.core)
             self.snapshots.check()

@@ -110,7 +110,6 @@ class SnapshotScheduler:
         return any(_needs_snapshot(core, member) for member in self._delivered if member in self._retry_at)
 
     def check(self) -> None:
-        """Assert the invariants."""
         assert self.installing == (self._staged is not None), "only a staged snapshot is installed"
         assert self._outgoing is None or not self._outgoing.spawned or self._sender_runs, "a spawned sender runs"
 

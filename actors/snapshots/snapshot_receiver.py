@@ -119,7 +119,6 @@ class SnapshotReceiver:
         """Do nothing: this actor has no gauges."""
 
     def check_invariants(self) -> None:
-        """Assert that only later chunks are kept."""
         assert all(chunk_number >= self._next_chunk for chunk_number in self._early_chunks), "a written chunk is kept"
 
     def _write(self, chunk: peer.SnapshotChunk) -> None:

@@ -128,7 +128,6 @@ class SnapshotSender:
         """Do nothing: this actor has no gauges."""
 
     def check_invariants(self) -> None:
-        """Assert that the window is not exceeded."""
         assert self._acknowledged <= self._sent <= self._acknowledged + WINDOW_CHUNKS, "too many unacknowledged chunks"
 
     def _hash_one(self) -> None:

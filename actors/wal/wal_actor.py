@@ -89,7 +89,6 @@ class WalActor:
         """Do nothing: this actor has no gauges."""
 
     def check_invariants(self) -> None:
-        """Assert that the collected tickets are in order."""
         tickets = [message.ticket for message in self._pending]
         assert tickets == sorted(tickets), f"tickets are not in order: {tickets}"
 

@@ -46,7 +46,6 @@ class LeaseUpkeep(NamedTuple):
 
 
 def encode_upkeep(upkeep: LeaseUpkeep) -> bytes:
-    """Return the entry's data."""
     items = len(upkeep.expired) + len(upkeep.recorded)
     assert items <= UPKEEP_ITEMS_MAX, f"{items} leases in one entry, the limit is {UPKEEP_ITEMS_MAX}"
     packed: bytes = msgpack.packb((UPKEEP_FORMAT_VERSION, upkeep.term, _flat(upkeep.expired), _flat(upkeep.recorded)))

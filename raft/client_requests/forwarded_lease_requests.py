@@ -38,7 +38,6 @@ class LeaseRequestQueue(RequestTable[bytes]):
         self.answered: list[tuple[int, Results]] = []
 
     def take_answered(self) -> list[tuple[int, Results]]:
-        """Return the answers since the last call."""
         answered, self.answered = self.answered, []
         return answered
 

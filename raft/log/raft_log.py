@@ -149,7 +149,6 @@ class Log:
         return self.mark
 
     def check(self) -> None:
-        """Assert the invariants."""
         assert self.mark.index <= self.durable, f"durable {self.durable} is below the mark {self.mark.index}"
         assert self.durable <= self.last.index, f"durable {self.durable} exceeds the last index {self.last.index}"
         assert self.last.index == self.mark.index + len(self._entries), "`last` is the last entry"

@@ -167,7 +167,6 @@ class Configuration:
         )
 
     def check(self) -> None:
-        """Assert the invariants."""
         assert self.voters, "a cluster has a voter"
         assert set(self.all_members()) == set(self.members), "the member table lists exactly the members"
         assert not set(self.voters) & set(self.learners), "no member is both voter and learner"

@@ -16,7 +16,6 @@ from raft.membership.configuration import Configuration, MemberRecord
 
 
 def committed_configuration(state: MemberState) -> Configuration:
-    """Return the latest committed configuration."""
     index, configuration = state.configurations.entries[-1]
     return configuration if index <= state.commit else state.configurations.at(state.commit)
 

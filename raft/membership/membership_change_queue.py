@@ -58,7 +58,6 @@ class MembershipChangeQueue(RequestTable[MemberChange]):
         self.decided: dict[tuple[MemberId | None, int], tuple[ErrorCode, tuple[MemberView, ...]]] = {}
 
     def take_answered(self) -> list[tuple[int, tuple[MemberView, ...]]]:
-        """Return the answers since the last call."""
         answered, self.answered = self.answered, []
         return answered
 

@@ -69,7 +69,6 @@ class AuthStore:
     # --- queries -----------------------------------------------------------------------------------
 
     def has_role(self, user: str, role: str) -> bool:
-        """Return whether the user exists and has this role."""
         found = self.users.get(user)
         return found is not None and role in found.roles
 
@@ -160,7 +159,6 @@ class AuthStore:
         self._save_state()
 
     def disable(self) -> None:
-        """Disable authentication and remove all tokens."""
         if not self.enabled:
             return
         self.enabled = False
@@ -242,7 +240,6 @@ class AuthStore:
     # --- roles -------------------------------------------------------------------------------------
 
     def add_role(self, name: str) -> None:
-        """Add a role without permissions."""
         if not name:
             raise ClientError(ErrorCode.ROLE_EMPTY)
         if name in self.roles:

@@ -115,7 +115,6 @@ def _member(alarm: Alarm) -> AlarmMember:
 
 
 def alarm_key(alarm: Alarm) -> bytes:
-    """Return the key of an alarm's row."""
     return ALARM_PREFIX + alarm[0].to_bytes(4, "big", signed=True) + alarm[1].to_bytes(8, "big")
 
 

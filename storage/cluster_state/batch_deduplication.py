@@ -60,7 +60,6 @@ class BatchWindow:
 
     @classmethod
     def unpack(cls, data: bytes) -> "BatchWindow":
-        """Return the window stored as `data`."""
         if not _HEADER.size <= len(data) <= _HEADER.size + _BITMAP_BYTES:
             raise Corruption(f"window of applied batches of {len(data)} bytes")
         incarnation, highest = _HEADER.unpack_from(data)
@@ -75,7 +74,6 @@ class AppliedBatches:
         """By their key in the store."""
 
     def load(self, key: bytes, data: bytes) -> None:
-        """Load one stored window."""
         self._windows[key] = BatchWindow.unpack(data)
 
     def admit(self, origin: Origin, changes: dict[bytes, bytes | None]) -> bool:

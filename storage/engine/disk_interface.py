@@ -54,9 +54,7 @@ class Disk(Protocol):
         """Return the sorted names in a directory; empty if it does not exist."""
         ...
 
-    def exists(self, path: str) -> bool:
-        """Return whether a file or directory exists."""
-        ...
+    def exists(self, path: str) -> bool: ...
 
     def free_bytes(self) -> int:
         """Return how many more bytes can be written."""

@@ -72,28 +72,24 @@ class PosixFile:
         return data
 
     def size(self) -> int:
-        """Return the length in bytes."""
         try:
             return os.fstat(self._descriptor).st_size
         except OSError as error:
             raise _failed("stat", self._path, error) from error
 
     def truncate(self, size: int) -> None:
-        """Shorten or extend the file."""
         try:
             os.ftruncate(self._descriptor, size)
         except OSError as error:
             raise _failed("truncate", self._path, error) from error
 
     def allocate(self, size: int) -> None:
-        """Reserve blocks up to `size`."""
         try:
             self._system.posix_fallocate(self._descriptor, 0, size)
         except OSError as error:
             raise _failed("allocate", self._path, error) from error
 
     def sync(self) -> None:
-        """Make the content durable."""
         self._refuse_after_failed_sync()
         began = perf_counter()
         try:
@@ -105,7 +101,6 @@ class PosixFile:
             self._observe_sync(perf_counter() - began)
 
     def close(self) -> None:
-        """Close the descriptor."""
         os.close(self._descriptor)
 
     def _refuse_after_failed_sync(self) -> None:
@@ -133,7 +128,6 @@ class PosixDisk:
         self._observe_write = observe_write
 
     def open(self, path: str, *, create: bool = False) -> PosixFile:
-        """Open or create a file."""
         full = self.root / path
         try:
             descriptor = os.open(full, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o600)
@@ -142,7 +136,6 @@ class PosixDisk:
         return PosixFile(full, descriptor, self._observe_sync, self._observe_write, self._system)
 
     def list(self, path: str) -> list[str]:
-        """Return the sorted names in a directory."""
         try:
             return sorted(entry.name for entry in (self.root / path).iterdir())
         except FileNotFoundError:
@@ -151,7 +144,6 @@ class PosixDisk:
             raise _failed("list", self.root / path, error) from error
 
     def exists(self, path: str) -> bool:
-        """Return whether the path exists."""
         return (self.root / path).exists()
 
     def free_bytes(self) -> int:
@@ -162,28 +154,24 @@ class PosixDisk:
             raise _failed("stat", self.root, error) from error
 
     def make_dir(self, path: str) -> None:
-        """Create a directory and its parents."""
         try:
             self._target(path).mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise _failed("make directory", self.root / path, error) from error
 
     def rename(self, old: str, new: str) -> None:
-        """Rename atomically."""
         try:
             self._target(old).rename(self._target(new))
         except OSError as error:
             raise _failed("rename", self.root / old, error) from error
 
     def remove(self, path: str) -> None:
-        """Remove a file."""
         try:
             (self.root / path).unlink()
         except OSError as error:
             raise _failed("remove", self.root / path, error) from error
 
     def remove_tree(self, path: str) -> None:
-        """Remove a directory with its content."""
         try:
             shutil.rmtree(self._target(path))
         except FileNotFoundError:

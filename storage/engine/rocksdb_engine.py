@@ -150,7 +150,6 @@ class RocksEngine:
         return first_from
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Apply `changes` atomically."""
         batch = WriteBatch(raw_mode=True)
         put = batch.put
         for key, value in changes:
@@ -164,7 +163,6 @@ class RocksEngine:
             raise _failure("write failed", error) from error
 
     def delete_range(self, start: bytes, end: bytes) -> None:
-        """Delete `[start, end)`."""
         try:
             self._db.delete_range(start, end, self._write_options)
         except Exception as error:

@@ -64,7 +64,6 @@ class KeyCount:
         self.total = 0
 
     def add(self, key: bytes) -> None:
-        """Count a new live key."""
         index = bisect_right(self._boundaries, key) - 1
         counts = self._counts
         counts[index] += 1
@@ -73,7 +72,6 @@ class KeyCount:
             self._large_blocks[self._boundaries[index]] = None
 
     def discard(self, key: bytes) -> None:
-        """Count a deletion of a live key."""
         index = bisect_right(self._boundaries, key) - 1
         assert self._counts[index] > 0, "a block lost more keys than it had"
         self._counts[index] -= 1

@@ -84,7 +84,6 @@ class KeyWriter:
         return max(self._size_peak, self.size_in_use)
 
     def restore_sizes(self, size: int, size_in_use: int) -> None:
-        """Set the sizes that the store has saved."""
         self._size_peak, self.size_in_use = size, size_in_use
 
     def count_freed(self, freed_bytes: int) -> None:
@@ -180,7 +179,6 @@ class KeyWriter:
         return known[2]
 
     def lease_exists(self, lease: int) -> bool:
-        """Return whether the lease exists."""
         return self.unwritten.get(lease_key(lease)) is not None
 
     def trim_cache(self) -> None:

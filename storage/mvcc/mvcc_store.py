@@ -67,7 +67,6 @@ class MvccStore(CommandHandlers):
 
     @property
     def keys(self) -> KeyCount:
-        """Counts of live keys."""
         return self._writer.keys
 
     @property

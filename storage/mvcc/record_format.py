@@ -216,7 +216,6 @@ def old_range_bounds(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
 
 
 def trailer(record: bytes) -> Trailer:
-    """Return the trailer of a record."""
     return Trailer._make(_TRAILER.unpack_from(record, len(record) - TRAILER_BYTES))
 
 
@@ -275,7 +274,6 @@ def lease_of(record: bytes) -> int:
 
 
 def value_of(record: bytes) -> bytes:
-    """Return the value of a version."""
     at = _value_at(record)
     if record[at] != VALUE_TAG:
         return b""
@@ -311,14 +309,12 @@ def _value_at(record: bytes) -> int:
 
 
 def record_key(record: bytes) -> bytes:
-    """Return the user key in a record."""
     _, offset = read_varint(record, 1)
     size, offset = read_varint(record, offset + 1)
     return record[offset : offset + size]
 
 
 def unpack_old_version(data: bytes) -> OldVersion:
-    """Return the `OldVersion` stored as `data`."""
     return OldVersion._make(_OLD_VERSION.unpack(data))
 
 
@@ -350,7 +346,6 @@ def parse_lease_key(key: bytes) -> LeaseId:
 
 
 def pack_lease(record: LeaseRecord) -> bytes:
-    """Return the stored form of a lease."""
     return _LEASE.pack(_LEASE_FORMAT, *record)
 
 
@@ -366,7 +361,6 @@ def unpack_lease(data: bytes) -> LeaseRecord:
 
 
 def pack_state(state: StoreState) -> bytes:
-    """Return the stored form of `state`."""
     return _STATE.pack(FORMAT_VERSION, *state)
 
 

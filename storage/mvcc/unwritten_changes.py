@@ -67,7 +67,6 @@ class UnwrittenChanges:
         return _merge(stored, pending, reverse)
 
     def on_progress(self) -> None:
-        """Report progress through the engine."""
         self.engine.on_progress()
 
     def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:

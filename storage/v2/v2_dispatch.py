@@ -55,17 +55,14 @@ class V2Response(NamedTuple):
     """The JSON text."""
 
     def pack(self) -> bytes:
-        """Return the response as bytes."""
         return pack_v2_response(self.http_status, self.etcd_index, self.raft_index, self.raft_term, whole(self.text))
 
 
 def pack_v2_response(http_status: int, etcd_index: int, raft_index: int, raft_term: int, text: bytes) -> bytes:
-    """Return the fields of a `V2Response` as bytes."""
     return _HEAD.pack(http_status, etcd_index, raft_index, raft_term) + text
 
 
 def unpack_v2_response(data: Body) -> V2Response:
-    """Return the response packed as `data`."""
     http_status, etcd_index, raft_index, raft_term = _HEAD.unpack(part_of(data, 0, _HEAD.size))
     return V2Response(http_status, etcd_index, raft_index, raft_term, slice_of(data, _HEAD.size, len(data)))
 
@@ -100,7 +97,6 @@ class V2Commands:
         return self._newest_index
 
     def count_read(self, *, recursive: bool, failed: bool) -> None:
-        """Count a read that has ended."""
         self._count(read_metric(recursive=recursive, failed=failed))
 
     def _count(self, metric: str) -> None:

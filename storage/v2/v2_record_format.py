@@ -106,25 +106,21 @@ def row_bytes(key: bytes, value: bytes | None) -> int:
 
 
 def pack_directory(record: DirectoryRecord) -> bytes:
-    """Return the stored form of a directory."""
     return _DIRECTORY.pack(_FORMAT, *record)
 
 
 def unpack_directory(data: bytes) -> DirectoryRecord:
-    """Return the directory stored as `data`."""
     if len(data) != _DIRECTORY.size or data[0] != _FORMAT:
         raise Corruption(f"directory record of {len(data)} bytes and format {data[:1].hex()}")
     return DirectoryRecord._make(_DIRECTORY.unpack(data)[1:])
 
 
 def pack_event(record: EventRecord) -> bytes:
-    """Return the stored form of an event."""
     action, refresh, *numbers, directory = record
     return _EVENT.pack(_FORMAT, action, refresh, 0, *numbers) + directory
 
 
 def unpack_event(data: bytes) -> EventRecord:
-    """Return the event stored as `data`."""
     if len(data) < _EVENT.size or data[0] != _FORMAT:
         raise Corruption(f"v2 event of {len(data)} bytes and format {data[:1].hex()}")
     _, action, refresh, _, created, expires_ns, previous_expires_ns, now_ns = _EVENT.unpack_from(data)

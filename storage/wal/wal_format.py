@@ -84,7 +84,6 @@ _crc_onwards: Final = google_crc32c.extend
 
 
 def segment_name(segment_number: int, first_index: int) -> str:
-    """Return the file name of a segment."""
     return f"{segment_number:016d}-{first_index:016d}.wal"
 
 

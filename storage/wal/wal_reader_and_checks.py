@@ -44,11 +44,9 @@ class Replay:
 
     @property
     def last_index(self) -> Index:
-        """Last index of the log."""
         return max(self.entries[-1].index, self.mark.index) if self.entries else self.mark.index
 
     def take(self, frame: Frame) -> None:
-        """Apply one frame."""
         if frame.hard_state is not None:
             self.hard_state = frame.hard_state
         if frame.mark is not None:

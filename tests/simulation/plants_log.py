@@ -173,7 +173,7 @@ def never_persists_votes(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted(
     "a torn write that recovery accepts",
     Nodes(rates={"mid_write_cut": 2.0}),
-    {"persisted is recovered", "no actor halts", "no actor raises", "state machine safety"},
+    {"persisted is recovered", "no actor halts", "no actor raises", "state machine safety", "log matching"},
     120,
     first=20,
 )
