@@ -18,12 +18,13 @@ from actd.streams.snapshot_download import SnapshotQueue
 from actd.streams.watch_events_and_resume import WatchQueue
 from actors.gateway.grpc.grpc_headers_and_framing import decompress_message
 from actors.gateway.grpc.method_metrics import GrpcError
-from actors.gateway.http.json_encoding import json_codec, read_message
+from actors.gateway.http.json_encoding import json_codec
 from actors.gateway.rpc_table import METHODS_BY_NUMBER, RoutingDecision
 from protocol.errors import Corruption
 from protocol.log_entries.command_batch import decode_batch
 from protocol.log_entries.plain_put_parser import plain_put
 from protocol.protobuf import rpc_pb2 as rpc
+from testing.fuzz.client_port.json_gateway import read_message
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 
 OPERATIONS_MAX: Final = 128

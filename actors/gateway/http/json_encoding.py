@@ -296,23 +296,14 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=tuple, parse_constant=_no_c
 """Objects become tuples of pairs, which needs no Python code and shows duplicate fields."""
 
 
-def read_message(message_type: type[Message], body: bytes) -> Message:
-    """Return the message in the first JSON value of `body`; an empty body is an empty message.
+def message_steps(message_type: type[Message], body: bytes) -> Generator[None, None, Message]:
+    """Return the message in the first JSON value of `body`, and yield after each nested message.
+
+    An empty body is an empty message.
 
     Raises:
         JsonError: the value is not such a message.
     """
-    steps = message_steps(message_type, body)
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            message: Message = end.value
-            return message
-
-
-def message_steps(message_type: type[Message], body: bytes) -> Generator[None, None, Message]:
-    """Do the work of `read_message` in steps, one nested message at a time."""
     message = message_type()
     try:
         if body.count(b",") >= VALUES_MAX:

@@ -11,7 +11,6 @@ import itertools
 import os
 import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -38,9 +37,8 @@ _ZAP_ADDRESS: Final = "inproc://zeromq.zap.01"
 _FAILED: Final = {
     int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "gone",
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "protocol",
-    int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): "refused",
 }
-_FAILURES: Final = sum(_FAILED)
+"""The reasons of failed handshakes; a refused key is counted where it is refused."""
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
@@ -126,25 +124,19 @@ def load_own_keys(config: CurveConfig) -> KeyFile:
 
 
 class Curve:
-    """Applies CURVE to the listening socket for ZeroMQ clients.
-
-    Args:
-        config: the configuration, with CURVE enabled.
-        context: the process's ZeroMQ context.
-        metrics: the metrics that count refused connections.
-
-    Raises:
-        ConfigError: this node's keys cannot be used.
-    """
+    """Applies CURVE to the listening socket, and runs the thread that accepts or refuses keys."""
 
     def __init__(self, config: CurveConfig, context: Context, metrics: ActorMetrics) -> None:
+        """Raises `ConfigError` if this node's keys cannot be used."""
         self._keys = load_own_keys(config)
         self._metrics = metrics
         self._log = structlog.get_logger().bind(actor="gateway", listener="zmq")
         self._logged_at: dict[str, float] = {}
         self._context = context
         self._known = KnownKeys(Path(config.client_keys_dir) if config.client_keys_dir else None, self._keys.public)
-        self._zap_handler: _ZapHandler | None = None
+        self._errors = InternalErrors(metrics)
+        self._running: tuple[threading.Thread, int] | None = None
+        """The thread, and the end of a pipe whose closing stops it."""
 
     def secure(self, socket: Socket) -> None:
         """Restrict the listening socket to known keys. Call this once, before the socket is bound."""
@@ -155,30 +147,60 @@ class Curve:
         # Without this option libzmq accepts every key if there is no ZAP handler.
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS_MAX)
-        self._zap_handler = _ZapHandler(
-            self._context,
-            socket,
-            self._known,
-            self._on_key_refused,
-            self._on_handshake_failed,
-            InternalErrors(self._metrics),
-        )
+        zap = self._context.socket(zmq.REP)
+        zap.bind(_ZAP_ADDRESS)
+        stop_read, stop_write = os.pipe2(os.O_CLOEXEC)
+        inputs = (zap, socket.get_monitor_socket(sum(_FAILED)), stop_read)
+        thread = threading.Thread(target=self._run, args=inputs, name="curve zap handler", daemon=True)
+        thread.start()
+        self._running = thread, stop_write
 
     def close(self) -> None:
         """End the thread. Close the socket first."""
-        if self._zap_handler is not None:
-            self._zap_handler.close()
+        if self._running is not None:
+            thread, stop_write = self._running
+            os.close(stop_write)
+            thread.join()
 
     # --- in the thread of the ZAP handler -----------------------------------------------------------
 
-    def _on_key_refused(self, address: str, key: bytes) -> None:
-        self._metrics.count('actd_curve_refused_total{reason="key"}')
-        self._log_limited("curve_key_refused", address=address, key=key.decode("ascii", "replace"))
+    def _run(self, zap: Socket, monitor: Socket, stop: int) -> None:
+        """Serve until `close`. An error ends the process, because libzmq would wait for an answer without limit."""
+        try:
+            self._serve(zap, monitor, stop)
+        except BaseException:  # noqa: BLE001 - no other thread sees the error
+            structlog.get_logger().exception("curve_zap_handler_failed")
+            os._exit(1)
 
-    def _on_handshake_failed(self, reason: str) -> None:
-        if reason != "refused":  # `_on_key_refused` has counted those
-            self._metrics.count(f'actd_curve_refused_total{{reason="{reason}"}}')
-            self._log_limited("curve_handshake_failed", reason=reason)
+    def _serve(self, zap: Socket, monitor: Socket, stop: int) -> None:
+        poller = zmq.Poller()
+        for socket in (zap, monitor, stop):
+            poller.register(socket, zmq.POLLIN)
+        while stop not in (ready := dict(poller.poll())):
+            if zap in ready:
+                zap.send_multipart(self._answer(zap.recv_multipart()))
+            if monitor in ready:
+                reason = _FAILED[int(parse_monitor_message(monitor.recv_multipart())["event"])]
+                self._metrics.count(f'actd_curve_refused_total{{reason="{reason}"}}')
+                self._log_limited("curve_handshake_failed", reason=reason)
+        zap.close(linger=0)
+        monitor.close(linger=0)
+        os.close(stop)
+
+    def _answer(self, frames: list[bytes]) -> list[bytes]:
+        """Return the answer to a ZAP request: accept or refuse the key."""
+        version, request, _, address, _, mechanism, *credentials = [*frames, *[b""] * 6]
+        try:
+            key = z85.encode(credentials[0]) if mechanism == b"CURVE" and len(credentials[0]) == 32 else b""
+            name = self._known.name_of(key) if key else None
+            if name is None:
+                self._metrics.count('actd_curve_refused_total{reason="key"}')
+                self._log_limited("curve_key_refused", address=address.decode(), key=key.decode("ascii", "replace"))
+            verdict = [b"400", b"key not known", b""] if name is None else [b"200", b"OK", name.encode()]
+        except Exception as error:  # noqa: BLE001 - only this connection fails
+            self._errors.report_now(error, "connection", structlog.get_logger().error)
+            verdict = [b"500", b"internal error", b""]
+        return [version, request, *verdict, b""]
 
     def _log_limited(self, event: str, **fields: str) -> None:
         """Log an event, at most once per `LOG_INTERVAL_S`."""
@@ -198,77 +220,3 @@ def open_curve(config: CurveConfig, context: Context, metrics: ActorMetrics) -> 
         return None
     context.set(zmq.IO_THREADS, IO_THREADS)
     return Curve(config, context, metrics)
-
-
-class _ZapHandler:
-    """The thread that accepts or refuses keys, and receives the events of failed handshakes, until `close`.
-
-    Args:
-        context: the context of `socket`.
-        socket: the socket to watch. It does not listen yet: without a handler libzmq refuses all keys.
-        known: the allowed keys; only this thread uses them.
-        on_refused: called in the thread with the address and the key of a refused client.
-        on_failed: called in the thread with the reason of a failed handshake.
-        errors: only this thread uses it.
-    """
-
-    def __init__(
-        self,
-        context: Context,
-        socket: Socket,
-        known: KnownKeys,
-        on_refused: Callable[[str, bytes], None],
-        on_failed: Callable[[str], None],
-        errors: InternalErrors,
-    ) -> None:
-        self._known = known
-        self._errors = errors
-        self._on_refused = on_refused
-        self._on_failed = on_failed
-        self._zap = context.socket(zmq.REP)
-        self._zap.bind(_ZAP_ADDRESS)
-        self._monitor = socket.get_monitor_socket(_FAILURES)
-        self._stop_read, self._stop_write = os.pipe2(os.O_CLOEXEC)
-        self._thread = threading.Thread(target=self._run, name="curve zap handler", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """End the thread."""
-        os.close(self._stop_write)
-        self._thread.join()
-        os.close(self._stop_read)
-
-    def _run(self) -> None:
-        """Serve until `close`. An error ends the process, because libzmq would wait for an answer without limit."""
-        try:
-            self._serve()
-        except BaseException:  # noqa: BLE001 - no other thread sees the error
-            structlog.get_logger().exception("curve_zap_handler_failed")
-            os._exit(1)
-
-    def _serve(self) -> None:
-        poller = zmq.Poller()
-        for socket in (self._zap, self._monitor, self._stop_read):
-            poller.register(socket, zmq.POLLIN)
-        while self._stop_read not in (ready := dict(poller.poll())):
-            if self._zap in ready:
-                self._answer(self._zap.recv_multipart())
-            if self._monitor in ready:
-                event = int(parse_monitor_message(self._monitor.recv_multipart())["event"])
-                self._on_failed(_FAILED[event])
-        self._zap.close(linger=0)
-        self._monitor.close(linger=0)
-
-    def _answer(self, frames: list[bytes]) -> None:
-        """Answer a ZAP request: accept or refuse the key."""
-        version, request, _, address, _, mechanism, *credentials = [*frames, *[b""] * 6]
-        try:
-            key = z85.encode(credentials[0]) if mechanism == b"CURVE" and len(credentials[0]) == 32 else b""
-            name = self._known.name_of(key) if key else None
-            if name is None:
-                self._on_refused(address.decode(), key)
-            verdict = [b"400", b"key not known", b""] if name is None else [b"200", b"OK", name.encode()]
-        except Exception as error:  # noqa: BLE001 - only this connection fails
-            self._errors.report_now(error, "connection", structlog.get_logger().error)
-            verdict = [b"500", b"internal error", b""]
-        self._zap.send_multipart([version, request, *verdict, b""])

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, read_message
+from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, message_steps
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import json_routes
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
@@ -36,6 +36,17 @@ def _lone_gateway() -> tuple[LoneGateway, JsonGateway]:
         lone_gateway.gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), LimitsConfig(), HealthService()
     )
     return lone_gateway, JsonGateway(shared, lambda: False)
+
+
+def read_message(message_type: type[Message], body: bytes) -> Message:
+    """Run all `message_steps` at once."""
+    steps = message_steps(message_type, body)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            message: Message = end.value
+            return message
 
 
 def _body(fuzzed_data: FuzzedData) -> None:

@@ -10,11 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.grpc.method_metrics import all_methods
-from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, read_message
+from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec
 from actors.gateway.http.json_paths import PATHS, json_routes
 from actors.gateway.rpc_table import METHODS, STREAM_METHODS
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
+from testing.fuzz.client_port.json_gateway import read_message
 
 NUMBERS = st.integers(-(2**63), 2**63 - 1)
 SMALL_BYTES = st.binary(max_size=12)
