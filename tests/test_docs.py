@@ -6,7 +6,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from actors.gateway.rpc_table import METHODS_BY_NUMBER
+from actors.gateway.services.table import METHODS_BY_NUMBER
 from config.cluster_settings import ClusterConfig
 from protocol import codec
 from protocol.errors import WIRE_ERRORS

@@ -16,10 +16,11 @@ import zmq
 from clusters import free_ports, wait_until
 
 from actors.applier.event_publisher import EventPublisher, EventRequest
+from actors.gateway.actor import Gateway
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.core.batches import Batcher
+from actors.gateway.core.methods import Method
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.rpc_table import Method
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Effect, Log, Send
@@ -44,7 +45,7 @@ CLUSTER = ClusterId(0xC1)
 TIMEOUT_S = 20.0
 
 
-class SingleNodeCore(GatewayCore):
+class SingleNodeCore(Gateway):
     """A gateway core whose raft, wal and applier are replaced by one store in the same process."""
 
     def __init__(self, identity: NodeIdentity, config: ClusterConfig, store: MvccStore) -> None:
@@ -97,7 +98,6 @@ class SingleNodeCore(GatewayCore):
             if self.holding:
                 break
             self.carry_out(now)
-            self.answers += self._multi_step_calls.collect()
         return []
 
     @property
@@ -108,7 +108,7 @@ class SingleNodeCore(GatewayCore):
     @property
     def waiting(self) -> bool:
         """Whether there are requests since the last turn."""
-        return any(batcher.waiting for batcher in self._batchers)
+        return any(room.waiting for room in self.calls.rooms if isinstance(room, Batcher))
 
     def carry_out(self, now: Millis) -> None:
         """Carry out the messages in `held`."""
@@ -129,7 +129,7 @@ class SingleNodeCore(GatewayCore):
                 self._feed_events(message, now)
         for event in self._event_publisher.publish(self._store):
             self.handle(event, Source("applier"), now)
-        while requests := self.watches.take():
+        while requests := self.watch.hub.take():
             for request in requests:
                 self._feed_events(request, now)
 

@@ -36,7 +36,7 @@ class _ListQueue(ReceiveQueue[dict[str, Any]]):
 class AsyncClientList(AsyncReader[dict[str, Any]]):
     """The connections and watchers of the member that `client` uses (`AsyncClient.at`).
 
-    `actors.gateway.services.client_list_service` describes them. With authentication enabled, only users with the role
+    `actors.gateway.services.clients` describes them. With authentication enabled, only users with the role
     root can read them.
     """
 

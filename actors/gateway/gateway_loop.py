@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from actors.gateway.core.dispatcher import Dispatcher
-from actors.gateway.core_interface import Core
+from actors.gateway.core.interface import CoreInterface
 from actors.links.local_links import LocalLinks
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import METRICS_INTERVAL_MS
@@ -61,7 +61,7 @@ class GatewayLoop(BaseActorLoop):
 
     def __init__(
         self,
-        core: Core,
+        core: CoreInterface,
         loop: asyncio.AbstractEventLoop,
         links: LocalLinks | None = None,
         supervisor_link: SupervisorLink | None = None,

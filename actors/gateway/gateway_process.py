@@ -8,9 +8,8 @@ from collections.abc import Iterator, Sequence
 import uvloop
 import zmq
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_over_http2 import PageQueue
 from actors.gateway.http.cors_and_allowed_hosts import build_app
@@ -22,7 +21,8 @@ from actors.gateway.http.v2.v2_routes import v2_routes
 from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.zmq_descriptor_limit import ZmqConnectionLimiter, descriptors_max
-from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS
+from actors.gateway.services.health import HEALTH_WATCH, HealthService
+from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.zmq.curve_authentication import open_curve
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.links.socket_poller import SocketPoller
@@ -39,11 +39,10 @@ def run_gateway(context: ProcessContext) -> int:
     loop = uvloop.new_event_loop()
     asyncio.set_event_loop(loop)
     zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    core = GatewayCore(context.identity, context.config, context.disk())
+    core = Gateway(context.identity, context.config, context.disk())
     curve = open_curve(context.node.curve, zmq_context, core.metrics)
     sockets = SocketPoller()
     links = context.open_links(sockets, zmq_context, "gateway")
-    core.members.calls.unix_s = lambda: int(time.time())
     core.unix_ns = time.time_ns
     gateway = GatewayLoop(core, loop, links, context.supervisor_link, lambda report: view.on_metrics(report))
     health = HealthService(serving=False)
@@ -51,10 +50,10 @@ def run_gateway(context: ProcessContext) -> int:
     def on_serving() -> None:
         health.start_serving()
         # The supervisor learns from the member table which addresses clients can use.
-        served = gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=core.members.views)
+        served = gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=core.members)
         context.supervisor_link.send(served)
 
-    core.catch_up.on_serving = on_serving
+    core.readiness.on_ready = on_serving
     core.streams.serve(HEALTH_WATCH, health.open_watch)
     shared = GrpcServerState(gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), context.config.limits, health)
 
@@ -87,7 +86,7 @@ def run_gateway(context: ProcessContext) -> int:
 
 
 def _client_ports(
-    context: ProcessContext, core: GatewayCore, shared: GrpcServerState, view: NodeView
+    context: ProcessContext, core: Gateway, shared: GrpcServerState, view: NodeView
 ) -> Iterator[ClientPort]:
     """Yield the ports for clients, and those for metrics, which have no gRPC method and only a few pages."""
     http, limits = context.config.http, context.config.limits

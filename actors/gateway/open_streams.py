@@ -18,6 +18,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.core.methods import StreamMethod
+from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.validation.require_leader import RequireLeader
 from actors.runtime.internal_errors import InternalErrors
@@ -34,19 +36,7 @@ ALL_UNSENT_BYTES_MAX: Final = 256 * 1024 * 1024
 
 Pieces = tuple[Body, ...]
 """One message."""
-
-
-class StreamMethod(NamedTuple):
-    """One streaming RPC; `number` identifies it in the ZeroMQ protocol."""
-
-    number: int
-    service: str
-    name: str
-
-    @property
-    def path(self) -> bytes:
-        """The gRPC path."""
-        return f"/{self.service}/{self.name}".encode()
+OnEnd = Callable[[ErrorCode, list[Pieces]], None]
 
 
 class StreamHead(NamedTuple):
@@ -88,9 +78,9 @@ class Stream:
         "handler",
         "head",
         "is_sending_spool",
-        "is_unary",
         "kept_bytes",
         "method",
+        "on_end",
         "outbox",
         "outbox_bytes",
         "outcome",
@@ -114,8 +104,8 @@ class Stream:
         """Taken by the connection, but not yet by the client."""
         self.outcome: ErrorCode | None = None
         """The status, once the stream has ended."""
-        self.is_unary = False
-        """Whether the core takes the messages to answer a unary call (`MultiStepCalls`), instead of a connection."""
+        self.on_end: OnEnd | None = None
+        """For a stream that answers a unary call: gets the status and the messages, instead of a connection."""
         self.kept_bytes = 0
         """Memory that the service keeps for the client's requests."""
         self._table = table
@@ -136,8 +126,8 @@ class Stream:
                 size += len(piece)
             else:
                 self.spools += 1
-        if not self.outbox:
-            self._table.ready_list(self).append(self)
+        if not self.outbox and self.on_end is None:
+            self._table.dirty.append(self)
         self.outbox.append(pieces)
         self.outbox_bytes += size
         self._table.unsent_bytes += size
@@ -194,14 +184,16 @@ Opener = Callable[[Stream, Millis], StreamHandler]
 class StreamTable:
     """The open streams of a gateway.
 
-    Streams with new messages or a status are in `dirty`, or in `dirty_unary` if the core takes them. `paused` has the
-    call ids of streams whose service waits for `on_writable`.
+    Streams with new messages or a status are in `dirty`. `paused` has the call ids of streams whose service waits for
+    `on_writable`.
     """
 
-    def __init__(self, streams_max: int, election_timeout_ms: int, errors: InternalErrors) -> None:
+    def __init__(
+        self, streams_max: int, election_timeout_ms: int, errors: InternalErrors, scheduler: Scheduler
+    ) -> None:
         self.errors = errors
+        self._scheduler = scheduler
         self.dirty: list[Stream] = []
-        self.dirty_unary: list[Stream] = []
         self.paused: dict[int, None] = {}
         self.unsent_bytes = 0
         self._refusal_of: Callable[[StreamMethod], ErrorCode | None] = lambda _method: None
@@ -217,23 +209,23 @@ class StreamTable:
     def __len__(self) -> int:
         return len(self._streams)
 
+    def has(self, call_id: int) -> bool:
+        return call_id in self._streams
+
     def serve(self, method: StreamMethod, opener: Opener) -> None:
         """Register the service for the streams of `method`."""
         self._openers[method] = opener
 
     # --- for connections ---------------------------------------------------------------------------
 
-    def ready_list(self, stream: Stream) -> list[Stream]:
-        """Return the list for a stream with new messages or a status."""
-        return self.dirty_unary if stream.is_unary else self.dirty
-
     def open(
-        self, call_id: int, method: StreamMethod, head: StreamHead, now: Millis, *, is_unary: bool = False
+        self, call_id: int, method: StreamMethod, head: StreamHead, now: Millis, on_end: OnEnd | None = None
     ) -> None:
-        """Open a stream; a refusal is a status like any other, in `dirty` or `dirty_unary`."""
+        """Open a stream; a refusal is a status like any other."""
+        self._scheduler.now = now
         stream = Stream(self, call_id, head)
         stream.method = method
-        stream.is_unary = is_unary
+        stream.on_end = on_end
         opener = self._openers.get(method)
         refusal = None
         if opener is None:
@@ -269,12 +261,14 @@ class StreamTable:
         if stream.unsent_bytes > STREAM_UNSENT_BYTES_MAX:
             self.abort(stream, ErrorCode.TOO_MANY_REQUESTS)
             return
+        self._scheduler.now = now
         stream.run(stream.handler.on_message, body, now)
 
     def half_close(self, call_id: int, now: Millis) -> None:
         """Note that the client sends no more messages."""
         stream = self._streams.get(call_id)
         if stream is not None and stream.outcome is None and stream.handler is not None:
+            self._scheduler.now = now
             stream.run(stream.handler.on_half_close, now)
 
     def cancel(self, call_id: int) -> bool:
@@ -304,6 +298,7 @@ class StreamTable:
         stream.buffered_bytes = buffered_bytes
         if call_id in self.paused and stream.is_writable and stream.handler is not None:
             del self.paused[call_id]
+            self._scheduler.now = now
             stream.run(stream.handler.on_writable, now)
 
     def take(self, stream: Stream) -> tuple[list[Pieces], ErrorCode | None]:
@@ -367,16 +362,18 @@ class StreamTable:
             # Only watches send spools, and they end with errors, which must not wait for gigabytes.
             self.unsent_bytes -= stream.outbox_bytes
             stream.outbox, stream.outbox_bytes, stream.spools = [], 0, 0
-        if not stream.outbox:
-            self.ready_list(stream).append(stream)
         stream.outcome = code
         self._release(stream)
+        if stream.on_end is not None:
+            stream.on_end(code, self.take(stream)[0])
+        elif not stream.outbox:
+            self.dirty.append(stream)
 
     def check(self) -> None:
         """Assert that the counter of unsent bytes is right, and that all streams with output are listed."""
         unsent = sum(stream.unsent_bytes for stream in self._streams.values())
         assert unsent == self.unsent_bytes, f"{self.unsent_bytes} unsent bytes counted, {unsent} are"
-        listed = {id(stream) for stream in (*self.dirty, *self.dirty_unary)}
+        listed = {id(stream) for stream in self.dirty}
         for stream in self._streams.values():
             waits = (bool(stream.outbox) and not stream.is_sending_spool) or stream.outcome is not None
             assert not waits or id(stream) in listed, f"stream {stream.call_id} has output, but is not listed as dirty"

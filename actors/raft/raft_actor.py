@@ -296,7 +296,7 @@ class RaftActor(ActorEffects):
         before = core.log.last.index
         core.submit(message.batch_number, message.data, now)
         term, index = core.log.last
-        # Raft's part of the condition in `actors.gateway.early_replies`: the batch is the entry directly after `after`.
+        # Raft's part of the condition in `actors.gateway.core.early_replies`: the batch directly follows `after`.
         if message.after == before and index > before:
             self._early_reply = BatchCommitted.make(batch_number=message.batch_number, term=term, index=index)
 

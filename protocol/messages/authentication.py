@@ -19,8 +19,8 @@ class AuthChanged(LocalMessage):
 
 
 class PasswordHashFinished(LocalMessage):
-    """From the gateway's worker thread to the gateway: the password hash or check for call `call_id` is finished."""
+    """From the gateway's worker thread to the gateway: a password is hashed or checked."""
 
-    call_id: int
+    job_number: int
     code: int
     result: bytes

@@ -1,6 +1,6 @@
 """Responses to plain puts that are sent at commit, before the puts are applied.
 
-Such a response is only a header, and each put increments the revision by one. `actors.gateway.early_replies` says
+Such a response is only a header, and each put increments the revision by one. `actors.gateway.core.early_replies` says
 when that is certain before the puts are applied.
 Invariant: the responses equal those of `MvccStore.apply`, byte for byte.
 """

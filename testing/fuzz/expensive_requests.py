@@ -13,7 +13,7 @@ from hpack import Encoder
 
 from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.hpack import encode_fields
-from actors.gateway.rpc_table import METHODS_BY_NUMBER
+from actors.gateway.services.table import METHODS_BY_NUMBER
 from protocol import codec
 from protocol.messages.zmq_client import (
     CALLS_PER_BATCH_MAX,

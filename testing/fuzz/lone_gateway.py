@@ -11,7 +11,7 @@ from typing import Final
 import uvloop
 
 from actors.applier.v2_wait_matching import V2Waits
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http.asgi_bodies_and_calls import AsgiApp, Event
 from actors.runtime.actor_interface import Source
@@ -42,7 +42,7 @@ CONFIG: Final = ClusterConfig(nodes=(NODE,), limits=LimitsConfig())
 IDENTITY: Final = NodeIdentity(CLUSTER, MemberId(2), "n", StoreId(3), Incarnation(1), ())
 
 
-class AnsweringCore(GatewayCore):
+class AnsweringCore(Gateway):
     """A gateway core that gets its responses from a store in the same process."""
 
     def __init__(self) -> None:

@@ -19,8 +19,8 @@ from actd.streams.watch_events_and_resume import WatchQueue
 from actors.gateway.grpc.grpc_headers_and_framing import decompress_message
 from actors.gateway.grpc.method_metrics import GrpcError
 from actors.gateway.http.json_encoding import json_codec
-from actors.gateway.rpc_table import METHODS_BY_NUMBER, RoutingDecision
-from protocol.errors import Corruption
+from actors.gateway.services.table import METHODS_BY_NUMBER
+from protocol.errors import ClientError, Corruption
 from protocol.log_entries.command_batch import decode_batch
 from protocol.log_entries.plain_put_parser import plain_put
 from protocol.protobuf import rpc_pb2 as rpc
@@ -43,11 +43,8 @@ READERS: Final = tuple(SPECS)
 
 
 def _rule(number: int, body: bytes) -> None:
-    method = METHODS[number % len(METHODS)]
-    expect(
-        isinstance(method.route_request(body, OPERATIONS_MAX), RoutingDecision),
-        f"no routing decision for {method.name}",
-    )
+    with contextlib.suppress(ClientError, DecodeError):
+        METHODS[number % len(METHODS)].check(body, OPERATIONS_MAX)
 
 
 def _plain_put(_number: int, body: bytes) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgpack
 
-from actors.gateway.rpc_table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
+from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.runtime.actor_metrics import ActorMetrics
 from protocol import codec

@@ -3,7 +3,7 @@
 from google.protobuf.message import Message
 from hypothesis import strategies as st
 
-from actors.gateway.validation.request_validation import TxnCheckResult, txn_steps
+from actors.gateway.services.kv.validation import TxnCheckResult, txn_steps
 from protocol.protobuf.rpc_pb2 import (
     CompactionRequest,
     Compare,

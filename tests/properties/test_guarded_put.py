@@ -2,12 +2,13 @@
 
 import random
 
+import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.gateway.rpc_table import METHODS
-from protocol.errors import ErrorCode
+from actors.gateway.services.table import METHODS
+from protocol.errors import ClientError
 from protocol.protobuf.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from protocol.varint import varint
 from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
@@ -80,5 +81,6 @@ def test_recognised_bytes_mean_what_protobuf_reads(request: TxnRequest, edits: l
 def test_limit_of_operations_applies() -> None:
     """With `max_txn_ops` 0, no txn may have an operation."""
     body = txn(b"a", b"1", 0, 0, else_get=True).SerializeToString()
-    assert TXN.route_request(body, 0).code is ErrorCode.TOO_MANY_OPERATIONS
-    assert TXN.route_request(body, 1) == TXN.route_request(body + UNKNOWN_FIELD, 1)
+    with pytest.raises(ClientError, match="too many operations"):
+        TXN.check(body, 0)
+    assert TXN.check(body, 1) == TXN.check(body + UNKNOWN_FIELD, 1)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kv_requests import check_txn
 
-from actors.gateway.validation.request_validation import (
+from actors.gateway.services.kv.validation import (
     TxnCheckResult,
     check_delete,
     check_put,

@@ -142,7 +142,8 @@ class Watches(RuleBasedStateMachine):
     @rule(number=st.integers(0, 3))
     def show(self, number: int) -> None:
         """Return the newest revision to another client of this gateway, before the events have arrived."""
-        self.world.shown = max(self.world.shown, self.world.driver.store.revision - number)
+        watermark = self.world.core.watermark
+        watermark.revision = max(watermark.revision, self.world.driver.store.revision - number)
 
     def teardown(self) -> None:
         """Check that after all queues are empty, every watcher that was not cancelled has received all events."""

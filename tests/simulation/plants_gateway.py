@@ -3,11 +3,12 @@
 import pytest
 from plants import PARTITIONS, POWER_CUTS, Nodes, planted
 
+from actors.gateway.actor import Gateway
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.early_replies import EarlyReplies
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.proposed_batches import ProposedBatches
-from actors.gateway.request_batcher import Batch
+from actors.gateway.core.batches import Batch
+from actors.gateway.core.early_replies import EarlyReplies
+from actors.gateway.core.watermark import Watermark
+from actors.gateway.core.writes import Writes
 from actors.raft.raft_actor import RaftActor
 from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
@@ -15,14 +16,14 @@ from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft
 from protocol.node_identity import NodeIdentity
 from protocol.protobuf.rpc_pb2 import PutResponse
-from protocol.types import Index, Millis, Revision
+from protocol.types import Index, Millis
 from raft.core import Raft
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NetworkFaults
 from testing.simulator.cluster.node_and_supervisor import SimNode
 
 
-def _factory_with_gateway(gateway: type[GatewayCore]) -> type[ProductionActorFactory]:
+def _factory_with_gateway(gateway: type[Gateway]) -> type[ProductionActorFactory]:
     class GatewayFactory(ProductionActorFactory):
         def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
             return gateway(identity, self._config, node.faulty_disk.disk)
@@ -30,7 +31,7 @@ def _factory_with_gateway(gateway: type[GatewayCore]) -> type[ProductionActorFac
     return GatewayFactory
 
 
-class _EarlyAcknowledgingGateway(GatewayCore):
+class _EarlyAcknowledgingGateway(Gateway):
     """Acknowledges puts before they are proposed."""
 
     def submit(
@@ -43,10 +44,11 @@ class _EarlyAcknowledgingGateway(GatewayCore):
         credentials: Credentials = NO_CREDENTIALS,
     ) -> None:
         super().submit(call_id, method, body, now, deadline, credentials)  # type: ignore[arg-type]
-        if getattr(method, "name", "") == "Put" and self._calls.close(call_id):
+        if getattr(method, "name", "") == "Put" and call_id in self.calls._of_clients:
+            self.cancel(call_id)
             response = PutResponse()
             response.header.cluster_id = response.header.member_id = 1
-            response.header.revision = self.revision + 1
+            response.header.revision = self.watermark.revision + 1
             self.answers.append((call_id, int(ErrorCode.OK), response.SerializeToString()))
 
 
@@ -61,12 +63,14 @@ def acknowledges_before_proposal(_monkeypatch: pytest.MonkeyPatch) -> type[Produ
     return _factory_with_gateway(_EarlyAcknowledgingGateway)
 
 
-class _UnansweringGateway(GatewayCore):
+class _UnansweringGateway(Gateway):
     """Closes expired calls without a response."""
 
     def wake(self, now: Millis) -> list[Effect]:
-        self._calls.expire(now)
-        return []
+        answers = list(self.answers)
+        effects = super().wake(now)
+        self.answers = answers
+        return effects
 
 
 @planted("expired calls that are not answered", PARTITIONS, "every call is answered", 14)
@@ -75,11 +79,11 @@ def leaves_expired_calls_open(_monkeypatch: pytest.MonkeyPatch) -> type[Producti
     return _factory_with_gateway(_UnansweringGateway)
 
 
-class _GatewayWithoutCatchUp(GatewayCore):
+class _GatewayWithoutCatchUp(Gateway):
     """Serves reads as if its member had caught up, also after a restart."""
 
     def end_turn(self, now: Millis) -> list[Effect]:
-        self.catch_up.done, self.catch_up.active = True, False
+        self.watermark.is_caught_up = True
         return super().end_turn(now)
 
 
@@ -89,8 +93,9 @@ class _GatewayWithoutCatchUp(GatewayCore):
     "revisions never go back",
     60,
 )
-def serves_old_state_during_replay(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
+def serves_old_state_during_replay(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The gateway has not restarted, but ignores that the store is older than before."""
+    monkeypatch.setattr(Watermark, "floor", Index(0))  # the gateway's own assertion would hide it from the clients
     return _factory_with_gateway(_GatewayWithoutCatchUp)
 
 
@@ -115,11 +120,11 @@ def serves_old_state_after_restart(_monkeypatch: pytest.MonkeyPatch) -> type[Pro
 def proposes_again_with_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a change of leader the gateway sends all open batches again, though they may already be in the log."""
 
-    def requeue_all(self: ProposedBatches, _code: ErrorCode) -> None:
-        for batch_number in [number for number in self._commands.inflight if number not in self.refused]:
-            self._commands.requeue(batch_number, self._is_open)
+    def requeue_all(self: Writes, _code: ErrorCode) -> None:
+        for batch_number in [number for number in self.batcher.inflight if number not in self._refused]:
+            self.batcher.retry(batch_number)
 
-    monkeypatch.setattr(ProposedBatches, "fail_all", requeue_all)
+    monkeypatch.setattr(Writes, "fail_proposed", requeue_all)
 
 
 @planted(
@@ -155,7 +160,8 @@ def replies_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def reads_before_replied_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """The applier does not know which entry a read must wait for."""
-    monkeypatch.setattr(EarlyReplies, "wait_for_replied_entry", lambda _self, effects: effects)
+    monkeypatch.setattr(Watermark, "reply_early", Watermark.advance)
+    monkeypatch.setattr(Watermark, "floor", Index(0))
 
 
 @planted(
@@ -166,10 +172,10 @@ def reads_before_replied_entry(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def replies_early_despite_alarms(monkeypatch: pytest.MonkeyPatch) -> None:
     """The gateway does not check for alarms."""
-    begin = EarlyReplies.begin
+    offer = EarlyReplies.offer
 
-    def begin_despite_alarms(self: EarlyReplies, batch: Batch, size: int, revision: Revision) -> Index:
+    def offer_despite_alarms(self: EarlyReplies, batch: Batch, size: int, *, is_alone: bool) -> Index | None:
         self.has_no_alarms = True
-        return begin(self, batch, size, revision)
+        return offer(self, batch, size, is_alone=is_alone)
 
-    monkeypatch.setattr(EarlyReplies, "begin", begin_despite_alarms)
+    monkeypatch.setattr(EarlyReplies, "offer", offer_despite_alarms)

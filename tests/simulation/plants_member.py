@@ -2,13 +2,12 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import pytest
 from plants import planted
 
-from actors.gateway.rpc_table import Route
-from actors.gateway.services.cluster_service import MembershipCalls
+from actors.gateway.core.calls import Call
+from actors.gateway.services.cluster import ClusterService
 from protocol.types import Index, MemberId
 from raft import leader, quorum_arithmetic
 from raft.client_requests.read_index import ReadIndexQueue, ReleasedRead
@@ -60,12 +59,13 @@ def answers_changes_early(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def lists_members_from_own_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """The member does not ask the leader."""
-    original = MembershipCalls.route
+    original = ClusterService._list
 
-    def route(calls: MembershipCalls, route: Route, kind: int, reads: Any, *, is_caught_up: bool) -> Any:
-        return original(calls, route, 0 if route is Route.MEMBERS else kind, reads, is_caught_up=is_caught_up)
+    def list_members(service: ClusterService, call: Call) -> None:
+        call.body = b""
+        original(service, call)
 
-    monkeypatch.setattr(MembershipCalls, "route", route)
+    monkeypatch.setattr(ClusterService, "_list", list_members)
 
 
 @planted(

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.raft.lost_data import LostData
 from actors.raft.member_requests_and_joins import MembershipRequests
 from actors.raft.peer_admission import PeerAdmission
@@ -258,7 +258,7 @@ def installs_without_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
 class _ReadsLocally(ProductionActorFactory):
     """Makes linearizable reads serializable."""
 
-    def submit(self, gateway: GatewayCore, call: Call, now: Millis) -> None:
+    def submit(self, gateway: Gateway, call: Call, now: Millis) -> None:
         body = call.request.body
         if call.request.method == "range" and not call.request.serializable:
             object.__setattr__(call.request, "body", body + b"\x38\x01")

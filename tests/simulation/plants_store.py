@@ -8,7 +8,7 @@ import pytest
 from plants import FLUSHES, PARTITIONS, WITHOUT_FAULTS, Nodes, planted
 
 from actors.applier.applier_actor import ApplierActor
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.runtime.actor_interface import Actor
 from actors.runtime.effects import Effect, Send
 from protocol.log_entries.plain_put_parser import plain_put
@@ -144,7 +144,7 @@ def reuses_revisions(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFa
     return _ReusesRevisions
 
 
-class _RepeatingGateway(GatewayCore):
+class _RepeatingGateway(Gateway):
     """Proposes every batch twice."""
 
     def end_turn(self, now: Millis) -> list[Effect]:

@@ -6,12 +6,10 @@ from typing import Any
 import pytest
 
 from actors.applier.applier_actor import ApplierActor
-from actors.gateway.early_replies import EarlyReplies
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.core.writes import Writes
 from actors.runtime.effects import Effect
 from protocol.messages.early_replies import BatchCommitted
 from protocol.messages.raft_applier import ApplyEntries
-from protocol.types import Millis
 from testing.simulator.runs.run_phases import run_seed
 
 SEEDS = range(1, 9)
@@ -20,24 +18,24 @@ SEEDS = range(1, 9)
 def test_seeds_include_early_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Early replies occur beside normal ones, and the applier does not answer these batches again."""
     seen: Counter[str] = Counter()
-    answer, on_committed = GatewayCore._on_commands_applied, EarlyReplies.on_committed
+    answer, on_committed = Writes._answer, Writes.on_committed
     apply = ApplierActor._on_apply_entries
 
-    def count_answer(self: GatewayCore, message: Any, now: Millis) -> None:
+    def count_answer(self: Writes, batch: Any, results: Any) -> None:
         seen["answers"] += 1
-        answer(self, message, now)
+        answer(self, batch, results)
 
-    def count_early(self: EarlyReplies, message: BatchCommitted, now: Millis) -> None:
+    def count_early(self: Writes, message: BatchCommitted) -> None:
         before = seen["answers"]
-        on_committed(self, message, now)
+        on_committed(self, message)
         seen["early"] += seen["answers"] - before
 
     def count_suppressed(self: ApplierActor, message: ApplyEntries) -> list[Effect]:
         seen["suppressed"] += message.answered is not None
         return apply(self, message)
 
-    monkeypatch.setattr(GatewayCore, "_on_commands_applied", count_answer)
-    monkeypatch.setattr(EarlyReplies, "on_committed", count_early)
+    monkeypatch.setattr(Writes, "_answer", count_answer)
+    monkeypatch.setattr(Writes, "on_committed", count_early)
     monkeypatch.setattr(ApplierActor, "_on_apply_entries", count_suppressed)
     for seed in SEEDS:
         report = run_seed(seed)

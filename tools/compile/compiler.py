@@ -33,19 +33,18 @@ COMPILED_MODULES: Final = {
         "applier_actor event_publisher keep_alive_and_ttl_requests "
         "lease_expiry_and_checkpoints hash_check_steps read_queue reports_to_raft_and_gateways"
     ),
-    "actors/gateway": (
-        "early_replies gateway_core gateway_loop internal_requests late_answers lazy_replication_opt_out open_calls "
-        "open_streams proposed_batches request_batcher read_answers_and_slow_reads reads_after_restart"
+    "actors/gateway": "actor gateway_loop open_streams",
+    "actors/gateway/auth": "identity_from_credentials",
+    "actors/gateway/core": (
+        "batches calls dispatcher early_replies late_answers methods quota reads router scheduler watermark writes"
     ),
-    "actors/gateway/auth": "identity_from_credentials login_and_password_calls",
-    "actors/gateway/core": "dispatcher",
     "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing method_metrics",
     "actors/gateway/http2": "connection frames header_validation hpack size_and_flood_limits",
     "actors/gateway/listener": "http2_buffers_and_stalls",
-    "actors/gateway/maintenance": "periodic_tasks quota_alarm",
-    "actors/gateway/services": "cluster_service lease_keep_alives",
+    "actors/gateway/services": "lease",
+    "actors/gateway/services/kv": "methods validation",
     "actors/gateway/sharing": "holder limit queue",
-    "actors/gateway/validation": "large_txns learner_restrictions request_validation require_leader",
+    "actors/gateway/validation": "require_leader",
     "actors/gateway/watch": (
         "delivery delivery_and_catch_up periodic_progress_notifications watch_responses watch_service"
     ),

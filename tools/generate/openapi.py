@@ -11,7 +11,8 @@ import typer
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.descriptor_pool import Default
 
-from actors.gateway.http.json_paths import API_PREFIX, PATHS
+from actors.gateway.http.json_paths import API_PREFIX
+from actors.gateway.services.table import JSON_PATHS
 from protocol.etcd_version import ETCD_VERSION
 from tools.command import Command
 
@@ -65,7 +66,7 @@ def document() -> dict[str, Any]:
         "Error": {"type": "object", "properties": {"code": {"type": "integer"}, "message": {"type": "string"}}}
     }
     paths: dict[str, Any] = {}
-    for path, (service, name) in PATHS.items():
+    for path, (service, name) in JSON_PATHS.items():
         method = Default().FindMethodByName(f"{service}.{name}")
         _add(method.input_type, schemas)
         _add(method.output_type, schemas)

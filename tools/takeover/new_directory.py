@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
-from actors.gateway.services.lease_grants import lease_ttl_s_min
+from actors.gateway.services.lease import lease_ttl_s_min
 from actors.runtime.joining_node import JoinedCluster
 from actors.supervisor.data_directory import IDENTITY_FILE, DataDirectory
 from actors.supervisor.member_path import NESTED_DIR

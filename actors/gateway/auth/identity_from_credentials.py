@@ -6,13 +6,14 @@ enabled, the auth revision, the users with the role root, and the tokens.
 Invariant: this copy never becomes older, also while a restarted applier replays the log.
 """
 
-from enum import Enum
-from typing import Final
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, Protocol
 
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.auth.simple_tokens import Tokens
+from actors.gateway.core.methods import RequiredAccess
 from actors.gateway.sharing.holder import NODE
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.log_entries.caller_identity import NO_IDENTITY, Identity
 from protocol.messages.authentication import AuthChanged
 from protocol.types import Index, Millis
@@ -21,17 +22,20 @@ _NODE_IDENTITY: Final = Identity("", -1)
 """A user without any permission."""
 
 
-class RequiredAccess(Enum):
-    """What the gateway requires of the caller of a method while authentication is enabled."""
+class Tokens(Protocol):
+    """What simple and signed tokens have in common."""
 
-    NOTHING = "nothing"
-    """Nothing; credentials are ignored."""
-    STORE = "store"
-    """Nothing; the store checks the request."""
-    USER = "user"
-    """Any user."""
-    ROOT = "root"
-    """A user with the role root, according to this gateway's copy of the auth store."""
+    def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
+        """Return the user of a token, or None if it is invalid; a simple token gets the revision `auth_revision`."""
+        ...
+
+    def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
+        """Apply `AuthChanged.token_changes`."""
+        ...
+
+    def is_not_applied_yet(self, token: str, applied: int) -> bool:
+        """Return whether an entry after `applied` may assign this token."""
+        ...
 
 
 class Authorization:
@@ -70,40 +74,45 @@ class Authorization:
     def identify(self, credentials: Credentials, now: Millis) -> None:
         """Find the user of a stranger's connection, so that its first call or stream already counts for that user."""
         if self.must_authorize:
-            self.authorize(RequiredAccess.STORE, credentials, self._applied, now)
+            with suppress(ClientError):
+                self.authorize(RequiredAccess.STORE, credentials, self._applied, now)
         else:
             credentials.holder.identify("")
 
     def authorize(
         self, required_access: RequiredAccess, credentials: Credentials, applied: Index, now: Millis
-    ) -> tuple[ErrorCode, Identity]:
-        """Return OK and the identity of a request's user, or the reason for a refusal.
+    ) -> Identity | None:
+        """Return the identity of a request's user; None if the copy may be too old to tell.
 
-        The code `PENDING` means that the copy may be too old: call again with `has_caught_up` after catching up.
+        Then call again with `has_caught_up`, after catching up.
+
+        Raises:
+            ClientError: the request is refused.
         """
         if credentials.is_node:
-            return ErrorCode.OK, _NODE_IDENTITY
+            return _NODE_IDENTITY
         if required_access is RequiredAccess.NOTHING:
-            return ErrorCode.OK, NO_IDENTITY
+            return NO_IDENTITY
         if not self.is_current and not credentials.has_caught_up:
             unsure = bool(credentials.token or credentials.common_name) or required_access is not RequiredAccess.STORE
-            return ErrorCode.PENDING if unsure else ErrorCode.OK, NO_IDENTITY
+            return None if unsure else NO_IDENTITY
         identity = NO_IDENTITY
         if credentials.token:
             found = self.tokens.identity(credentials.token, self.revision, now)
-            if found is None:
-                if not credentials.has_caught_up and self.tokens.is_not_applied_yet(credentials.token, applied):
-                    return ErrorCode.PENDING, NO_IDENTITY
-                return ErrorCode.INVALID_AUTH_TOKEN if self.enabled else ErrorCode.OK, NO_IDENTITY
-            identity = found
+            if found is not None:
+                identity = found
+            elif not credentials.has_caught_up and self.tokens.is_not_applied_yet(credentials.token, applied):
+                return None
+            elif self.enabled:
+                raise ClientError(ErrorCode.INVALID_AUTH_TOKEN)
         elif credentials.common_name:
             identity = Identity(credentials.common_name, self.revision)
         if not self.enabled:
-            return ErrorCode.OK, identity
+            return identity
         if identity.revision and credentials.holder is not NODE:
             credentials.holder.identify(identity.user)
         if required_access is not RequiredAccess.STORE and not identity.revision:
-            return ErrorCode.USER_EMPTY, NO_IDENTITY
+            raise ClientError(ErrorCode.USER_EMPTY)
         if required_access is RequiredAccess.ROOT and identity.user not in self.root_users:
-            return ErrorCode.PERMISSION_DENIED, NO_IDENTITY
-        return ErrorCode.OK, identity
+            raise ClientError(ErrorCode.PERMISSION_DENIED)
+        return identity

@@ -7,7 +7,7 @@ tokens are removed.
 import secrets
 import string
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from protocol.log_entries.caller_identity import Identity
 from protocol.types import Millis
@@ -19,22 +19,6 @@ RANDOM_CHARS: Final = 16
 def random_prefix() -> str:
     """Return the random part of a new token. The index of the entry that assigns the token follows it."""
     return "".join(secrets.choice(string.ascii_letters) for _ in range(RANDOM_CHARS))
-
-
-class Tokens(Protocol):
-    """What simple and signed tokens (`jwt_tokens`) have in common."""
-
-    def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
-        """Return the user of a token, or None if it is invalid; a simple token gets the revision `auth_revision`."""
-        ...
-
-    def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
-        """Apply `AuthChanged.token_changes`."""
-        ...
-
-    def is_not_applied_yet(self, token: str, applied: int) -> bool:
-        """Return whether an entry after `applied` may assign this token."""
-        ...
 
 
 class SimpleTokens:

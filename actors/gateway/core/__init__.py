@@ -1,1 +1,1 @@
-"""Calls, streams, batches and limits: the lowest layer of the gateway, which knows no service."""
+"""Calls, streams, batches, limits, and what clients have seen. The core knows no service: they register with it."""

@@ -18,9 +18,9 @@ from functools import partial
 from typing import Final, Protocol
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.core_interface import Core
-from actors.gateway.open_streams import Pieces, StreamHead, StreamMethod
-from actors.gateway.rpc_table import Method
+from actors.gateway.core.interface import CoreInterface
+from actors.gateway.core.methods import Method, StreamMethod
+from actors.gateway.open_streams import Pieces, StreamHead
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.queue import FairQueue
 from actors.runtime.connection_errors import Abortable, report_error
@@ -61,7 +61,7 @@ class Receiver(Abortable, Protocol):
 class Dispatcher:
     """The open calls and streams of all connections, and their share of each turn."""
 
-    def __init__(self, core: Core, loop: asyncio.AbstractEventLoop, end_turn: Callable[[], None]) -> None:
+    def __init__(self, core: CoreInterface, loop: asyncio.AbstractEventLoop, end_turn: Callable[[], None]) -> None:
         """`end_turn` lets the core work, and then calls `deliver` and `flush_connections`."""
         self.core = core
         self.loop = loop

@@ -11,9 +11,8 @@ from typing import Final
 from google.protobuf.descriptor import FileDescriptor
 
 from actors.gateway.core.dispatcher import Dispatcher
-from actors.gateway.grpc.health_service import HealthService
-from actors.gateway.open_streams import StreamMethod
-from actors.gateway.rpc_table import Method
+from actors.gateway.core.methods import Method, StreamMethod
+from actors.gateway.services.health import HealthService
 from actors.runtime.actor_metrics import Sample
 from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode

@@ -15,8 +15,8 @@ from urllib.parse import unquote_to_bytes
 
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core.dispatcher import Dispatcher
+from actors.gateway.core.methods import Method
 from actors.gateway.grpc.method_metrics import too_large
-from actors.gateway.rpc_table import Method
 from actors.gateway.sharing.holder import NODE
 from protocol.types import Millis
 from storage.spool import Body, part_of

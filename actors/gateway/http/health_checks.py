@@ -10,15 +10,15 @@ from typing import Final, NamedTuple
 
 from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
 from actors.gateway.core.dispatcher import Dispatcher
+from actors.gateway.core.methods import Method
 from actors.gateway.http.asgi_bodies_and_calls import call_core
-from actors.gateway.rpc_table import INTERNAL_METHOD_NUMBER, METHODS, Method
+from actors.gateway.services.kv.methods import RANGE
+from actors.gateway.services.maintenance.service import STATUS
 from actors.runtime.actor_metrics import Sample
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.spool import whole
 
-_RANGE: Final = METHODS[b"/etcdserverpb.KV/Range"]._replace(number=INTERNAL_METHOD_NUMBER)
-_STATUS: Final = METHODS[b"/etcdserverpb.Maintenance/Status"]
 _ALARM: Final = re.compile(r"alarm:\s*(\S+)")
 _NAMED_ALARMS: Final = ("NOSPACE", "CORRUPT")
 """The alarms that `/health` reports by name, as in etcd; it reports others as UNKNOWN."""
@@ -67,14 +67,14 @@ class HealthChecks:
     async def read(self, *, serializable: bool) -> None:
         """Read one key; raise `CheckFailed` if the core does not serve the read."""
         request = rpc.RangeRequest(key=b"health", limit=1, keys_only=True, serializable=serializable)
-        code, _ = await self._call_core(_RANGE, request.SerializeToString())
+        code, _ = await self._call_core(RANGE, request.SerializeToString())
         # With authentication the node itself has no permissions. As in etcd, a refused read is enough for a check.
         if code not in (ErrorCode.OK, ErrorCode.AUTH_OLD_REVISION):
             raise CheckFailed(WIRE_ERRORS[ErrorCode(code)].text)
 
     async def status(self) -> rpc.StatusResponse:
         """Return the status of this member; raise `CheckFailed` if the core refuses the request."""
-        code, body = await self._call_core(_STATUS, b"")
+        code, body = await self._call_core(STATUS, b"")
         if code:
             raise CheckFailed(WIRE_ERRORS[ErrorCode(code)].text)
         return rpc.StatusResponse.FromString(body)

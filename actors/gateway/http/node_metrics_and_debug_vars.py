@@ -8,12 +8,11 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
-from actors.gateway.core_interface import Core
+from actors.gateway.core.interface import CoreInterface
 from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.health_checks import CheckFailed, HealthChecks
 from actors.gateway.http.metrics_page import MetricsPage
 from actors.gateway.http.process_metrics import node_pids, read_processes
-from actors.gateway.services.cluster_service import MembershipCalls
 from actors.runtime.actor_metrics import Sample
 from config.feature_gates import FEATURE_GATES, LOCAL_ADDRESS_GATE
 from protocol.etcd_version import ETCD_VERSION
@@ -26,11 +25,11 @@ REPORTS_S_MAX: Final = 1.0
 """A scrape waits this long for the metrics of an actor that is busy or has ended."""
 
 
-class NodeCore(Core, Protocol):
-    """The part of `GatewayCore` that the pages use, besides that of the loop."""
+class NodeCore(CoreInterface, Protocol):
+    """The part of `Gateway` that the pages use, besides that of the loop."""
 
     leader: MemberId
-    members: MembershipCalls
+    members: tuple[MemberView, ...]
     leader_since: Millis
     """When the leader became known."""
 
@@ -55,7 +54,7 @@ class NodeView:
 
     def members(self) -> tuple[Sequence[MemberView], MemberId]:
         """Return the member table and the leader, as this member knows them."""
-        return self._core.members.views, self._core.leader
+        return self._core.members, self._core.leader
 
     @property
     def leadership_ms(self) -> int:

@@ -17,7 +17,7 @@ from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.http.asgi_bodies_and_calls import AsgiApp
 from actors.gateway.http1.http1_parser_and_keep_alive import Http1Connection
 from actors.gateway.http1.websockets import WebSocketConnection
-from actors.gateway.services.client_list_service import ClientConnection
+from actors.gateway.services.clients import ClientConnection
 from actors.gateway.sharing.holder import Holder
 from actors.links.socket_options import describe_address
 from actors.runtime.connection_errors import run_for

@@ -18,7 +18,7 @@ from actors.gateway.http.asgi_over_http2 import PageQueue
 from actors.gateway.http1.http1_buffers_and_stalls import Http1Socket
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.http2_buffers_and_stalls import Http2Socket
-from actors.gateway.services.client_list_service import ClientConnection
+from actors.gateway.services.clients import ClientConnection
 from actors.gateway.sharing.holder import Holder, address_of
 from actors.gateway.sharing.limit import SharedLimit
 from actors.runtime.connection_errors import run_for

@@ -12,7 +12,7 @@ from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.asgi_over_http2 import AsgiBridge, PageQueue
 from actors.gateway.http2.connection import BANDWIDTH_PING_DELAY_S, Http2Connection
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
-from actors.gateway.services.client_list_service import ClientConnection
+from actors.gateway.services.clients import ClientConnection
 from actors.gateway.sharing.holder import Holder
 from actors.links.socket_options import describe_address
 from actors.runtime.connection_errors import run_for

@@ -177,6 +177,8 @@ class WatchHub:
         )
         self.tasks: deque[Task] = deque()
         """While there are any, `work` must be called in each turn."""
+        self.on_work: Callable[[], None] = lambda: None
+        """Called when a task is left for later turns, or a session begins."""
         self._cost_left = COST_PER_TURN
         self._published: list[EventsApplied] = []
         """The messages of the last task if that has not begun; it takes the next message too."""
@@ -343,6 +345,8 @@ class WatchHub:
         self.tasks.append(task)
         if len(self.tasks) == 1:
             self._run_tasks()
+        if self.tasks:
+            self.on_work()
 
     def work(self) -> None:
         """Continue the tasks in a new turn."""
@@ -359,6 +363,11 @@ class WatchHub:
                 self._cost_left -= cost
 
     # --- for the applier ---------------------------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether `take` and `work` have nothing to do until `on_work`."""
+        return self._requested_previous is None and not (self.tasks or self.outbox or self._has_gap)
 
     def take(self) -> list[LocalMessage]:
         """Return the messages to the applier; called at the end of each turn."""
@@ -512,6 +521,7 @@ class WatchHub:
             self._confirmed_previous = False  # new watchers with `prev_kv` need a new confirmation
         message = SubscribeEvents(incarnation=self._incarnation, session=self._session, previous=previous)
         self.outbox.append(message)
+        self.on_work()
 
     def _end_session(self) -> None:
         self._requested_previous = self._confirmed_previous = None

@@ -9,12 +9,13 @@ a progress response follows all events up to its revision.
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.internal_requests import OnAnswer
+from actors.gateway.core.methods import AtLearner, StreamMethod, internal, serializable
+from actors.gateway.core.router import Core
+from actors.gateway.core.scheduler import Timer, TurnHook, earlier
 from actors.gateway.open_streams import Stream, StreamHandler
 from actors.gateway.sharing.queue import FairQueue
 from actors.gateway.watch.delivery_and_catch_up import WATCHER_COST, Task, Watcher, WatcherState, WatchHub
@@ -31,8 +32,15 @@ from actors.gateway.watch.watch_responses import (
     watch_id_field,
 )
 from protocol.errors import WIRE_ERRORS, ErrorCode
+from protocol.log_entries.command_batch import ReadKind
+from protocol.messages.actor_lifecycle import ActorStarted
+from protocol.messages.event_subscription import EventsApplied, EventsRead, EventsSubscribed, EventsUnreadable
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import RESPONSE_BYTES_MAX, Millis
+
+WATCH: Final = StreamMethod(102, "etcdserverpb.Watch", "Watch", ("/watch",))
+METHODS: Final = (WATCH,)
+_PERMIT: Final = internal("permit a watch", serializable(ReadKind.PERMIT_RANGE), at_learner=AtLearner.ALWAYS)
 
 FRAGMENT: Final = 8
 FRAGMENT_OVERHEAD_BYTES: Final = 512 * 1024
@@ -48,7 +56,6 @@ COPIED_EVENTS_BYTES_MAX: Final = 2048
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _TOO_MANY: Final = WIRE_ERRORS[ErrorCode.TOO_MANY_REQUESTS].text
-_PENDING: Final = -1
 _REPORTED_UNCHANGED: Final = (
     ErrorCode.INVALID_AUTH_TOKEN,
     ErrorCode.AUTH_OLD_REVISION,
@@ -69,76 +76,89 @@ def _cancel_reason(code: ErrorCode) -> str:
 _FILTERS: Final[dict[int, int]] = {rpc.WatchCreateRequest.NOPUT: NO_PUT, rpc.WatchCreateRequest.NODELETE: NO_DELETE}
 
 
-class Permit(Protocol):
-    """`Authentication.permit_watch`."""
-
-    def __call__(self, body: bytes, now: Millis, credentials: Credentials, on_answer: OnAnswer) -> bool:
-        """Ask the store about a RangeRequest; `on_answer` receives 0 or the error code.
-
-        Returns:
-            False if no check is necessary; `on_answer` is not called then.
-        """
-        ...
-
-
 class WatchService:
-    """Opens watch streams, and continues those whose requests wait."""
+    """Opens watch streams, and gives the hub its messages and its share of each turn."""
 
-    def __init__(
-        self,
-        hub: WatchHub,
-        header: Callable[[int], bytes],
-        progress_interval_ms: int,
-        max_response_bytes: int,
-        permit: Permit | None = None,
-    ) -> None:
-        """Create the service.
-
-        Args:
-            hub: the watchers of all streams.
-            header: returns the encoded response header for a revision.
-            progress_interval_ms: time between progress notifications.
-            max_response_bytes: size of fragments.
-            permit: checks permissions; None allows every client to watch every key.
-        """
-        self.permit = permit
-        self.hub = hub
-        self.header = header
-        self.max_response_bytes = max_response_bytes
-        self.streams = 0
-        self.notifications = ProgressNotifications(hub, header, progress_interval_ms)
+    def __init__(self, core: Core) -> None:
+        config = core.config
+        self.core = core
+        self.hub = hub = WatchHub(
+            core.identity.incarnation, lambda: core.watermark.revision, config.watch.max_watchers, core.spools
+        )
+        self.max_response_bytes = config.limits.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
+        self.notifications = ProgressNotifications(hub, core.header, config.watch.progress_notify_interval_ms)
+        self._streams = 0
         self._resuming: FairQueue[WatchStream] = FairQueue()
         """Streams with waiting requests that can be handled now."""
+        self._timer = Timer(core.scheduler, self._wake)
+        self._hook = TurnHook(core.scheduler, self._end_turn)
+        hub.on_work = self._on_work
+        core.streams.serve(WATCH, self._open)
+        core.handlers.add(EventsSubscribed, lambda message: self._guard(lambda: hub.on_subscribed(message), None))
+        core.handlers.add(EventsApplied, lambda message: self._guard(lambda: hub.on_applied(message), None))
+        core.handlers.add(EventsRead, lambda message: self._guard(lambda: hub.on_read(message), hub.reading))
+        core.handlers.add(EventsUnreadable, lambda message: self._guard(lambda: hub.on_unreadable(message), None))
+        core.on_restart.append(self._on_restart)
+        core.on_measure.append(self._measure)
+        core.on_check.append(hub.check)
 
-    def open(self, stream: Stream, _now: Millis) -> StreamHandler:
-        """Serve one stream."""
-        self.streams += 1
+    def _open(self, stream: Stream, _now: Millis) -> StreamHandler:
+        self._streams += 1
         return WatchStream(self, stream)
 
-    @property
-    def deadline(self) -> Millis | None:
-        """When a progress notification is due, or 0 if a stream has waiting requests to handle."""
-        if self._resuming:
-            return Millis(0)
-        due = self.notifications.due
-        return due[0][0] if due else None
+    def _guard(self, step: Callable[[], None], watchers: list[Watcher] | None) -> None:
+        """After a bug nobody knows which watchers have got the events, so the streams of `watchers` end, or all."""
+        try:
+            step()
+        except Exception as error:  # noqa: BLE001 - their clients continue after the last event that they have
+            self.core.errors.report(error, "watch")
+            for stream in self.hub.streams_of(watchers):
+                self.core.streams.abort(stream, ErrorCode.INTERNAL)
 
-    def wake(self, now: Millis) -> None:
-        """Handle waiting requests of one stream, and send the progress notifications that are due."""
+    def _on_work(self) -> None:
+        self._hook.plan()
+        if self.hub.tasks or self._resuming:
+            self._timer.set(Millis(0))
+
+    def _wake(self) -> None:
+        """Continue the hub's tasks and the waiting requests of one stream; send the notifications that are due."""
+        if self.hub.tasks:
+            self._guard(self.hub.work, None)
         if self._resuming:
             resumed = self._resuming.popleft()
             resumed.stream.run(resumed.resume)
-        due = self.notifications.due
-        if due and due[0][0] <= now:
-            self.notifications.send_due(now)
+        self.notifications.send_due(self.core.scheduler.now)
+
+    def _end_turn(self) -> bool:
+        core, hub = self.core, self.hub
+        if core.watermark.is_caught_up:
+            for message in hub.take():
+                core.scheduler.send("applier", message)
+        due = core.reads.report_readers() if hub.watchers else None
+        if self.notifications.due:
+            due = earlier(due, self.notifications.due[0][0])
+        self._timer.set(Millis(0) if hub.tasks or self._resuming else due)
+        return not hub.is_idle or self._timer.due is not None
+
+    def _on_restart(self, message: ActorStarted) -> None:
+        if message.actor == "applier":
+            self.hub.applier_started()
+
+    def _measure(self) -> None:
+        metrics = self.core.metrics
+        metrics.gauge("etcd_debugging_mvcc_watch_stream_total", self._streams)
+        metrics.gauge("etcd_debugging_mvcc_watcher_total", self.hub.watchers)
+        metrics.gauge("etcd_debugging_mvcc_slow_watcher_total", self.hub.slow)
+        metrics.counters["etcd_debugging_mvcc_events_total"] = self.hub.delivered
 
     def resume_later(self, stream: "WatchStream") -> None:
         """Have `stream.resume` called in the next turn."""
         self._resuming.append(stream.stream.head.credentials.holder.path, stream)
+        self._on_work()
 
     def closed(self, call_id: int) -> None:
         """Forget a stream that has ended."""
-        self.streams -= 1
+        self._streams -= 1
         self.notifications.remove(call_id)
 
 
@@ -147,8 +167,8 @@ class WatchStream:
 
     __slots__ = (
         "_is_asking",
+        "_is_permitting",
         "_next_id",
-        "_now",
         "_permission_code",
         "_progress_from",
         "_service",
@@ -171,9 +191,10 @@ class WatchStream:
         self._waiting_bytes = 0
         self._progress_from = 0
         """The lowest revision for the response to an open progress request; 0 if there is none."""
-        self._now = Millis(0)
         self._permission_code: int | None = None
-        """The result of the permission check for the first waiting request, `_PENDING`, or None before the check."""
+        """The result of the permission check for the first waiting request, once it is known."""
+        self._is_permitting = False
+        """Whether the store is being asked for it."""
         self._is_asking = False
         """Whether `permit` is being called; an answer within that call must not call `resume`."""
 
@@ -181,7 +202,6 @@ class WatchStream:
 
     def on_message(self, body: bytes, now: Millis) -> None:
         """Handle a WatchRequest, or queue it if others wait."""
-        self._now = now
         try:
             request = rpc.WatchRequest.FromString(body)
         except DecodeError:
@@ -283,29 +303,26 @@ class WatchStream:
             return
         self._watchers[watch_id] = watcher
         hub.add(watcher, request.start_revision or current + 1)
-        self.stream.send(self._service.header(current) + watch_id_field(watch_id) + CREATED)
+        self.stream.send(self._service.core.header(current) + watch_id_field(watch_id) + CREATED)
         if request.progress_notify:
-            self._service.notifications.add(self.stream, self._watchers, self._now)
+            self._service.notifications.add(self.stream, self._watchers, self._service.core.scheduler.now)
 
     def _check_permission(self, key: bytes, range_end: bytes) -> ErrorCode | None:
         """Return OK or an error code; None if the store is being asked, and `resume` follows."""
-        permit = self._service.permit
-        if self._permission_code is None and permit is not None:
-            self._permission_code = _PENDING
-            self._is_asking = True
+        if self._permission_code is None and not self._is_permitting:
+            self._is_permitting = self._is_asking = True
             asked = rpc.RangeRequest(key=key, range_end=range_end).SerializeToString()
-            if not permit(
-                asked, self._now, self.stream.head.credentials, partial(self.stream.run, self._on_permission)
-            ):
-                self._permission_code = 0
+            on_answer = partial(self.stream.run, self._on_permission)
+            self._service.core.permit(_PERMIT, asked, self.stream.head.credentials, on_answer)
             self._is_asking = False
-        if self._permission_code == _PENDING:
-            return None
-        verdict, self._permission_code = self._permission_code, None
-        return ErrorCode(verdict or 0)
+        return self._take_permission()
+
+    def _take_permission(self) -> ErrorCode | None:
+        code, self._permission_code = self._permission_code, None
+        return None if code is None else ErrorCode(code)
 
     def _on_permission(self, code: int, _body: bytes) -> None:
-        self._permission_code = code
+        self._permission_code, self._is_permitting = code, False
         if not self._is_asking:
             self.resume()
 
@@ -324,7 +341,7 @@ class WatchStream:
         self.on_progress()  # after the response: progress concerns all watchers that the client takes for open
 
     def _header(self) -> bytes:
-        return self._service.header(self._service.hub.current)
+        return self._service.core.header(self._service.hub.current)
 
     # --- from the hub ------------------------------------------------------------------------------
 
@@ -344,7 +361,7 @@ class WatchStream:
     def send_events(self, watcher: Watcher, chunk: Chunk) -> None:
         """Send events, in fragments if the watcher takes them and the response would be too large."""
         watcher.flags |= SENT_SINCE_CHECK
-        head = self._service.header(chunk.last) + watcher.id_field
+        head = self._service.core.header(chunk.last) + watcher.id_field
         payload = chunk.payload
         if isinstance(payload, bytes) and len(payload) < COPIED_EVENTS_BYTES_MAX:
             self.stream.send(head + payload)
@@ -358,7 +375,7 @@ class WatchStream:
 
     def cancel_compacted(self, watcher: Watcher, compacted: int) -> None:
         """Cancel a watcher whose next events are compacted."""
-        self._end(watcher, canceled_response(self._service.header(0), watcher.watch_id, compacted=compacted))
+        self._end(watcher, canceled_response(self._service.core.header(0), watcher.watch_id, compacted=compacted))
 
     def cancel(self, watcher: Watcher, code: ErrorCode) -> None:
         """Cancel a watcher with an error. The stream stays, because Go's client would open it again without end."""
@@ -376,7 +393,7 @@ class WatchStream:
             return
         self._progress_from = 0
         hub.unsubscribe_progress(self)
-        self.stream.send(self._service.header(hub.live) + watch_id_field(INVALID_WATCH_ID))
+        self.stream.send(self._service.core.header(hub.live) + watch_id_field(INVALID_WATCH_ID))
 
     def check(self) -> None:
         """Assert that each watcher is open and listed under its id."""

@@ -15,8 +15,8 @@ from typing import Final
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core.dispatcher import Dispatcher, OnAnswer
 from actors.gateway.open_streams import Pieces, StreamHead
-from actors.gateway.rpc_table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
-from actors.gateway.services.client_list_service import ClientConnection
+from actors.gateway.services.clients import ClientConnection
+from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from actors.gateway.sharing.holder import Holder
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode

@@ -14,7 +14,7 @@ import zmq
 from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core.dispatcher import SLICE_MS_MAX, Dispatcher
 from actors.gateway.listener.zmq_descriptor_limit import PortSocket
-from actors.gateway.services.client_list_service import ClientConnection
+from actors.gateway.services.clients import ClientConnection
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.zmq.curve_authentication import Curve

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from actd import Client
 from actd.calls import Call
 from actd.errors import ActdError, ClientClosed
-from actors.gateway.rpc_table import KEEP_ALIVE
+from actors.gateway.services.lease import KEEP_ALIVE
 from protocol.errors import WIRE_ERRORS
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.requests import KINDS, kind_of
@@ -170,7 +170,7 @@ class ZmqTransport:
         kind = kind_of(request)
         reads = kind in ("range", "lease_keep_alive", "lease_time_to_live")
         method = KINDS[kind]
-        number = KEEP_ALIVE.number if method.is_stream else method.zmq_number
+        number = (KEEP_ALIVE.number or 0) if method.is_stream else method.zmq_number
         call = Call(number, request.SerializeToString(), method.response.FromString, reads)
         try:
             return self._client.submit(call, timeout_s).result()

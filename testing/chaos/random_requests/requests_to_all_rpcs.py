@@ -15,7 +15,9 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from actors.gateway.rpc_table import METHODS, Route
+from actors.gateway.core.methods import Queue
+from actors.gateway.services.table import METHODS
+from protocol.errors import ClientError
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission
 from testing.chaos.random_requests.kv_requests import RequestMaker
@@ -81,7 +83,18 @@ _VALUES: Final[dict[str, tuple[Any, ...]]] = {
 """Likely values by field name. The `ID` values are leases; `_OTHER_MEMBERS` has those for members."""
 _OTHER_MEMBERS: Final = (ADDED, ADDED, 0, 77)
 _PASSWORDS: Final = (rpc.AuthUserAddRequest, rpc.AuthUserChangePasswordRequest, rpc.AuthenticateRequest)
-_LOGGED: Final = (Route.COMMAND, Route.GRANT, Route.AUTHENTICATION, Route.RAFT)
+_LOGGED_BY_SERVICE: Final = (
+    "Txn",
+    "LeaseGrant",
+    "Authenticate",
+    "UserAdd",
+    "UserChangePassword",
+    "MemberAdd",
+    "MemberRemove",
+    "MemberUpdate",
+    "MemberPromote",
+    "MoveLeader",
+)
 
 
 class Step(NamedTuple):
@@ -334,7 +347,10 @@ def with_member_ids(step: Step, initial_members: list[int], added: int) -> Step:
 def is_logged(step: Step) -> bool:
     """Return whether a request becomes a log entry, which every member applies; most crashes come from these."""
     method = METHODS.get(step.rpc.path.encode())
-    return (
-        method is not None
-        and method.route_request(step.messages[0].SerializeToString(), OPERATIONS_MAX).route in _LOGGED
-    )
+    if method is None:
+        return False
+    try:
+        route = method.check(step.messages[0].SerializeToString(), OPERATIONS_MAX)
+    except ClientError:
+        return False
+    return method.name in _LOGGED_BY_SERVICE if route is None else route.queue is Queue.COMMANDS

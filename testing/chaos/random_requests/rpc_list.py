@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from actors.gateway.http.json_paths import API_PREFIX, PATHS
-from actors.gateway.open_streams import StreamMethod
-from actors.gateway.rpc_table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER, Method
+from actors.gateway.core.methods import Method, StreamMethod
+from actors.gateway.http.json_paths import API_PREFIX
+from actors.gateway.services.table import JSON_PATHS, METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from protocol.protobuf import election_pb2, health_pb2, lock_pb2, rpc_pb2
 
 
@@ -35,7 +35,7 @@ class Rpc(NamedTuple):
 
 
 def _all_rpcs() -> dict[str, Rpc]:
-    json_paths = {names: API_PREFIX + path for path, names in reversed(PATHS.items())}
+    json_paths = {names: API_PREFIX + path for path, names in reversed(JSON_PATHS.items())}
     numbered: list[Method | StreamMethod] = [*METHODS_BY_NUMBER.values(), *STREAM_METHODS_BY_NUMBER.values()]
     zmq_numbers = {(method.service, method.name): method.number for method in numbered}
     found: dict[str, Rpc] = {}
@@ -49,7 +49,7 @@ def _all_rpcs() -> dict[str, Rpc]:
                     GetMessageClass(method.output_type),
                     method.server_streaming,
                     json_paths.get(names, ""),
-                    zmq_numbers.get(names, 0),
+                    zmq_numbers.get(names) or 0,
                 )
     return found
 

@@ -8,13 +8,13 @@ import asyncio
 from functools import cache
 from typing import Any, Final
 
-from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.asgi_bodies_and_calls import Receive, Send, body_pieces, send_body, send_head
 from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts, with_clean_paths
 from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
 from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
 from actors.gateway.http1.http1_buffers_and_stalls import Http1Socket
+from actors.gateway.services.health import HealthService
 from actors.gateway.sharing.holder import Holder
 from config.cluster_settings import LimitsConfig
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway

@@ -10,12 +10,12 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, message_steps
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import json_routes
-from actors.gateway.rpc_table import METHODS, STREAM_METHODS
+from actors.gateway.services.health import HealthService
+from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.sharing.holder import NODE
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc

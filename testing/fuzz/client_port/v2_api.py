@@ -10,7 +10,6 @@ from functools import cache
 from typing import Any, Final
 from urllib.parse import unquote
 
-from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_bodies_and_calls import AsgiApp
 from actors.gateway.http.v2.v2_auth_pages import serve_auth
@@ -19,7 +18,8 @@ from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
 from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
 from actors.gateway.http.v2.v2_member_pages import serve_members
 from actors.gateway.http.v2.v2_page_helpers import V2Page
-from actors.gateway.rpc_table import METHODS, STREAM_METHODS
+from actors.gateway.services.health import HealthService
+from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.sharing.holder import NODE
 from config.cluster_settings import LimitsConfig
 from protocol.types import MemberId

@@ -4,11 +4,11 @@ import random
 from hashlib import blake2b
 from typing import Any, Final
 
+from actors.gateway.actor import Gateway
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.auth.login_and_password_calls import Authenticator
 from actors.gateway.auth.simple_tokens import SimpleTokens
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.rpc_table import METHODS
+from actors.gateway.services.auth.service import Authenticator
+from actors.gateway.services.table import METHODS
 from actors.runtime.actor_interface import Actor, Source
 from config.cluster_settings import ClusterConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
@@ -93,17 +93,15 @@ class AuthActorFactory(ProductionActorFactory):
     def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
         """Return a gateway core with `SimPasswords`."""
         passwords = SimPasswords(random.Random(node.rng.getrandbits(64)))
-        return GatewayCore(
-            identity, self._config, node.faulty_disk.disk, Authenticator(SimpleTokens(60_000), passwords)
-        )
+        return Gateway(identity, self._config, node.faulty_disk.disk, Authenticator(SimpleTokens(60_000), passwords))
 
-    def submit(self, gateway: GatewayCore, call: Any, now: Millis) -> None:
+    def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
         """Pass a call to the gateway."""
         auth_call: AuthCall = call.call
         method = METHODS[f"/etcdserverpb.{auth_call.name}".encode()]
         gateway.submit(auth_call.call_id, method, auth_call.body, now, Millis(now + 5000), auth_call.credentials)
 
-    def drain_answers(self, gateway: GatewayCore) -> list[tuple[int, int, bytes]]:
+    def drain_answers(self, gateway: Gateway) -> list[tuple[int, int, bytes]]:
         """Pass the gateway's responses to the clients."""
         for call_id, code, body in super().drain_answers(gateway):
             self.calls[call_id].client.answered(self.calls[call_id], code, body)

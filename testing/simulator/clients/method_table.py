@@ -4,7 +4,8 @@ from typing import Final
 
 from google.protobuf.message import Message as ProtoMessage
 
-from actors.gateway.rpc_table import KEEP_ALIVE, METHODS
+from actors.gateway.services.lease import KEEP_ALIVE
+from actors.gateway.services.table import METHODS
 from protocol.protobuf.rpc_pb2 import (
     AlarmResponse,
     CompactionResponse,

@@ -8,8 +8,9 @@ from abc import ABC, abstractmethod
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.open_streams import StreamHead, StreamMethod
+from actors.gateway.actor import Gateway
+from actors.gateway.core.methods import StreamMethod
+from actors.gateway.open_streams import StreamHead
 from actors.runtime.actor_interface import Actor, Source
 from config.cluster_settings import ClusterConfig
 from protocol.errors import ErrorCode
@@ -49,14 +50,14 @@ class StreamActorFactory(ProductionActorFactory):
         self.stream_clients.join(node.world)
         return core
 
-    def submit(self, gateway: GatewayCore, call: Any, now: Millis) -> None:
+    def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
         """Pass a call to the gateway, or run the action of a client."""
         if isinstance(call, GatewayStep):
             call.run(gateway, now)
         else:
             super().submit(gateway, call, now)
 
-    def drain_answers(self, gateway: GatewayCore) -> list[tuple[int, int, bytes]]:
+    def drain_answers(self, gateway: Gateway) -> list[tuple[int, int, bytes]]:
         """Take the gateway's responses, and pass those of streams to their clients."""
         self.stream_clients.drain(gateway)
         return super().drain_answers(gateway)
@@ -140,7 +141,7 @@ class StreamClient(ABC):
         self._unread_bytes = 0
         body = self.first_message(node)
 
-        def run(gateway: GatewayCore, now: Millis) -> None:
+        def run(gateway: Gateway, now: Millis) -> None:
             gateway.streams.open(call_id, self.method, self.head, now)
             gateway.streams.message(call_id, body, now)
 
@@ -255,7 +256,7 @@ class StreamClients(Generic[Client]):
         """Drop later messages of this stream."""
         self._open.pop(call_id, None)
 
-    def drain(self, gateway: GatewayCore) -> None:
+    def drain(self, gateway: Gateway) -> None:
         """Take the messages of all streams that this turn has changed, and send them to their clients."""
         table = gateway.streams
         while table.dirty:

@@ -7,10 +7,9 @@ import json
 import random
 from typing import TYPE_CHECKING, Any, Final
 
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.http.v2.v2_credentials_and_calls import v2_method
-from actors.gateway.rpc_table import Route
-from actors.gateway.services.v2_wait_service import V2_WAIT, encode_v2_wait
+from actors.gateway.actor import Gateway
+from actors.gateway.core.methods import command, internal, linearizable, serializable
+from actors.gateway.services.v2 import V2_WAIT, encode_v2_wait
 from actors.runtime.actor_interface import Actor
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.node_identity import NodeIdentity
@@ -38,10 +37,10 @@ CLOCK_ERRORS_MS: Final = (0, 0, 20, -20, 1000, -1000)
 PATHS: Final = (b"/k/0", b"/k/1", b"/k/2", b"/k/0/0", b"/k/0/1", b"/k/d/0", b"/k/_h")
 DIRECTORIES: Final = (b"/k", b"/k/0", b"/k/d", b"/")
 METHODS: Final = {
-    "v2_write": v2_method("write", Route.COMMAND, CommandKind.V2, quota=True),
-    "v2_delete": v2_method("delete", Route.COMMAND, CommandKind.V2),
-    "v2_read": v2_method("read", Route.LINEARIZABLE, ReadKind.V2),
-    "v2_read_local": v2_method("read", Route.LOCAL, ReadKind.V2),
+    "v2_write": internal("write", command(CommandKind.V2, grows_store=True)),
+    "v2_delete": internal("delete", command(CommandKind.V2)),
+    "v2_read": internal("read", linearizable(ReadKind.V2)),
+    "v2_read_local": internal("read", serializable(ReadKind.V2)),
 }
 """The gateway's methods by the names in `Request.method`."""
 _CONDITIONS: Final = (V2Action.COMPARE_AND_SWAP, V2Action.COMPARE_AND_DELETE)
@@ -62,12 +61,12 @@ class V2ActorFactory(StreamActorFactory):
     def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
         """Return a gateway core whose time of day can be wrong."""
         core = super().make_gateway(node, identity)
-        assert isinstance(core, GatewayCore), "the gateway is the production actor"
+        assert isinstance(core, Gateway), "the gateway is the production actor"
         error_ms = node.world.rng(f"time of day:{node.name}").choice(CLOCK_ERRORS_MS)
         core.unix_ns = lambda: time_of_day_ns(node.world) + error_ms * 1_000_000
         return core
 
-    def submit(self, gateway: GatewayCore, call: Any, now: Millis) -> None:
+    def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
         """Pass a call of either API to the gateway."""
         method = METHODS.get(call.request.method) if isinstance(call, Call) else None
         if method is None:

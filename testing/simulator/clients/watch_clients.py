@@ -7,7 +7,7 @@ import random
 from typing import TYPE_CHECKING
 
 from actors.gateway.open_streams import StreamHead
-from actors.gateway.rpc_table import WATCH
+from actors.gateway.watch.watch_service import WATCH
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf.rpc_pb2 import (
     WatchCancelRequest,

@@ -7,7 +7,7 @@ import random
 from typing import TYPE_CHECKING, Any, Protocol
 
 from actors.applier.applier_actor import ApplierActor
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.raft.raft_actor import RaftActor
 from actors.runtime.actor_interface import Actor
 from actors.snapshots.snapshot_exporter import SnapshotExporter
@@ -112,7 +112,7 @@ class ProductionActorFactory:
 
     def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
         """Return a gateway core."""
-        return GatewayCore(identity, self._config, node.faulty_disk.disk)
+        return Gateway(identity, self._config, node.faulty_disk.disk)
 
     def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
         """Return a snapshot sender, receiver or exporter."""
@@ -124,12 +124,12 @@ class ProductionActorFactory:
         assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
         return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
 
-    def submit(self, gateway: GatewayCore, call: "Call", now: Millis) -> None:
+    def submit(self, gateway: Gateway, call: "Call", now: Millis) -> None:
         """Pass a call to the gateway."""
         deadline = Millis(now + call.timeout_ms)
         gateway.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, now, deadline)
 
-    def drain_answers(self, gateway: GatewayCore) -> list[tuple[int, int, bytes]]:
+    def drain_answers(self, gateway: Gateway) -> list[tuple[int, int, bytes]]:
         """Take the gateway's responses: call id, code, body."""
         answers: list[tuple[int, int, bytes]] = []
         for call_id, code, body in gateway.answers:

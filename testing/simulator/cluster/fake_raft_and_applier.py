@@ -3,7 +3,7 @@
 Used by tests and fuzzers that run a gateway without a cluster. The store belongs to the caller.
 """
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.runtime.actor_interface import Source
 from protocol.log_entries.command_batch import decode_batch
 from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
@@ -19,7 +19,7 @@ from testing.simulator.storage.store_driver import finish_read, finish_results
 COMPACTION_STEP_ROWS = 100
 
 
-def elect_own_node(core: GatewayCore, identity: NodeIdentity) -> membership.MemberView:
+def elect_own_node(core: Gateway, identity: NodeIdentity) -> membership.MemberView:
     """Tell a gateway that its node is the leader and that authentication is off; return the node's member view."""
     view = membership.MemberView(
         member=identity.member, name=identity.name, peer_urls=(), client_urls=(), is_learner=False

@@ -8,7 +8,7 @@ import random
 from dataclasses import replace
 from typing import Any, Final
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.runtime.actor_interface import Actor
 from config.cluster_settings import ClusterConfig
 from protocol.node_identity import NodeIdentity
@@ -64,8 +64,8 @@ class MemberActorFactory(StreamActorFactory):
     def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
         """Return a gateway core with a clock."""
         core = super().make_gateway(node, identity)
-        assert isinstance(core, GatewayCore), "the production factory makes a GatewayCore"
-        core.members.calls.unix_s = lambda: UNIX_S + node.world.now_us // 1_000_000
+        assert isinstance(core, Gateway), "the production factory makes a Gateway"
+        core.unix_ns = lambda: UNIX_S * 10**9 + node.world.now_us * 1000
         return core
 
 

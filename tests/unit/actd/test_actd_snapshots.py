@@ -12,7 +12,7 @@ from zmq_node import TIMEOUT_S, SingleNode
 from actd import ActdError, AsyncClient, CallTimedOut, Client, SavedSnapshot, Unavailable
 from actd.calls import protobuf
 from actd.streams.snapshot_download import DIGEST_BYTES, SNAPSHOT_ATTEMPTS_MAX, SnapshotFile, SnapshotQueue
-from actors.gateway.maintenance.snapshot_save_service import PIECE_BYTES
+from actors.gateway.services.maintenance.snapshot import PIECE_BYTES
 
 STORE = b"".join(number.to_bytes(8, "big") for number in range(400_000))
 """Larger than the flow-control window of a stream."""

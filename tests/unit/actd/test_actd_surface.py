@@ -14,7 +14,7 @@ import actd
 from actd import Alarm, AsyncClient, Client, RequestRefused, calls
 from actd.calls import DowngradeAction
 from actd.recipes import AsyncLock, Lock
-from actors.gateway.rpc_table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
+from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from protocol.protobuf import rpc_pb2 as rpc
 
 REPLACEMENTS = {

@@ -178,7 +178,7 @@ def test_slow_reader_gets_all_events_in_bounded_memory(client: Client, node: Sin
         count = 60
         for number in range(count):
             client.put("k", b"%03d" % number + bytes(100_000))
-        wait_until(lambda: node.on_loop(lambda: node.core.watches.slow) == 1, TIMEOUT_S, "the watch is behind")
+        wait_until(lambda: node.on_loop(lambda: node.core.watch.hub.slow) == 1, TIMEOUT_S, "the watch is behind")
         waiting = sum(len(event.value) for event, _, _ in watch._queue.items)
         assert waiting < HIGH_WATER_BYTES + STREAM_TAKEN_STEP_BYTES + 300_000
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 import pytest
 from google.protobuf.message import Message
 
-from actors.gateway.rpc_table import METHODS
-from protocol.errors import ErrorCode
+from actors.gateway.services.table import METHODS
+from protocol.errors import ClientError
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.random_requests.comparison_with_etcd import shorten
 from testing.chaos.random_requests.requests_to_all_rpcs import (
@@ -37,6 +37,14 @@ def parts(message: Message) -> Iterator[Message]:
         if field.message_type is not None:
             for inner in value if field.is_repeated else (value,):
                 yield from parts(inner)
+
+
+def is_valid(step: Step) -> bool:
+    try:
+        METHODS[step.rpc.path.encode()].check(step.messages[0].SerializeToString(), 128)
+    except ClientError:
+        return False
+    return True
 
 
 def test_learned_revisions_do_not_change_the_sequence() -> None:
@@ -89,11 +97,7 @@ def test_first_steps_have_every_enum_number_and_an_unknown_one() -> None:
 
 def test_most_requests_pass_validation(steps: Sequence[Step]) -> None:
     """Requests that fail validation test little."""
-    codes = Counter(
-        METHODS[step.rpc.path.encode()].route_request(step.messages[0].SerializeToString(), 128).code == ErrorCode.OK
-        for step in steps
-        if step.rpc.path.encode() in METHODS
-    )
+    codes = Counter(is_valid(step) for step in steps if step.rpc.path.encode() in METHODS)
     assert codes[True] > 2 * codes[False] > 0
 
 

@@ -2,13 +2,22 @@
 
 from random import Random
 
-from actors.gateway.auth.login_and_password_calls import Authenticator
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.rpc_table import METHODS, Method
+from actors.gateway.actor import Gateway
+from actors.gateway.core.methods import Method
+from actors.gateway.services.auth.service import Authenticator
+from actors.gateway.services.table import METHODS
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
-from config.cluster_settings import ClusterConfig, CompactionConfig, LimitsConfig, RaftConfig, StorageConfig
+from config.cluster_settings import (
+    ClusterConfig,
+    CompactionConfig,
+    LimitsConfig,
+    RaftConfig,
+    StorageConfig,
+    WatchConfig,
+)
 from config.node_addresses_and_directories import NodeConfig
+from protocol.log_entries.command_batch import decode_batch
 from protocol.message import LocalMessage
 from protocol.messages import applier_gateway, gateway_raft, membership, raft_applier
 from protocol.messages.authentication import AuthChanged
@@ -28,10 +37,11 @@ def make_core(
     *,
     quota_bytes: int = 0,
     compaction: CompactionConfig | None = None,
+    watch: WatchConfig | None = None,
     authenticator: Authenticator | None = None,
     caught_up: bool = True,
     **limits: int,
-) -> GatewayCore:
+) -> Gateway:
     """Return a gateway without a leader; with `caught_up` it has caught up, and authentication is disabled."""
     node = NodeConfig(name="n", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3")
     config = ClusterConfig(
@@ -39,9 +49,10 @@ def make_core(
         raft=RaftConfig(election_timeout_ms=1000),
         limits=LimitsConfig(**limits),
         storage=StorageConfig(quota_bytes=quota_bytes),
+        watch=watch or WatchConfig(),
         compaction=compaction or CompactionConfig(),
     )
-    core = GatewayCore(
+    core = Gateway(
         NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config, SimDisk(Random(1)), authenticator
     )
     if caught_up:
@@ -50,10 +61,9 @@ def make_core(
     return core
 
 
-def mark_caught_up(core: GatewayCore) -> None:
+def mark_caught_up(core: Gateway) -> None:
     """Skip the read that a gateway makes after its start."""
-    core.catch_up.done, core.catch_up.active = True, False
-    core.access.on_caught_up()
+    core.on_caught_up()
 
 
 def auth_disabled() -> AuthChanged:
@@ -70,18 +80,18 @@ def view(member: MemberId, name: str) -> membership.MemberView:
 MEMBERS = (view(ME, "n"), view(OTHER, "other"))
 
 
-def tell(gateway: GatewayCore, source: str, message: LocalMessage, now: int = 0) -> None:
+def tell(gateway: Gateway, source: str, message: LocalMessage, now: int = 0) -> None:
     """Pass a message of another actor to the gateway."""
     assert gateway.handle(message, Source(source), Millis(now)) == []
 
 
-def lead(gateway: GatewayCore, term: int, leader: int = ME, now: int = 0) -> None:
+def lead(gateway: Gateway, term: int, leader: int = ME, now: int = 0) -> None:
     """Report a leader."""
     message = gateway_raft.LeadershipChanged(term=Term(term), leader=MemberId(leader), members=MEMBERS)
     tell(gateway, "raft", message, now)
 
 
-def progress(gateway: GatewayCore, applied: int, logical_bytes: int = 0) -> None:
+def progress(gateway: Gateway, applied: int, logical_bytes: int = 0) -> None:
     """Report the state of the store."""
     message = applier_gateway.StoreProgressed(
         applied=Index(applied), revision=Revision(applied), compacted=Revision(0), logical_bytes=logical_bytes
@@ -94,7 +104,7 @@ def method(name: str, service: str = "KV") -> Method:
     return METHODS[f"/etcdserverpb.{service}/{name}".encode()]
 
 
-def ask(gateway: GatewayCore, call_id: int, name: str, body: bytes, now: int = 0, until: int | None = None) -> None:
+def ask(gateway: Gateway, call_id: int, name: str, body: bytes, now: int = 0, until: int | None = None) -> None:
     """Submit a request of KV."""
     gateway.submit(call_id, method(name), body, Millis(now), None if until is None else Millis(until))
 
@@ -110,15 +120,14 @@ def get(key: bytes = b"k", *, serializable: bool = False) -> bytes:
 
 
 def turn(
-    gateway: GatewayCore, now: int = 0
+    gateway: Gateway, now: int = 0
 ) -> list[gateway_raft.ProposeBatch | gateway_raft.RequestReads | raft_applier.ServeReads]:
     """End a turn as the loop does; return its batches."""
     if gateway.deadline is not None and gateway.deadline <= now:
         gateway.wake(Millis(now))
     found: list[gateway_raft.ProposeBatch | gateway_raft.RequestReads | raft_applier.ServeReads] = []
     for effect in gateway.end_turn(Millis(now)):
-        assert isinstance(effect, Send)
-        if isinstance(effect.message, gateway_raft.ServingClientsChanged):
+        if not isinstance(effect, Send) or isinstance(effect.message, gateway_raft.ServingClientsChanged):
             continue
         assert isinstance(
             effect.message, gateway_raft.ProposeBatch | gateway_raft.RequestReads | raft_applier.ServeReads
@@ -129,7 +138,7 @@ def turn(
 
 
 def only_turn(
-    gateway: GatewayCore, now: int = 0
+    gateway: Gateway, now: int = 0
 ) -> gateway_raft.ProposeBatch | gateway_raft.RequestReads | raft_applier.ServeReads:
     """End a turn with one batch; return the batch."""
     (message,) = turn(gateway, now)
@@ -157,3 +166,16 @@ def served(batch_number: int, *results: tuple[int, bytes], index: int = 9) -> ap
         applied=Index(index),
         revision=Revision(index),
     )
+
+
+def commands_of(gateway: Gateway, now: int, code: int = 0, response: bytes = b"") -> list[bytes]:
+    """End a turn and answer the node's own commands; return each with its kind as the first byte."""
+    bodies: list[bytes] = []
+    for batch in turn(gateway, now):
+        commands = decode_batch(batch.data).commands
+        bodies += [command.body for command in commands]
+        answer = applied(batch.batch_number, index=0).model_copy(
+            update={"results": ((code, response),) * len(commands)}
+        )
+        tell(gateway, "applier", answer, now)
+    return bodies

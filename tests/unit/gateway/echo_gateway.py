@@ -1,6 +1,6 @@
 """A gateway with a client port on a free port, in a thread, around a core that answers without a store.
 
-`EchoCore` has the interface of `GatewayCore`: it holds calls on request, forgets cancelled ones, and ends calls at
+`EchoCore` has the interface of `Gateway`: it holds calls on request, forgets cancelled ones, and ends calls at
 their deadline.
 """
 
@@ -15,8 +15,9 @@ from typing import Any
 import uvloop
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.core.methods import Method
+from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_over_http2 import PageQueue
 from actors.gateway.http.cors_and_allowed_hosts import build_app
@@ -28,7 +29,8 @@ from actors.gateway.http.v2.v2_routes import v2_routes
 from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.client_port import UNDETECTED_CONNECTIONS_MAX, ClientPort
 from actors.gateway.open_streams import StreamTable
-from actors.gateway.rpc_table import HEALTH_WATCH, METHODS, STREAM_METHODS, Method
+from actors.gateway.services.health import HEALTH_WATCH, HealthService
+from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.sharing.spools import ClientSpools
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
@@ -69,7 +71,7 @@ class EchoCore:
         self.answer_after_ms = 0
         """The delay of every response."""
         self._later: list[tuple[Millis, tuple[int, int, bytes]]] = []
-        self.streams = StreamTable(streams_max=100, election_timeout_ms=1000, errors=InternalErrors(self.metrics))
+        self.streams = StreamTable(100, 1000, InternalErrors(self.metrics), Scheduler())
         self.spools = ClientSpools(SpoolDirectory(SimDisk(Random(1)), "gateway"), 1 << 30)
         self.streams.require_leader.on_leader_changed(self.leader, Millis(0))
 

@@ -19,15 +19,15 @@ import zmq
 from clusters import free_ports
 from echo_gateway import all_pages
 
+from actors.gateway.actor import Gateway
 from actors.gateway.core import dispatcher
-from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.health_service import HealthService
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_port import ClientPort
-from actors.gateway.rpc_table import METHODS, STREAM_METHODS
+from actors.gateway.services.health import HealthService
+from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.zmq import zmq_endpoint
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.runtime.actor_interface import Source
@@ -55,7 +55,7 @@ QUIET_CALLS = 500
 TURNS_MAX = 100_000
 
 
-class RefusingCore(GatewayCore):
+class RefusingCore(Gateway):
     """A core that gets a refusal for each of its requests to the store, one turn later."""
 
     def __init__(self, identity: NodeIdentity, config: ClusterConfig) -> None:

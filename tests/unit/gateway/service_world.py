@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 from zmq_node import SingleNodeCore
 
 from actors.gateway.open_streams import StreamHead
-from actors.gateway.rpc_table import METHODS, STREAM_METHODS
+from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.runtime.actor_interface import Source
 from config.cluster_settings import ClusterConfig, LimitsConfig, WatchConfig
 from config.node_addresses_and_directories import NodeConfig
@@ -137,7 +137,7 @@ class ServiceWorld:
                 if outcome is not None:
                     self.ended[stream.call_id] = outcome
             core.check_invariants()
-            watching = core.catch_up.done and core.watches.outbox
+            watching = core.watermark.is_caught_up and core.watch.hub.outbox
             if not moved and not watching and not (core.serving and core.waiting):
                 return
         raise AssertionError("the node does not stop changing")
@@ -153,8 +153,6 @@ class ServiceWorld:
 
     def lead(self, term: int, leader: int) -> None:
         """Report a leader."""
-        message = gateway_raft.LeadershipChanged(
-            term=Term(term), leader=MemberId(leader), members=self.core.members.views
-        )
+        message = gateway_raft.LeadershipChanged(term=Term(term), leader=MemberId(leader), members=self.core.members)
         self.core.handle(message, Source("raft"), self.now)
         self.run()

@@ -1,6 +1,8 @@
 """Services for tests of streaming calls."""
 
-from actors.gateway.open_streams import Stream, StreamHandler, StreamMethod, StreamTable
+from actors.gateway.core.methods import StreamMethod
+from actors.gateway.core.scheduler import Scheduler
+from actors.gateway.open_streams import Stream, StreamHandler, StreamTable
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
@@ -81,7 +83,7 @@ class Flood:
 
 def echo_table(streams_max: int = 10, leader: int = 1) -> tuple[StreamTable, list[Echo]]:
     """Return a table that serves `ECHO`, and a list of its handlers."""
-    table = StreamTable(streams_max, election_timeout_ms=1000, errors=InternalErrors(ActorMetrics()))
+    table = StreamTable(streams_max, 1000, InternalErrors(ActorMetrics()), Scheduler())
     made: list[Echo] = []
 
     def opener(stream: Stream, _now: Millis) -> StreamHandler:

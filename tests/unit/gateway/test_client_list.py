@@ -5,10 +5,10 @@ from collections.abc import Iterator
 
 from core_parts import make_core, served, tell, turn
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.gateway.open_streams import StreamHead
-from actors.gateway.rpc_table import LIST_CLIENTS, WATCH
-from actors.gateway.services.client_list_service import ROWS_PER_MESSAGE, ClientConnection
+from actors.gateway.services.clients import LIST_CLIENTS, ROWS_PER_MESSAGE, ClientConnection
+from actors.gateway.watch.watch_service import WATCH
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch
 from protocol.messages.authentication import AuthChanged
@@ -20,7 +20,7 @@ NOW = Millis(0)
 LIST, WATCHING = 1, 2
 
 
-def listed(gateway: GatewayCore) -> tuple[dict[str, list[dict[str, object]]], ErrorCode | None]:
+def listed(gateway: Gateway) -> tuple[dict[str, list[dict[str, object]]], ErrorCode | None]:
     """Return the lists and the status of the call, for a client that reads everything immediately."""
     lists: dict[str, list[dict[str, object]]] = {"connections": [], "watchers": []}
     while gateway.streams.dirty:
@@ -37,7 +37,7 @@ def listed(gateway: GatewayCore) -> tuple[dict[str, list[dict[str, object]]], Er
     return lists, None
 
 
-def watch(gateway: GatewayCore, key: bytes, range_end: bytes, start: int) -> None:
+def watch(gateway: Gateway, key: bytes, range_end: bytes, start: int) -> None:
     """Add a watcher to the stream `WATCHING`."""
     request = rpc.WatchCreateRequest(key=key, range_end=range_end, start_revision=start)
     gateway.streams.message(WATCHING, rpc.WatchRequest(create_request=request).SerializeToString(), NOW)

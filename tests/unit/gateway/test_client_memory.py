@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from clusters import wait_until
+from core_parts import make_core, tell
 from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame
 
@@ -16,7 +17,7 @@ from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES, WRITE_HIG
 from actors.gateway.http1.http1_parser_and_keep_alive import KEEP_ALIVE_MS
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_memory import ClientMemory
-from actors.gateway.services.v2_wait_service import V2_WAIT, V2WaitService
+from actors.gateway.services.v2 import V2_WAIT
 from actors.gateway.sharing.holder import Holder
 from actors.runtime.actor_metrics import ActorMetrics
 from protocol.messages.v2_waits import V2WaitAnswered
@@ -83,25 +84,25 @@ def test_buffered_bytes_include_incomplete_requests() -> None:
 
 def test_event_for_waiting_clients_needs_little_memory_until_they_read() -> None:
     """All clients of the v2 API can wait for the same large value."""
-    clients, service = 10, V2WaitService()
+    clients, core = 10, make_core()
     event_text = b"v" * 8_000_000
 
     def answer(gateway: EchoGateway, text: bytes) -> None:
         response = V2Response(200, 1, 1, 1, text).pack()
-        service.on_answered(V2WaitAnswered(wait_numbers=tuple(range(1000)), response=response))
+        tell(core, "applier", V2WaitAnswered(wait_numbers=tuple(range(1000)), response=response))
         gateway.loop.dispatcher.mark_dirty(gateway)
 
     def unsent_bytes(gateway: EchoGateway) -> list[int]:
         return [each.buffered_bytes for each in gateway.client_port.buffering_connections().values()]
 
     with echo_gateway() as gateway, ExitStack() as sockets:
-        gateway.call(gateway.core.streams.serve, V2_WAIT, service.open)
+        gateway.call(gateway.core.streams.serve, V2_WAIT, core.streams._openers[V2_WAIT])
         for _ in range(clients):
             connection = sockets.enter_context(socket.socket())
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             connection.connect(("127.0.0.1", gateway.client_port.port))
             connection.sendall(b"GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: a\r\n\r\n")
-        wait_until(lambda: gateway.call(lambda: service.waiting) == clients, TIMEOUT_S, "all clients wait")
+        wait_until(lambda: gateway.call(lambda: len(gateway.core.streams)) == clients, TIMEOUT_S, "all clients wait")
         gateway.call(answer, gateway, b"")
         gateway.call(answer, gateway, event_text)
         wait_until(lambda: all(gateway.call(unsent_bytes, gateway)), TIMEOUT_S, "all sockets are full")

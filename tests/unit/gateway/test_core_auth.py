@@ -4,15 +4,15 @@ import msgpack
 import pytest
 from core_parts import applied, get, lead, make_core, method, only_turn, progress, put, served, tell, turn
 
+from actors.gateway.actor import Gateway
 from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
-from actors.gateway.auth.identity_from_credentials import RequiredAccess
-from actors.gateway.auth.login_and_password_calls import Authenticator
-from actors.gateway.auth.password_workers import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX
 from actors.gateway.auth.simple_tokens import SimpleTokens
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.core.methods import RequiredAccess
 from actors.gateway.http.v2.v2_credentials_and_calls import VERIFY_PASSWORD
-from actors.gateway.rpc_table import METHODS
+from actors.gateway.services.auth.service import Authenticator
+from actors.gateway.services.auth.workers import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX
+from actors.gateway.services.table import METHODS
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import RunInBackground
 from protocol.errors import ClientError, ErrorCode
@@ -48,7 +48,7 @@ class FastPasswords:
 
 
 def changed(
-    gateway: GatewayCore, *changes: tuple[str, str], enabled: bool = True, revision: int = 7, at: int = 5, now: int = 0
+    gateway: Gateway, *changes: tuple[str, str], enabled: bool = True, revision: int = 7, at: int = 5, now: int = 0
 ) -> None:
     """Report the state of the auth store."""
     message = AuthChanged(
@@ -58,7 +58,7 @@ def changed(
 
 
 @pytest.fixture
-def core() -> GatewayCore:
+def core() -> Gateway:
     """Return a gateway with a leader, authentication enabled, and tokens of alice and root."""
     made = make_core(authenticator=Authenticator(SimpleTokens(ttl_ms=1000), FastPasswords()))
     lead(made, 1)
@@ -67,12 +67,12 @@ def core() -> GatewayCore:
     return made
 
 
-def call(core: GatewayCore, call_id: int, name: str, body: bytes, who: Credentials, service: str = "KV") -> None:
+def call(core: Gateway, call_id: int, name: str, body: bytes, who: Credentials, service: str = "KV") -> None:
     """Submit a request with credentials."""
     core.submit(call_id, method(name, service), body, Millis(0), None, who)
 
 
-def only_command(core: GatewayCore) -> tuple[int, tuple[Identity, int, bytes]]:
+def only_command(core: Gateway) -> tuple[int, tuple[Identity, int, bytes]]:
     """End a turn with one request of a user; return its batch number, identity, kind and body."""
     message = only_turn(core)
     (command,) = decode_batch(message.data).commands
@@ -80,21 +80,21 @@ def only_command(core: GatewayCore) -> tuple[int, tuple[Identity, int, bytes]]:
     return message.batch_number, decode_with_identity(command.body)
 
 
-def bare_command(core: GatewayCore) -> tuple[int, tuple[int, bytes]]:
+def bare_command(core: Gateway) -> tuple[int, tuple[int, bytes]]:
     """End a turn with one request without a user; return its batch number, kind and body."""
     message = only_turn(core)
     (command,) = decode_batch(message.data).commands
     return message.batch_number, command
 
 
-def work(core: GatewayCore) -> list[PasswordHashFinished]:
+def work(core: Gateway) -> list[PasswordHashFinished]:
     """End a turn and run its background jobs."""
     effects = core.end_turn(Millis(0))
     assert all(isinstance(effect, RunInBackground) for effect in effects)
     return [effect.job() for effect in effects if isinstance(effect, RunInBackground)]  # type: ignore[misc]
 
 
-def hand_back(core: GatewayCore, done: list[PasswordHashFinished]) -> None:
+def hand_back(core: Gateway, done: list[PasswordHashFinished]) -> None:
     """Pass the results of background jobs to the core."""
     for message in done:
         assert core.handle(message, Source("gateway"), Millis(0)) == []
@@ -103,7 +103,7 @@ def hand_back(core: GatewayCore, done: list[PasswordHashFinished]) -> None:
 # --- identities ------------------------------------------------------------------------------------
 
 
-def test_request_with_token_has_user_and_auth_revision(core: GatewayCore) -> None:
+def test_request_with_token_has_user_and_auth_revision(core: Gateway) -> None:
     """Reads have them, too."""
     call(core, 1, "Put", put(), ALICE)
     assert only_command(core)[1] == (Identity("alice", 7), CommandKind.PUT, put())
@@ -115,14 +115,14 @@ def test_request_with_token_has_user_and_auth_revision(core: GatewayCore) -> Non
     assert only_command(core)[1][0] == Identity("alice", 8)
 
 
-def test_token_is_ignored_while_authentication_is_disabled(core: GatewayCore) -> None:
+def test_token_is_ignored_while_authentication_is_disabled(core: Gateway) -> None:
     """The command has no identity."""
     changed(core, enabled=False, at=6)
     call(core, 1, "Put", put(), Credentials("rubbish"))
     assert bare_command(core)[1] == (CommandKind.PUT, put())
 
 
-def test_common_name_is_used_only_without_a_token(core: GatewayCore) -> None:
+def test_common_name_is_used_only_without_a_token(core: Gateway) -> None:
     """An invalid token is an error even with a common name."""
     call(core, 1, "Put", put(), Credentials(common_name="bob"))
     assert only_command(core)[1][0] == Identity("bob", 7)
@@ -144,7 +144,7 @@ def test_credentials_are_read_from_metadata() -> None:
     assert read("cn", grpcgateway_accept="x") == NO_CREDENTIALS
 
 
-def test_member_list_needs_a_user_and_member_changes_need_root(core: GatewayCore) -> None:
+def test_member_list_needs_a_user_and_member_changes_need_root(core: Gateway) -> None:
     """These requests do not reach the store, so the gateway checks them."""
     call(core, 1, "MemberList", b"", NO_CREDENTIALS, "Cluster")
     call(core, 2, "MemberList", b"", ALICE, "Cluster")
@@ -162,7 +162,7 @@ WRITING_TXN = rpc.TxnRequest(
 
 
 @pytest.mark.parametrize(("name", "body"), [("Put", put()), ("DeleteRange", DELETE), ("Txn", WRITING_TXN)])
-def test_write_without_user_is_refused_without_a_log_entry(core: GatewayCore, name: str, body: bytes) -> None:
+def test_write_without_user_is_refused_without_a_log_entry(core: Gateway, name: str, body: bytes) -> None:
     """A read index first confirms that authentication is still enabled."""
     call(core, 1, name, body, NO_CREDENTIALS)
     batch_number, command = bare_command(core)
@@ -174,7 +174,7 @@ def test_write_without_user_is_refused_without_a_log_entry(core: GatewayCore, na
     assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]
 
 
-def test_write_without_user_succeeds_if_authentication_was_disabled_meanwhile(core: GatewayCore) -> None:
+def test_write_without_user_succeeds_if_authentication_was_disabled_meanwhile(core: Gateway) -> None:
     """This member learns that late."""
     call(core, 1, "Put", put(), NO_CREDENTIALS)
     batch_number, _ = bare_command(core)
@@ -185,23 +185,22 @@ def test_write_without_user_succeeds_if_authentication_was_disabled_meanwhile(co
     assert bare_command(core)[1] == (CommandKind.PUT, put())
 
 
-def test_invalid_request_without_user_gets_the_validation_error(core: GatewayCore) -> None:
+def test_invalid_request_without_user_gets_the_validation_error(core: Gateway) -> None:
     """Like etcd, check the request before the user."""
     call(core, 1, "Put", rpc.PutRequest(value=b"x").SerializeToString(), NO_CREDENTIALS)
     assert core.answers == [(1, ErrorCode.EMPTY_KEY, b"")]
 
 
-def test_txn_without_keys_needs_no_user(core: GatewayCore) -> None:
+def test_txn_without_keys_needs_no_user(core: Gateway) -> None:
     """As in etcd."""
     body = rpc.TxnRequest(success=[rpc.RequestOp(request_txn=rpc.TxnRequest())]).SerializeToString()
     call(core, 1, "Txn", body, NO_CREDENTIALS)
     assert bare_command(core)[1] == (CommandKind.TXN, body)
 
 
-def test_methods_need_root_by_default() -> None:
-    """Only the listed methods are open to others, or checked by the store."""
+def test_few_methods_are_open_to_others_than_root() -> None:
     open_to = {
-        required_access: sorted(each.name for each in METHODS.values() if each.required_access is required_access)
+        required_access: sorted(each.name for each in METHODS.values() if each.access is required_access)
         for required_access in RequiredAccess
     }
     assert open_to[RequiredAccess.NOTHING] == ["Authenticate"]
@@ -209,13 +208,13 @@ def test_methods_need_root_by_default() -> None:
     assert "MemberAdd" in open_to[RequiredAccess.ROOT]
 
 
-def test_health_check_has_an_identity_without_permissions(core: GatewayCore) -> None:
+def test_health_check_has_an_identity_without_permissions(core: Gateway) -> None:
     """The store can distinguish it from clients."""
     call(core, 1, "Range", get(), NODE_CREDENTIALS._replace(has_caught_up=True))
     assert only_command(core)[1][0] == Identity("", -1)
 
 
-def test_token_of_a_later_entry_waits_until_the_node_has_caught_up(core: GatewayCore) -> None:
+def test_token_of_a_later_entry_waits_until_the_node_has_caught_up(core: Gateway) -> None:
     """The token can come from another member; after that an unknown token is invalid."""
     late = Credentials("late.9")
     call(core, 1, "Put", put(), late)
@@ -228,7 +227,7 @@ def test_token_of_a_later_entry_waits_until_the_node_has_caught_up(core: Gateway
     assert core.answers == [(2, ErrorCode.INVALID_AUTH_TOKEN, b"")]
 
 
-def test_token_is_checked_before_this_member_learns_that_authentication_is_enabled(core: GatewayCore) -> None:
+def test_token_is_checked_before_this_member_learns_that_authentication_is_enabled(core: Gateway) -> None:
     """The store will check the request at a later entry."""
     changed(core, enabled=False, at=6)
     call(core, 1, "Range", get(), Credentials("late.9"))
@@ -252,7 +251,7 @@ def test_signed_token_is_accepted_before_this_member_learns_that_authentication_
     assert only_command(core)[1] == (Identity("carol", 9), ReadKind.RANGE, get())
 
 
-def test_replay_of_a_restarted_applier_changes_no_credentials(core: GatewayCore) -> None:
+def test_replay_of_a_restarted_applier_changes_no_credentials(core: Gateway) -> None:
     """Reports from before the newest known entry are ignored."""
     changed(core, ("", ""), enabled=False, revision=1, at=2)
     call(core, 1, "Put", put(), ALICE)
@@ -262,19 +261,19 @@ def test_replay_of_a_restarted_applier_changes_no_credentials(core: GatewayCore)
 # --- calls of several steps ------------------------------------------------------------------------
 
 
-def authenticate(core: GatewayCore, call_id: int = 1, password: str = "pw") -> None:
+def authenticate(core: Gateway, call_id: int = 1, password: str = "pw") -> None:
     """Request a token for alice."""
     body = rpc.AuthenticateRequest(name="alice", password=password).SerializeToString()
     call(core, call_id, "Authenticate", body, NO_CREDENTIALS, "Auth")
 
 
-def tell_credentials(core: GatewayCore, batch_number: int, revision: int = 7, password: str = "pw") -> None:
+def tell_credentials(core: Gateway, batch_number: int, revision: int = 7, password: str = "pw") -> None:
     """Answer the read of the stored hash."""
     answer = msgpack.packb((revision, f"hash of {password}".encode()))
     tell(core, "applier", served(batch_number, (0, answer)))
 
 
-def test_authenticate_checks_password_and_proposes_token(core: GatewayCore) -> None:
+def test_authenticate_checks_password_and_proposes_token(core: Gateway) -> None:
     """The proposal has user, revision and prefix, but not the password."""
     authenticate(core)
     batch_number, command = bare_command(core)
@@ -290,7 +289,7 @@ def test_authenticate_checks_password_and_proposes_token(core: GatewayCore) -> N
     core.check_invariants()
 
 
-def test_wrong_password_fails_authenticate(core: GatewayCore) -> None:
+def test_wrong_password_fails_authenticate(core: Gateway) -> None:
     """Nothing is proposed."""
     authenticate(core, password="wrong")
     tell_credentials(core, bare_command(core)[0])
@@ -300,7 +299,7 @@ def test_wrong_password_fails_authenticate(core: GatewayCore) -> None:
 
 
 @pytest.mark.parametrize(("password", "code"), [("pw", 0), ("wrong", ErrorCode.AUTH_FAILED)])
-def test_password_of_v2_request_is_checked_without_a_log_entry(core: GatewayCore, password: str, code: int) -> None:
+def test_password_of_v2_request_is_checked_without_a_log_entry(core: Gateway, password: str, code: int) -> None:
     """Each request of a v2 client has its password."""
     body = rpc.AuthenticateRequest(name="alice", password=password).SerializeToString()
     core.submit(1, VERIFY_PASSWORD, body, Millis(0), None, NO_CREDENTIALS)
@@ -312,7 +311,7 @@ def test_password_of_v2_request_is_checked_without_a_log_entry(core: GatewayCore
     assert turn(core) == []
 
 
-def test_authenticate_starts_again_if_users_have_changed(core: GatewayCore) -> None:
+def test_authenticate_starts_again_if_users_have_changed(core: Gateway) -> None:
     """The checked password may be an old one."""
     authenticate(core)
     tell_credentials(core, bare_command(core)[0])
@@ -348,7 +347,7 @@ def test_signed_token_is_made_without_a_log_entry() -> None:
             assert (parsed.token, parsed.header.revision) == ("alice@7", 5)
 
 
-def test_password_is_hashed_after_the_permission_check(core: GatewayCore) -> None:
+def test_password_is_hashed_after_the_permission_check(core: Gateway) -> None:
     """For root the check needs no read; for others the store decides first."""
     body = rpc.AuthUserAddRequest(name="u", password="secret").SerializeToString()
     call(core, 1, "UserAdd", body, Credentials("root.4"), "Auth")
@@ -366,7 +365,7 @@ def test_password_is_hashed_after_the_permission_check(core: GatewayCore) -> Non
     assert work(core) == []
 
 
-def test_user_without_password_or_with_given_hash_needs_no_hashing(core: GatewayCore) -> None:
+def test_user_without_password_or_with_given_hash_needs_no_hashing(core: Gateway) -> None:
     """A password over 72 bytes is refused."""
     root = Credentials("root.4")
     request = rpc.AuthUserAddRequest(name="u", password="secret")
@@ -385,11 +384,11 @@ def test_user_without_password_or_with_given_hash_needs_no_hashing(core: Gateway
     assert core.answers[-1] == (3, ErrorCode.PASSWORD_TOO_LONG, b"")
 
 
-def test_password_jobs_are_limited(core: GatewayCore) -> None:
+def test_password_jobs_are_limited(core: Gateway) -> None:
     """At most `PASSWORD_WORKERS_MAX` run and `PASSWORD_JOBS_MAX` wait; jobs of cancelled calls do not run."""
     root = Credentials("root.4")
-    body = rpc.AuthUserChangePasswordRequest(name="u", password="pw").SerializeToString()
     for call_id in range(1, PASSWORD_JOBS_MAX + 2):
+        body = rpc.AuthUserChangePasswordRequest(name="u", password=f"call {call_id}").SerializeToString()
         call(core, call_id, "UserChangePassword", body, root, "Auth")
     assert core.answers == [(PASSWORD_JOBS_MAX + 1, ErrorCode.TOO_MANY_REQUESTS, b"")]
     first = work(core)
@@ -398,12 +397,12 @@ def test_password_jobs_are_limited(core: GatewayCore) -> None:
     core.cancel(3)
     core.check_invariants()
     hand_back(core, first[:1])
-    effects = core.end_turn(Millis(0))
-    jobs = [effect.job() for effect in effects if isinstance(effect, RunInBackground)]
-    assert [job.call_id for job in jobs] == [4]  # type: ignore[attr-defined]
+    assert [effect.job().result for effect in core.end_turn(Millis(0)) if isinstance(effect, RunInBackground)] == [
+        b"hash of call 4"
+    ]
 
 
-def test_many_attempts_for_one_user_do_not_delay_others(core: GatewayCore) -> None:
+def test_many_attempts_for_one_user_do_not_delay_others(core: Gateway) -> None:
     """Users take turns, and a password that was verified before comes first."""
     logins = [("alice", "guess")] * 20 + [("bob", "pw"), ("alice", "known")]
     for call_id, (name, password) in enumerate(logins):
@@ -413,16 +412,16 @@ def test_many_attempts_for_one_user_do_not_delay_others(core: GatewayCore) -> No
     answers = [(0, msgpack.packb((7, b"hash"))) for _ in range(len(logins))]
     tell(core, "applier", served(message.batch_number, *answers))
 
-    done: list[int] = []
+    done: list[PasswordHashFinished] = []
     while len(done) < len(logins):
         works = work(core)
-        done += [each.call_id for each in works]
+        done += works
         hand_back(core, works)
 
-    assert done[:4] == [21, 20, 0, 1]
+    assert [call_id for call_id, _, _ in core.answers][:4] == [21, 20, 0, 1]
 
 
-def test_call_expires_while_its_password_is_hashed(core: GatewayCore) -> None:
+def test_call_expires_while_its_password_is_hashed(core: Gateway) -> None:
     """The result of the job is ignored."""
     body = rpc.AuthUserChangePasswordRequest(name="u", password="pw").SerializeToString()
     core.submit(1, method("UserChangePassword", "Auth"), body, Millis(0), Millis(50), Credentials("root.4"))

@@ -21,9 +21,9 @@ from core_parts import (
 )
 from google.protobuf.message import Message
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.gateway.open_streams import StreamHead
-from actors.gateway.rpc_table import STREAM_METHODS
+from actors.gateway.services.table import STREAM_METHODS
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
@@ -37,23 +37,23 @@ NEW = view(MemberId(9), "")._replace(peer_urls=("http://127.0.0.1:5",))
 
 
 @pytest.fixture
-def gateway() -> Iterator[GatewayCore]:
+def gateway() -> Iterator[Gateway]:
     """Return a gateway with a leader; check its invariants after the test."""
     made = make_core()
     lead(made, 1)
-    made.members.calls.unix_s = lambda: 1234
+    made.unix_ns = lambda: 1234 * 10**9
     yield made
     made.check_invariants()
 
 
-def submit(gateway: GatewayCore, call_id: int, name: str, request: Message, now: int = 0) -> None:
+def submit(gateway: Gateway, call_id: int, name: str, request: Message, now: int = 0) -> None:
     """Submit a request of the Cluster service, or MoveLeader."""
     service = "Maintenance" if name == "MoveLeader" else "Cluster"
     body = request.SerializeToString()
     gateway.submit(call_id, method(name, service), body, Millis(now), None)
 
 
-def to_raft(gateway: GatewayCore, now: int = 0) -> list[gateway_raft.ChangeMembers | gateway_raft.TransferLeadership]:
+def to_raft(gateway: Gateway, now: int = 0) -> list[gateway_raft.ChangeMembers | gateway_raft.TransferLeadership]:
     """End a turn; return its messages to raft."""
     found = []
     for effect in gateway.end_turn(Millis(now)):
@@ -65,7 +65,7 @@ def to_raft(gateway: GatewayCore, now: int = 0) -> list[gateway_raft.ChangeMembe
     return found
 
 
-def test_member_add_proposes_the_new_id_and_returns_the_member(gateway: GatewayCore) -> None:
+def test_member_add_proposes_the_new_id_and_returns_the_member(gateway: Gateway) -> None:
     """Like etcd's, the id is made of sorted URLs and the time."""
     submit(gateway, 1, "MemberAdd", rpc.MemberAddRequest(peerURLs=["http://b:2", "http://a:1"], isLearner=True))
     (asked,) = to_raft(gateway)
@@ -82,14 +82,14 @@ def test_member_add_proposes_the_new_id_and_returns_the_member(gateway: GatewayC
 
 
 @pytest.mark.parametrize("name", ["MemberAdd", "MemberUpdate"])
-def test_invalid_peer_urls_are_refused_by_the_gateway(gateway: GatewayCore, name: str) -> None:
+def test_invalid_peer_urls_are_refused_by_the_gateway(gateway: Gateway, name: str) -> None:
     """Raft gets no message."""
     request = rpc.MemberAddRequest if name == "MemberAdd" else rpc.MemberUpdateRequest
     submit(gateway, 1, name, request(peerURLs=["a:1"]))
     assert gateway.answers == [(1, ErrorCode.MEMBER_BAD_URLS, b"")]
 
 
-def test_membership_change_is_repeated_after_no_leader_only(gateway: GatewayCore) -> None:
+def test_membership_change_is_repeated_after_no_leader_only(gateway: Gateway) -> None:
     """`NO_LEADER` means that nothing was changed; other errors are returned to the client."""
     submit(gateway, 1, "MemberRemove", rpc.MemberRemoveRequest(ID=5))
     (first,) = to_raft(gateway)
@@ -110,7 +110,7 @@ def test_membership_change_is_repeated_after_no_leader_only(gateway: GatewayCore
     assert gateway.answers == [(1, ErrorCode.MEMBER_NOT_FOUND, b"")]
 
 
-def test_raft_restart_fails_open_membership_change(gateway: GatewayCore) -> None:
+def test_raft_restart_fails_open_membership_change(gateway: Gateway) -> None:
     """The change is not repeated, because the leader may have made it."""
     submit(gateway, 1, "MemberPromote", rpc.MemberPromoteRequest(ID=5))
     assert len(to_raft(gateway)) == 1
@@ -123,7 +123,7 @@ def test_raft_restart_fails_open_membership_change(gateway: GatewayCore) -> None
     assert to_raft(gateway) == []
 
 
-def test_move_leader_works_on_the_leader_only(gateway: GatewayCore) -> None:
+def test_move_leader_works_on_the_leader_only(gateway: Gateway) -> None:
     """A timeout has its own error text."""
     for outcome, expected in ((0, 0), (ErrorCode.TIMEOUT, ErrorCode.TIMEOUT_LEADER_TRANSFER), (26, 26)):
         submit(gateway, 1, "MoveLeader", rpc.MoveLeaderRequest(targetID=OTHER))
@@ -138,7 +138,7 @@ def test_move_leader_works_on_the_leader_only(gateway: GatewayCore) -> None:
     assert gateway.answers == [(2, ErrorCode.NOT_LEADER, b"")]
 
 
-def test_learner_serves_serializable_ranges_and_status_only(gateway: GatewayCore) -> None:
+def test_learner_serves_serializable_ranges_and_status_only(gateway: Gateway) -> None:
     """See etcd-semantics, rule 68."""
     progress(gateway, 9)
     me = view(ME, "n")._replace(is_learner=True)
@@ -176,13 +176,13 @@ def test_learner_serves_serializable_ranges_and_status_only(gateway: GatewayCore
     assert gateway.answers == [], "promoted, it serves everything"
 
 
-def test_learner_serves_snapshots(gateway: GatewayCore) -> None:
+def test_learner_serves_snapshots(gateway: Gateway) -> None:
     """Backups are taken at learners to spare the voters. A new member table does not end the stream."""
     progress(gateway, 9)
     members = (view(ME, "n")._replace(is_learner=True), MEMBERS[1])
-    gateway.update_members(members)
+    tell(gateway, "raft", gateway_raft.LeadershipChanged(term=Term(1), leader=OTHER, members=members))
     gateway.streams.open(1, STREAM_METHODS[b"/etcdserverpb.Maintenance/Snapshot"], StreamHead(), Millis(0))
     gateway.streams.message(1, b"", Millis(0))
-    gateway.update_members(members)
+    tell(gateway, "raft", gateway_raft.LeadershipChanged(term=Term(1), leader=OTHER, members=members))
     assert not gateway.streams.dirty
     assert [effect.message.kind for effect in gateway.end_turn(Millis(0))] == ["ExportSnapshot"]

@@ -22,7 +22,7 @@ from core_parts import (
     turn,
 )
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Halt, Send
 from protocol.errors import ErrorCode
@@ -33,7 +33,7 @@ from protocol.types import Incarnation, Index, Millis, Revision
 
 
 @pytest.fixture
-def gateway() -> Iterator[GatewayCore]:
+def gateway() -> Iterator[Gateway]:
     """Return a gateway with a leader; check its invariants after the test."""
     made = make_core()
     lead(made, 1)
@@ -41,7 +41,7 @@ def gateway() -> Iterator[GatewayCore]:
     made.check_invariants()
 
 
-def started(gateway: GatewayCore, actor: str, incarnation: int = 5) -> None:
+def started(gateway: Gateway, actor: str, incarnation: int = 5) -> None:
     """Report that another actor was restarted."""
     tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor=actor, incarnation=Incarnation(incarnation)))
 
@@ -61,7 +61,7 @@ def compact(physical: bool = True) -> bytes:
     ],
 )
 def test_call_expires_at_client_deadline_or_request_timeout(
-    gateway: GatewayCore, until: int | None, code: ErrorCode, told_at: int
+    gateway: Gateway, until: int | None, code: ErrorCode, told_at: int
 ) -> None:
     """The earlier of both, up to 100 ms late (etcd-semantics, rule 13)."""
     ask(gateway, 1, "Put", put(), until=until)
@@ -71,7 +71,7 @@ def test_call_expires_at_client_deadline_or_request_timeout(
     assert gateway.answers == [(1, code, b"")]
 
 
-def test_late_result_of_expired_call_is_ignored(gateway: GatewayCore) -> None:
+def test_late_result_of_expired_call_is_ignored(gateway: Gateway) -> None:
     """Each call gets one answer."""
     ask(gateway, 1, "Put", put(), until=100)
     batch_number = only_turn(gateway).batch_number
@@ -80,7 +80,7 @@ def test_late_result_of_expired_call_is_ignored(gateway: GatewayCore) -> None:
     assert gateway.answers == [(1, ErrorCode.DEADLINE_EXCEEDED, b"")]
 
 
-def test_raft_restart_fails_proposals_and_repeats_reads(gateway: GatewayCore) -> None:
+def test_raft_restart_fails_proposals_and_repeats_reads(gateway: Gateway) -> None:
     """A proposal may be in the log; repeating a read changes nothing."""
     ask(gateway, 1, "Put", put())
     ask(gateway, 2, "Range", get())
@@ -95,7 +95,7 @@ def test_raft_restart_fails_proposals_and_repeats_reads(gateway: GatewayCore) ->
     assert gateway.answers[1:] == [(2, 0, b"answer")]
 
 
-def test_physical_compaction_is_answered_when_it_is_done(gateway: GatewayCore) -> None:
+def test_physical_compaction_is_answered_when_it_is_done(gateway: Gateway) -> None:
     """Other commands of the batch do not wait for it (etcd-semantics, rule 25)."""
     ask(gateway, 1, "Put", put())
     ask(gateway, 2, "Compact", compact())
@@ -121,7 +121,7 @@ def test_physical_compaction_is_answered_when_it_is_done(gateway: GatewayCore) -
     ],
 )
 def test_request_that_was_open_at_two_deaths_is_answered_and_not_sent_again(
-    gateway: GatewayCore, name: str, service: str, body: bytes, code: ErrorCode
+    gateway: Gateway, name: str, service: str, body: bytes, code: ErrorCode
 ) -> None:
     """It may be their cause. A request that has come between the deaths is still sent again."""
 
@@ -145,7 +145,7 @@ def test_request_that_was_open_at_two_deaths_is_answered_and_not_sent_again(
     assert gateway.answers == [(1, code, b"")]
 
 
-def test_applier_restart_fails_open_compaction(gateway: GatewayCore) -> None:
+def test_applier_restart_fails_open_compaction(gateway: Gateway) -> None:
     """The new applier does not report its end."""
     ask(gateway, 1, "Compact", compact())
     tell(gateway, "applier", applied(only_turn(gateway).batch_number, ErrorCode.PENDING))
@@ -161,7 +161,7 @@ def test_closed_calls_leave_the_queue_without_a_leader() -> None:
         if call_id % 3:
             gateway.cancel(call_id)
         assert turn(gateway, call_id * 100) == []
-    assert sum(len(batcher.queue) for batcher in gateway._batchers) < 500
+    assert gateway.writes.batcher.waiting + gateway.reads.linearizable.waiting < 500
 
 
 def test_byte_limit_counts_open_calls_only() -> None:
@@ -216,14 +216,14 @@ def test_txn_with_a_put_is_refused_over_the_quota(operation: rpc.RequestOp, refu
     assert gateway.answers == [(1, ErrorCode.NO_SPACE, b"") if refused else (1, 0, b"response")]
 
 
-def test_quota_of_zero_means_no_limit(gateway: GatewayCore) -> None:
+def test_quota_of_zero_means_no_limit(gateway: Gateway) -> None:
     """A put is accepted at any size of the store."""
     progress(gateway, 1, logical_bytes=1 << 60)
     ask(gateway, 1, "Put", put())
     assert gateway.answers == []
 
 
-def test_stopped_gateway_fails_open_and_new_calls(gateway: GatewayCore) -> None:
+def test_stopped_gateway_fails_open_and_new_calls(gateway: Gateway) -> None:
     """Waiting, sent and deferred calls get `STOPPED`."""
     ask(gateway, 1, "Compact", compact())
     tell(gateway, "applier", applied(only_turn(gateway).batch_number, ErrorCode.PENDING))
@@ -234,10 +234,10 @@ def test_stopped_gateway_fails_open_and_new_calls(gateway: GatewayCore) -> None:
     assert isinstance(halt, Halt)
     assert not halt.failed
     ask(gateway, 4, "Put", put())
-    assert gateway.answers == [(call_id, ErrorCode.STOPPED, b"") for call_id in (1, 2, 3, 4)]
+    assert sorted(gateway.answers) == [(call_id, ErrorCode.STOPPED, b"") for call_id in (1, 2, 3, 4)]
 
 
-def test_proposals_fail_only_if_leader_or_term_changes(gateway: GatewayCore) -> None:
+def test_proposals_fail_only_if_leader_or_term_changes(gateway: Gateway) -> None:
     """A message with new members only changes nothing."""
     ask(gateway, 1, "Put", put())
     turn(gateway)
@@ -248,7 +248,7 @@ def test_proposals_fail_only_if_leader_or_term_changes(gateway: GatewayCore) -> 
     assert gateway.metrics.counters["etcd_server_proposals_failed_total"] == 1
 
 
-def test_unsent_requests_wait_for_the_next_leader(gateway: GatewayCore) -> None:
+def test_unsent_requests_wait_for_the_next_leader(gateway: Gateway) -> None:
     """They succeed after the election."""
     lead(gateway, 2, 0)
     ask(gateway, 1, "Put", put())
@@ -261,7 +261,7 @@ def test_unsent_requests_wait_for_the_next_leader(gateway: GatewayCore) -> None:
     assert gateway.answers == [(1, 0, b"response"), (2, 0, b"answer")]
 
 
-def test_older_report_does_not_lower_the_revision(gateway: GatewayCore) -> None:
+def test_older_report_does_not_lower_the_revision(gateway: Gateway) -> None:
     """Clients have already seen the newer one."""
     ask(gateway, 1, "Put", put())
     tell(gateway, "applier", applied(only_turn(gateway).batch_number, 0, index=20))
@@ -269,10 +269,10 @@ def test_older_report_does_not_lower_the_revision(gateway: GatewayCore) -> None:
         incarnation=INCARNATION, batch_number=99, results=(), applied=Index(5), revision=Revision(5)
     )
     tell(gateway, "applier", stale)
-    assert (gateway.applied, gateway.revision) == (20, 20)
+    assert (gateway.watermark.applied, gateway.watermark.revision) == (20, 20)
 
 
-def test_each_write_that_ends_before_it_is_applied_is_one_failed_proposal(gateway: GatewayCore) -> None:
+def test_each_write_that_ends_before_it_is_applied_is_one_failed_proposal(gateway: Gateway) -> None:
     """It can be cancelled or time out, in a batch or in the queue. Reads are no proposals."""
     for call_id in (1, 2):
         ask(gateway, call_id, "Put", put())

@@ -20,9 +20,9 @@ from core_parts import (
     turn,
 )
 
-from actors.gateway.early_replies import EARLY_REPLY_BYTES_MAX, EARLY_REPLY_COMMANDS_MAX
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.request_batcher import RETRY_MS
+from actors.gateway.actor import Gateway
+from actors.gateway.core.batches import RETRY_MS
+from actors.gateway.core.early_replies import EARLY_REPLY_BYTES_MAX, EARLY_REPLY_COMMANDS_MAX
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, raft_applier
@@ -33,7 +33,7 @@ from protocol.types import Incarnation, Index, MemberId, Millis, Revision, Term
 
 
 @pytest.fixture
-def gateway() -> Iterator[GatewayCore]:
+def gateway() -> Iterator[Gateway]:
     """Return a gateway with applied entry 8 whose member leads term 3; check its invariants after the test."""
     made = make_core()
     lead(made, 3)
@@ -48,7 +48,7 @@ def committed(batch_number: int, *, index: int = 9, term: int = 3) -> BatchCommi
     return BatchCommitted(batch_number=batch_number, term=Term(term), index=Index(index))
 
 
-def propose(gateway: GatewayCore, call_id: int = 1, *, after: int = 8) -> int:
+def propose(gateway: Gateway, call_id: int = 1, *, after: int = 8) -> int:
     """Submit a put; return its batch number after checking `ProposeBatch.after`."""
     ask(gateway, call_id, "Put", put())
     batch = only_turn(gateway)
@@ -63,20 +63,20 @@ def answer(revision: int, *, term: int = 3) -> bytes:
     return rpc.PutResponse(header=header).SerializeToString()
 
 
-def test_single_batch_is_answered_at_commit(gateway: GatewayCore) -> None:
+def test_single_batch_is_answered_at_commit(gateway: Gateway) -> None:
     """Each put has its own revision, and the next batch builds on the last one."""
     for call_id in (1, 2, 3):
         ask(gateway, call_id, "Put", put())
     batch_number = only_turn(gateway).batch_number
-    assert (gateway.answers, gateway.applied, gateway.revision) == ([], 8, 8)
+    assert (gateway.answers, gateway.watermark.applied, gateway.watermark.revision) == ([], 8, 8)
     tell(gateway, "raft", committed(batch_number))
     assert gateway.answers == [(1, 0, answer(9)), (2, 0, answer(10)), (3, 0, answer(11))]
-    assert (gateway.applied, gateway.revision) == (9, 11)
+    assert (gateway.watermark.applied, gateway.watermark.revision) == (9, 11)
     tell(gateway, "raft", committed(propose(gateway, 4, after=9), index=10))
     assert gateway.answers[3:] == [(4, 0, answer(12))]
 
 
-def test_early_reply_follows_a_read_of_the_same_entry(gateway: GatewayCore) -> None:
+def test_early_reply_follows_a_read_of_the_same_entry(gateway: Gateway) -> None:
     """The applier's message can overtake raft's."""
     batch_number = propose(gateway)
     ask(gateway, 2, "Range", get())
@@ -85,7 +85,7 @@ def test_early_reply_follows_a_read_of_the_same_entry(gateway: GatewayCore) -> N
     assert gateway.answers == [(2, 0, b"read"), (1, 0, answer(9))]
 
 
-def test_no_early_reply_while_another_batch_is_in_flight(gateway: GatewayCore) -> None:
+def test_no_early_reply_while_another_batch_is_in_flight(gateway: Gateway) -> None:
     """The revision after the other batch is unknown."""
     first = propose(gateway)
     ask(gateway, 2, "Put", put())
@@ -97,7 +97,7 @@ def test_no_early_reply_while_another_batch_is_in_flight(gateway: GatewayCore) -
     assert gateway.answers == [(1, 0, answer(9)), (2, 0, b"response")]
 
 
-def test_batch_without_commit_report_is_answered_when_applied(gateway: GatewayCore) -> None:
+def test_batch_without_commit_report_is_answered_when_applied(gateway: Gateway) -> None:
     """Another entry came before it in the log."""
     batch_number = propose(gateway)
     tell(gateway, "applier", applied(batch_number, 0, index=10))
@@ -105,7 +105,7 @@ def test_batch_without_commit_report_is_answered_when_applied(gateway: GatewayCo
     propose(gateway, 2, after=10)
 
 
-def test_commit_report_for_another_entry_is_ignored(gateway: GatewayCore) -> None:
+def test_commit_report_for_another_entry_is_ignored(gateway: Gateway) -> None:
     """So is one for a batch without an early reply."""
     batch_number = propose(gateway)
     tell(gateway, "raft", committed(batch_number, index=10))
@@ -114,17 +114,17 @@ def test_commit_report_for_another_entry_is_ignored(gateway: GatewayCore) -> Non
     assert gateway.answers == []
 
 
-def test_commit_report_after_a_leader_change_is_ignored(gateway: GatewayCore) -> None:
+def test_commit_report_after_a_leader_change_is_ignored(gateway: Gateway) -> None:
     """The call has already failed."""
     batch_number = propose(gateway)
     lead(gateway, 4, OTHER)
     assert gateway.answers == [(1, ErrorCode.LEADER_CHANGED, b"")]
     tell(gateway, "raft", committed(batch_number))
     assert len(gateway.answers) == 1
-    assert gateway.applied == 8
+    assert gateway.watermark.applied == 8
 
 
-def test_repeated_proposal_gets_no_early_reply(gateway: GatewayCore) -> None:
+def test_repeated_proposal_gets_no_early_reply(gateway: Gateway) -> None:
     """The first copy may be in the log; only applying shows which one takes effect."""
     batch_number = propose(gateway)
     tell(gateway, "raft", gateway_raft.ProposalRefused(batch_number=batch_number, code=ErrorCode.NO_LEADER))
@@ -133,7 +133,7 @@ def test_repeated_proposal_gets_no_early_reply(gateway: GatewayCore) -> None:
     assert (again.batch_number, again.after) == (batch_number, 0)
 
 
-def test_no_early_reply_with_an_alarm_or_before_the_first_store_report(gateway: GatewayCore) -> None:
+def test_no_early_reply_with_an_alarm_or_before_the_first_store_report(gateway: Gateway) -> None:
     """An alarm can refuse the put."""
     alarms = ((int(rpc.NOSPACE), MemberId(OTHER)),)
     raised = applier_gateway.StoreProgressed(
@@ -148,7 +148,7 @@ def test_no_early_reply_with_an_alarm_or_before_the_first_store_report(gateway: 
     propose(gateway, 3, after=0)
 
 
-def test_no_early_reply_while_authentication_is_enabled(gateway: GatewayCore) -> None:
+def test_no_early_reply_while_authentication_is_enabled(gateway: Gateway) -> None:
     """Permissions are checked when the put is applied."""
     ask(gateway, 1, "Put", put())
     changed = AuthChanged(applied=Index(8), enabled=True, revision=2, root_users=(), token_changes=())
@@ -158,7 +158,7 @@ def test_no_early_reply_while_authentication_is_enabled(gateway: GatewayCore) ->
     assert batch.after == 0
 
 
-def test_applier_request_after_early_reply_follows_await_entry(gateway: GatewayCore) -> None:
+def test_applier_request_after_early_reply_follows_await_entry(gateway: Gateway) -> None:
     """One `AwaitEntry` is enough for an entry."""
     tell(gateway, "raft", committed(propose(gateway)))
     assert turn(gateway) == []
@@ -171,7 +171,7 @@ def test_applier_request_after_early_reply_follows_await_entry(gateway: GatewayC
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["before", "after"])
-def test_restarted_applier_gets_no_await_entry(gateway: GatewayCore, *, late: bool) -> None:
+def test_restarted_applier_gets_no_await_entry(gateway: Gateway, *, late: bool) -> None:
     """It replays the log, which can take long; this holds also for a late commit report."""
     batch_number = propose(gateway)
     if not late:
@@ -186,7 +186,7 @@ def test_restarted_applier_gets_no_await_entry(gateway: GatewayCore, *, late: bo
     assert isinstance(only_turn(gateway), raft_applier.ServeReads)
 
 
-def test_read_in_flight_can_return_the_state_before_an_early_reply(gateway: GatewayCore) -> None:
+def test_read_in_flight_can_return_the_state_before_an_early_reply(gateway: Gateway) -> None:
     """Both calls overlap, so either order is linearizable."""
     batch_number = propose(gateway)
     ask(gateway, 2, "Range", get())
@@ -196,7 +196,7 @@ def test_read_in_flight_can_return_the_state_before_an_early_reply(gateway: Gate
     assert gateway.answers == [(1, 0, answer(9)), (2, 0, b"before")]
 
 
-def test_gateway_fails_if_the_store_contradicts_an_early_reply(gateway: GatewayCore) -> None:
+def test_gateway_fails_if_the_store_contradicts_an_early_reply(gateway: Gateway) -> None:
     """The next report of the same entry shows it."""
     tell(gateway, "raft", committed(propose(gateway)))
     progress(gateway, 9)
@@ -221,7 +221,7 @@ def test_gateway_fails_if_the_store_contradicts_an_early_reply(gateway: GatewayC
     ids=["one", "many", "too many", "too large", "lease", "previous", "no put"],
 )
 def test_only_small_batches_of_plain_puts_get_early_replies(
-    gateway: GatewayCore, bodies: list[bytes], name: str, after: int
+    gateway: Gateway, bodies: list[bytes], name: str, after: int
 ) -> None:
     """The result of other commands depends on the store."""
     for call_id, body in enumerate(bodies, 1):

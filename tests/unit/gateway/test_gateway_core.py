@@ -6,8 +6,9 @@ from random import Random
 import pytest
 from core_parts import mark_caught_up
 
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.rpc_table import METHODS, Method
+from actors.gateway.actor import Gateway
+from actors.gateway.core.methods import Method
+from actors.gateway.services.table import METHODS
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
@@ -25,17 +26,17 @@ ME = MemberId(2)
 INCARNATION = Incarnation(4)
 
 
-def core(**limits: int) -> GatewayCore:
+def core(**limits: int) -> Gateway:
     """Return a gateway that knows no leader."""
     node = NodeConfig(name="n", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3")
     config = ClusterConfig(nodes=(node,), limits=LimitsConfig(**limits), storage=StorageConfig(quota_bytes=4096))
-    made = GatewayCore(NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config, SimDisk(Random(1)))
+    made = Gateway(NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config, SimDisk(Random(1)))
     mark_caught_up(made)
     return made
 
 
 @pytest.fixture
-def gateway() -> Iterator[GatewayCore]:
+def gateway() -> Iterator[Gateway]:
     """Return a gateway with a leader; check its invariants after the test."""
     made = core()
     lead(made, 1)
@@ -43,7 +44,7 @@ def gateway() -> Iterator[GatewayCore]:
     made.check_invariants()
 
 
-def lead(gateway: GatewayCore, term: int, leader: int = 2) -> None:
+def lead(gateway: Gateway, term: int, leader: int = 2) -> None:
     """Report a leader."""
     message = gateway_raft.LeadershipChanged(term=Term(term), leader=MemberId(leader), members=())
     gateway.handle(message, Source("raft"), Millis(0))
@@ -59,7 +60,7 @@ def put(key: bytes = b"k", value: bytes = b"v", **more: object) -> bytes:
     return rpc.PutRequest(key=key, value=value, **more).SerializeToString()  # type: ignore[arg-type]
 
 
-def turn(gateway: GatewayCore, now: int = 0) -> list[LocalMessage]:
+def turn(gateway: Gateway, now: int = 0) -> list[LocalMessage]:
     """End a turn; return its messages except `ServingClientsChanged`."""
     messages = [effect.message for effect in gateway.end_turn(Millis(now)) if isinstance(effect, Send)]
     return [message for message in messages if not isinstance(message, gateway_raft.ServingClientsChanged)]  # type: ignore[misc]
@@ -73,7 +74,7 @@ def applied(batch_number: int, *codes: int) -> applier_gateway.CommandsApplied:
     )
 
 
-def test_calls_of_one_turn_share_a_batch_and_get_their_own_results(gateway: GatewayCore) -> None:
+def test_calls_of_one_turn_share_a_batch_and_get_their_own_results(gateway: Gateway) -> None:
     """One entry has all commands of a turn, in order."""
     for call_id in (10, 11, 12):
         gateway.submit(call_id, method("Put"), put(b"k%d" % call_id), Millis(0), None)
@@ -100,7 +101,7 @@ def test_calls_of_one_turn_share_a_batch_and_get_their_own_results(gateway: Gate
     ],
 )
 def test_invalid_request_is_refused_before_it_is_proposed(
-    gateway: GatewayCore, name: str, body: bytes, code: ErrorCode
+    gateway: Gateway, name: str, body: bytes, code: ErrorCode
 ) -> None:
     """See etcd-semantics, rules 5, 9, 14."""
     gateway.submit(1, method(name), body, Millis(0), None)
@@ -146,7 +147,7 @@ def nested(success: list[rpc.RequestOp], failure: list[rpc.RequestOp]) -> rpc.Re
     ],
 )
 def test_txn_with_duplicate_keys_or_too_many_operations_is_refused_in_both_branches(
-    gateway: GatewayCore, operations: list[rpc.RequestOp], code: ErrorCode
+    gateway: Gateway, operations: list[rpc.RequestOp], code: ErrorCode
 ) -> None:
     """See etcd-semantics, rules 21, 22."""
     for branch in ({"success": operations}, {"failure": operations}):
@@ -157,7 +158,7 @@ def test_txn_with_duplicate_keys_or_too_many_operations_is_refused_in_both_branc
         gateway.cancel(1)
 
 
-def test_proposed_call_fails_at_leader_change_and_ignores_late_result(gateway: GatewayCore) -> None:
+def test_proposed_call_fails_at_leader_change_and_ignores_late_result(gateway: Gateway) -> None:
     """The outcome of the proposal is unknown; the call gets one answer only."""
     gateway.submit(1, method("Put"), put(), Millis(0), None)
     (message,) = turn(gateway)
@@ -167,7 +168,7 @@ def test_proposed_call_fails_at_leader_change_and_ignores_late_result(gateway: G
     assert len(gateway.answers) == 1
 
 
-def test_refused_batch_is_proposed_again_with_the_same_number(gateway: GatewayCore) -> None:
+def test_refused_batch_is_proposed_again_with_the_same_number(gateway: Gateway) -> None:
     """With the same number, the applier recognises a duplicate."""
     gateway.submit(1, method("Put"), put(), Millis(0), None)
     (first,) = turn(gateway)
@@ -199,7 +200,7 @@ def test_call_over_max_pending_requests_is_refused() -> None:
     assert gateway.answers == [(3, ErrorCode.TOO_MANY_REQUESTS, b"")]
 
 
-def test_stop_answers_open_calls(gateway: GatewayCore) -> None:
+def test_stop_answers_open_calls(gateway: Gateway) -> None:
     """Each open call gets the code `STOPPED`."""
     gateway.submit(1, method("Put"), put(), Millis(0), None)
     turn(gateway)

@@ -10,7 +10,7 @@ from echo_gateway import EchoGateway, echo_gateway
 from stream_services import END, FAIL, Echo, Flood
 
 from actors.gateway.open_streams import HIGH_WATER_BYTES, Stream, StreamHandler
-from actors.gateway.rpc_table import HEALTH_WATCH
+from actors.gateway.services.health import HEALTH_WATCH
 from protocol.types import Millis
 
 STREAM = "/grpc.health.v1.Health/Watch"

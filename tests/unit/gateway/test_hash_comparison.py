@@ -5,7 +5,7 @@ from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress,
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.gateway.maintenance.corrupt_member_detection import HashComparison
+from actors.gateway.services.maintenance.corruption import HashComparison
 from protocol.log_entries.command_batch import CommandKind, decode_batch
 from protocol.log_entries.hash_check import (
     INCONSISTENT_STORE,
@@ -94,7 +94,7 @@ def proposed(message: object) -> list[tuple[int, bytes]]:
 def test_leader_starts_hash_checks_and_each_member_proposes_its_hash() -> None:
     """A follower starts none."""
     gateway = make_core()
-    gateway.start(0)  # type: ignore[arg-type]
+    progress(gateway, 1)
     lead(gateway, 1, OTHER)
     assert turn(gateway, MINUTE_MS) == []
     lead(gateway, 2)
@@ -109,7 +109,7 @@ def test_leader_starts_hash_checks_and_each_member_proposes_its_hash() -> None:
 def test_hash_checks_take_half_a_second_whatever_a_revision_costs(revision_ms: float, expected: int) -> None:
     """50,000 large txns took longer than the interval: no check ended, and compaction waited for them."""
     gateway = make_core()
-    gateway.start(0)  # type: ignore[arg-type]
+    progress(gateway, 1)
     lead(gateway, 1)
     for minute in range(1, 6):
         ((_, body),) = proposed(only_turn(gateway, minute * MINUTE_MS))

@@ -31,8 +31,8 @@ WAIT_S = 30.0
 SERVING_FILES = re.compile(r"actors/(tls|gateway/(grpc|http|http1|http2|listener|zmq|validation|services|watch))/")
 NOT_FOR_A_CLIENT = (
     "SingleNodeCore.end_turn",
-    "GatewayCore.deadline",
-    "GatewayCore.wake",
+    "Core.deadline",
+    "Core.wake",
     "ClientPort._protocol_factory",
     "WatchHub.add",
     "WatchHub.remove",
@@ -154,7 +154,7 @@ def serves_one_client(frame: FrameType) -> bool:
     if not SERVING_FILES.search(frame.f_code.co_filename) or frame.f_code.co_qualname in SHARED + CATCHING:
         return False
     callers = (each.f_code.co_qualname for each, _ in walk_stack(frame))
-    return not set(takewhile(lambda name: name != "GatewayCore.handle", callers)) & set(NOT_FOR_A_CLIENT)
+    return not set(takewhile(lambda name: name != "Gateway.handle", callers)) & set(NOT_FOR_A_CLIENT)
 
 
 class Bug:

@@ -17,15 +17,18 @@ from echo_gateway import HOLD, EchoGateway, echo_gateway
 from http2_peer import Peer, frame, get_http2, plain
 from stream_services import Echo
 
+from actors.gateway.core.methods import StreamMethod
 from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_bodies_and_calls import HOLDER
 from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX
 from actors.gateway.http.json_gateway import PART_BYTES, JsonGateway
-from actors.gateway.http.json_paths import PATHS, json_routes
+from actors.gateway.http.json_paths import json_routes
 from actors.gateway.http2 import frames as wire
-from actors.gateway.open_streams import HIGH_WATER_BYTES, Stream, StreamHandler, StreamMethod
-from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, WATCH
+from actors.gateway.open_streams import HIGH_WATER_BYTES, Stream, StreamHandler
+from actors.gateway.services.lease import KEEP_ALIVE_STREAM
+from actors.gateway.services.table import JSON_PATHS
 from actors.gateway.sharing.holder import Holder
+from actors.gateway.watch.watch_service import WATCH
 from config.cluster_settings import LimitsConfig
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
@@ -128,7 +131,7 @@ def test_unimplemented_rpc_gets_501_on_every_path(gateway: EchoGateway) -> None:
     async def receive() -> Any:
         return {"type": "http.request", "body": b"{}"}
 
-    for path, (service, name) in PATHS.items():
+    for path, (service, name) in JSON_PATHS.items():
         asyncio.run(json_gateway({"path": "/v3" + path, "method": "POST", "headers": []}, receive, send))
         assert events[-2]["status"] == 501
         assert json.loads(events[-1]["body"]) == {"code": 12, "message": f"method {name} not implemented"}
@@ -146,7 +149,7 @@ def test_openapi_document_matches_served_paths(gateway: EchoGateway) -> None:
     assert response.status == 200
     assert served == openapi.text(), "run python -m tools.generate.openapi"
     document = json.loads(served)
-    assert document["paths"].keys() == {f"/v3{path}" for path in PATHS}
+    assert document["paths"].keys() == {f"/v3{path}" for path in JSON_PATHS}
     schemas = document["components"]["schemas"]
     assert set(re.findall(r"#/components/schemas/([\w.]+)", served)) <= schemas.keys()
 

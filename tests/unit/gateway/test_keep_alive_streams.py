@@ -2,15 +2,19 @@
 
 from collections.abc import Callable
 
+import pytest
+
 from actors.gateway.auth.credentials_from_headers import Credentials
+from actors.gateway.core.methods import Method
+from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.open_streams import StreamHead, StreamTable
-from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, Method
-from actors.gateway.services.lease_keep_alives import KeepAlives
+from actors.gateway.services.lease import KEEP_ALIVE_STREAM, KeepAliveStream
 from actors.runtime.actor_metrics import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.types import Millis
 
+pytestmark = pytest.mark.sources
 NOW = Millis(0)
 OnAnswer = Callable[[int, bytes], None]
 
@@ -21,7 +25,7 @@ class Lessor:
     def __init__(self) -> None:
         self.asked: dict[bytes, OnAnswer] = {}
 
-    def ask(self, _method: Method, body: bytes, now: Millis, credentials: Credentials, on_answer: OnAnswer) -> None:
+    def request(self, _method: Method, body: bytes, _credentials: Credentials, on_answer: OnAnswer) -> None:
         """Store the callback of a request."""
         self.asked[body] = on_answer
 
@@ -29,8 +33,8 @@ class Lessor:
 def stream_of(*requests: bytes) -> tuple[StreamTable, Lessor]:
     """Open a stream, send requests, and half-close it."""
     lessor = Lessor()
-    table = StreamTable(10, 1000, InternalErrors(ActorMetrics()))
-    table.serve(KEEP_ALIVE_STREAM, KeepAlives(lessor.ask).open)
+    table = StreamTable(10, 1000, InternalErrors(ActorMetrics()), Scheduler())
+    table.serve(KEEP_ALIVE_STREAM, lambda stream, _now: KeepAliveStream(lessor, stream))
     table.open(1, KEEP_ALIVE_STREAM, StreamHead(), NOW)
     for request in requests:
         table.message(1, request, NOW)

@@ -2,7 +2,7 @@
 
 from core_parts import TIMEOUT_MS, ask, lead, make_core, progress, put, turn
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import decode_batch
 from protocol.messages import gateway_raft
@@ -13,7 +13,7 @@ LARGE = txn_of(put_or_delete, 200_000).SerializeToString()
 TWICE = rpc.TxnRequest(success=[*txn_of(put_or_delete, 200_000).success] * 2).SerializeToString()
 
 
-def leading_core() -> GatewayCore:
+def leading_core() -> Gateway:
     """Return a gateway with a leader."""
     core = make_core()
     lead(core, 1)
@@ -21,7 +21,7 @@ def leading_core() -> GatewayCore:
     return core
 
 
-def turns_until_proposed(core: GatewayCore, now: int = 0) -> tuple[int, list[bytes]]:
+def turns_until_proposed(core: Gateway, now: int = 0) -> tuple[int, list[bytes]]:
     """Run turns until commands are proposed; return the number of turns and the commands."""
     for number in range(1, 1000):
         for message in turn(core, now):
@@ -79,4 +79,4 @@ def test_large_txn_expires_during_its_check() -> None:
 
     assert core.answers == [(1, ErrorCode.DEADLINE_EXCEEDED, b""), (2, ErrorCode.TIMEOUT, b"")]
     assert turn(core, TIMEOUT_MS + 200) == []
-    assert core._large_txns.deadline is None
+    assert not core.scheduler.planned

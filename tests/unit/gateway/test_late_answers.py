@@ -18,9 +18,10 @@ from core_parts import (
     tell,
 )
 
+from actors.gateway.actor import Gateway
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_core import FORGET_CLOSED_MS, GatewayCore
-from actors.gateway.late_answers import PLACES_MAX
+from actors.gateway.core.calls import SWEEP_MS
+from actors.gateway.core.late_answers import PLACES_MAX
 from actors.gateway.sharing.holder import Holder
 from actors.gateway.sharing.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
 from actors.runtime.effects import Send
@@ -37,16 +38,14 @@ FIRST, SECOND = Holder("10.0.0.1"), Holder("10.0.0.2")
 
 
 @pytest.fixture
-def gateway() -> GatewayCore:
+def gateway() -> Gateway:
     """Return a gateway with a leader."""
     core = make_core(max_spool_bytes=SPOOL_BYTES_MAX)
     lead(core, 1)
     return core
 
 
-def late(
-    gateway: GatewayCore, holders: list[Holder], code: ErrorCode, name: str = "Range", first: int = 1
-) -> list[Ticket]:
+def late(gateway: Gateway, holders: list[Holder], code: ErrorCode, name: str = "Range", first: int = 1) -> list[Ticket]:
     """Send one call for each holder in one batch, whose results are all `code`; the call ids count from `first`."""
     for call_id, holder in enumerate(holders, first):
         body = get() if name == "Range" else put()
@@ -57,7 +56,7 @@ def late(
     return [(INCARNATION, number, position) for position in range(len(holders))]
 
 
-def answer(gateway: GatewayCore, ticket: Ticket, body: bytes = b"late", *, in_spool: bool = False) -> None:
+def answer(gateway: Gateway, ticket: Ticket, body: bytes = b"late", *, in_spool: bool = False) -> None:
     """Answer a call as the applier does."""
     spool = None
     if in_spool:
@@ -68,7 +67,7 @@ def answer(gateway: GatewayCore, ticket: Ticket, body: bytes = b"late", *, in_sp
     assert gateway.spools.directory.disk.list(SPOOL_DIR) == []
 
 
-def sent(gateway: GatewayCore, kind: type, now: int = 0) -> list[Any]:
+def sent(gateway: Gateway, kind: type, now: int = 0) -> list[Any]:
     """End a turn; return its messages of one kind."""
     gateway.wake(Millis(now))
     effects = gateway.end_turn(Millis(now))
@@ -76,7 +75,7 @@ def sent(gateway: GatewayCore, kind: type, now: int = 0) -> list[Any]:
     return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
 
-def test_long_read_of_one_client_does_not_wait_behind_the_hundred_of_another(gateway: GatewayCore) -> None:
+def test_long_read_of_one_client_does_not_wait_behind_the_hundred_of_another(gateway: Gateway) -> None:
     """Each answer gives its place to the next queued read."""
     tickets = late(gateway, [FIRST] * 100 + [SECOND], ErrorCode.QUEUED)
     resumed = sent(gateway, ResumeCall)
@@ -88,7 +87,7 @@ def test_long_read_of_one_client_does_not_wait_behind_the_hundred_of_another(gat
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
-def test_many_connections_of_one_client_leave_places_for_others(gateway: GatewayCore, depth: int) -> None:
+def test_many_connections_of_one_client_leave_places_for_others(gateway: Gateway, depth: int) -> None:
     """The client is one user, one address or one second, and has taken its places before the other comes."""
     crowd = [Holder(f"10.1.0.{each * (depth < 2)}", 1000 * each * (depth < 3)) for each in range(50)]
     other = Holder("10.1.0.0" if depth == 3 else "10.2.0.0", 99_000)
@@ -102,7 +101,7 @@ def test_many_connections_of_one_client_leave_places_for_others(gateway: Gateway
     assert resumed == set(tickets[:2])
 
 
-def test_work_on_a_response_is_not_limited_by_the_usual_timeout(gateway: GatewayCore) -> None:
+def test_work_on_a_response_is_not_limited_by_the_usual_timeout(gateway: Gateway) -> None:
     """Two gigabytes take longer."""
     (ticket,) = late(gateway, [FIRST], ErrorCode.PENDING)
     assert sent(gateway, DropCalls, now=3 * TIMEOUT_MS) == []
@@ -110,18 +109,18 @@ def test_work_on_a_response_is_not_limited_by_the_usual_timeout(gateway: Gateway
     assert gateway.answers == [(1, 0, b"late")]
 
 
-def test_applier_is_told_about_cancelled_calls_and_unknown_batches(gateway: GatewayCore) -> None:
+def test_applier_is_told_about_cancelled_calls_and_unknown_batches(gateway: Gateway) -> None:
     """It would keep their responses, and hold up compactions. A spool that comes all the same is removed."""
     (ticket,) = late(gateway, [FIRST], ErrorCode.PENDING, "Put")
     gateway.cancel(1)
     tell(gateway, "applier", applied(77, 0, ErrorCode.QUEUED))
-    (dropped,) = sent(gateway, DropCalls, now=FORGET_CLOSED_MS)
+    (dropped,) = sent(gateway, DropCalls, now=SWEEP_MS)
     assert set(dropped.tickets) == {ticket, (INCARNATION, 77, 1)}
     answer(gateway, ticket, in_spool=True)
     assert gateway.answers == []
 
 
-def test_long_read_is_sent_again_after_one_restart_and_answered_after_two(gateway: GatewayCore) -> None:
+def test_long_read_is_sent_again_after_one_restart_and_answered_after_two(gateway: Gateway) -> None:
     """It may be what ends the applier."""
     late(gateway, [FIRST], ErrorCode.PENDING)
     tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(8)))
@@ -133,7 +132,7 @@ def test_long_read_is_sent_again_after_one_restart_and_answered_after_two(gatewa
     assert gateway.answers == [(1, ErrorCode.LOST_TWICE, b"")]
 
 
-def test_largest_holder_of_unread_spools_loses_and_a_write_keeps_its_outcome_open(gateway: GatewayCore) -> None:
+def test_largest_holder_of_unread_spools_loses_and_a_write_keeps_its_outcome_open(gateway: Gateway) -> None:
     """A file that its client has read does not count any more."""
     third = bytes(SPOOL_BYTES_MAX // 3)
     tickets = late(gateway, [FIRST] * 4 + [SECOND, FIRST], ErrorCode.PENDING, "Put")
@@ -180,7 +179,7 @@ def test_unread_responses_of_a_connection_share_a_file_while_there_is_room() -> 
     assert spools.spill(FIRST, bodies[0], UNREAD_IN_MEMORY_BYTES_MAX) is bodies[0]
 
 
-def test_keys_of_a_lease_are_read_at_this_member_after_the_leaders_answer(gateway: GatewayCore) -> None:
+def test_keys_of_a_lease_are_read_at_this_member_after_the_leaders_answer(gateway: Gateway) -> None:
     """So no message between members depends on their number."""
     request = rpc.LeaseTimeToLiveRequest(ID=5, keys=True).SerializeToString()
     gateway.submit(1, method("LeaseTimeToLive", "Lease"), request, Millis(0), None)

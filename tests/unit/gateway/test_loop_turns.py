@@ -15,7 +15,7 @@ from actors.gateway.core.dispatcher import ANSWERS_PER_SLICE
 from actors.gateway.gateway_loop import GatewayLoop
 from actors.gateway.http2 import frames as wire
 from actors.gateway.http2.connection import BANDWIDTH_PING
-from actors.gateway.rpc_table import PUT
+from actors.gateway.services.kv.methods import PUT
 from actors.links.local_links import LocalLinks
 from actors.links.socket_poller import SocketPoller
 from actors.runtime.actor_interface import Source

@@ -1,14 +1,12 @@
 """The alarm NOSPACE and auto-compaction, in virtual time."""
 
-from collections import deque
-
 import pytest
-from core_parts import ME, OTHER, applied, ask, lead, make_core, only_turn, put, tell
+from core_parts import ME, OTHER, applied, ask, commands_of, lead, make_core, only_turn, put, tell
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.maintenance.auto_compaction import HOUR_MS, PeriodicCompaction, RevisionCompaction, auto_compaction
+from actors.gateway.actor import Gateway
+from actors.gateway.services.maintenance.compaction import HOUR_MS
 from config.cluster_settings import CompactionConfig
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import Command, CommandKind, decode_batch
@@ -24,7 +22,7 @@ RAISE = (
 )
 
 
-def stands(gateway: GatewayCore, size: int, *alarms: tuple[int, MemberId], revision: int = 1, now: int = 0) -> None:
+def stands(gateway: Gateway, size: int, *alarms: tuple[int, MemberId], revision: int = 1, now: int = 0) -> None:
     """Report the state of the store."""
     message = applier_gateway.StoreProgressed(
         applied=Index(1), revision=Revision(revision), compacted=Revision(0), logical_bytes=size, alarms=alarms
@@ -42,7 +40,7 @@ def proposed(message: object) -> list[Command]:
 
 
 @pytest.fixture
-def full() -> GatewayCore:
+def full() -> Gateway:
     """Return a gateway whose store has reached its quota."""
     gateway = make_core(quota_bytes=QUOTA)
     lead(gateway, 1)
@@ -50,7 +48,7 @@ def full() -> GatewayCore:
     return gateway
 
 
-def test_puts_over_the_quota_are_refused_after_the_alarm_is_raised(full: GatewayCore) -> None:
+def test_puts_over_the_quota_are_refused_after_the_alarm_is_raised(full: Gateway) -> None:
     """One alarm is proposed for all of them (etcd-semantics, rule 52)."""
     ask(full, 1, "Put", put())
     ask(full, 2, "Put", put())
@@ -61,7 +59,7 @@ def test_puts_over_the_quota_are_refused_after_the_alarm_is_raised(full: Gateway
     assert full.answers == [(1, ErrorCode.NO_SPACE, b""), (2, ErrorCode.NO_SPACE, b"")]
 
 
-def test_puts_are_refused_immediately_while_the_alarm_is_raised(full: GatewayCore) -> None:
+def test_puts_are_refused_immediately_while_the_alarm_is_raised(full: Gateway) -> None:
     """Deletions are still proposed (etcd-semantics, rule 53)."""
     stands(full, QUOTA, (rpc.NOSPACE, ME))
     ask(full, 1, "Put", put())
@@ -70,14 +68,14 @@ def test_puts_are_refused_immediately_while_the_alarm_is_raised(full: GatewayCor
     assert [kind for kind, _ in proposed(only_turn(full))] == [CommandKind.DELETE_RANGE]
 
 
-def test_member_raises_its_own_alarm_beside_that_of_another(full: GatewayCore) -> None:
+def test_member_raises_its_own_alarm_beside_that_of_another(full: Gateway) -> None:
     """As in etcd."""
     stands(full, QUOTA, (rpc.NOSPACE, OTHER))
     ask(full, 1, "Put", put())
     assert proposed(only_turn(full)) == [(CommandKind.AS_NODE, RAISE)]
 
 
-def test_put_over_the_quota_is_refused_if_the_alarm_fails(full: GatewayCore) -> None:
+def test_put_over_the_quota_is_refused_if_the_alarm_fails(full: Gateway) -> None:
     """The next put proposes the alarm again."""
     ask(full, 1, "Put", put())
     batch = only_turn(full)
@@ -87,7 +85,7 @@ def test_put_over_the_quota_is_refused_if_the_alarm_fails(full: GatewayCore) -> 
     assert only_turn(full).batch_number != batch.batch_number
 
 
-def test_cancelled_put_over_the_quota_gets_no_answer(full: GatewayCore) -> None:
+def test_cancelled_put_over_the_quota_gets_no_answer(full: Gateway) -> None:
     """The alarm is raised all the same."""
     ask(full, 1, "Put", put())
     batch = only_turn(full)
@@ -109,83 +107,79 @@ def test_put_below_the_quota_is_proposed() -> None:
 
 
 class Clock:
-    """Runs a mode of auto-compaction in virtual time."""
+    """Runs a gateway with auto-compaction in virtual time."""
 
-    def __init__(self, rule: PeriodicCompaction | RevisionCompaction) -> None:
-        self.rule = rule
-        self.is_leader = True
+    def __init__(self, period_ms: int = 0, revisions: int = 0) -> None:
+        mode = "periodic" if period_ms else "revision"
+        self.gateway = make_core(
+            compaction=CompactionConfig(auto_mode=mode, auto_retention_ms=period_ms, auto_retention_revisions=revisions)
+        )
+        lead(self.gateway, 1)
         self.fails = 0
         self.done: list[tuple[int, int]] = []
-        rule.start(Millis(0))
-        self.now = 0
+        self.minute = 0
+        self.compacts_at(0, 1)
+
+    def compacts_at(self, now: int, revision: int) -> list[int]:
+        """Report a revision and run a turn; return the revisions of the compactions that it proposes."""
+        stands(self.gateway, 0, revision=revision, now=now)
+        commands = commands_of(self.gateway, now, ErrorCode.TIMEOUT if self.fails else 0)
+        return [
+            rpc.CompactionRequest.FromString(body[1:]).revision for body in commands if body[0] == CommandKind.COMPACT
+        ]
 
     def run(self, minutes: int) -> list[tuple[int, int]]:
         """Advance the clock; return `(minute, compacted revision)`. The current revision is the minute plus one."""
-        until = self.now + minutes * MINUTE_MS
-        while self.rule.deadline is not None and self.rule.deadline <= until:
-            self.now = self.rule.deadline
-            target = self.rule.wake(Millis(self.now), self.now // MINUTE_MS + 1, is_leader=self.is_leader)
-            if target:
-                self.fails -= 1
-                if self.fails < 0:
-                    self.done.append((self.now // MINUTE_MS, target))
-                self.rule.ended(Millis(self.now), done=self.fails < 0)
-        self.now = until
+        for _ in range(minutes):
+            self.minute += 1
+            for target in self.compacts_at(self.minute * MINUTE_MS, self.minute + 1):
+                self.done += [] if self.fails else [(self.minute, target)]
+                self.fails = 0
         return self.done
 
 
 def test_long_period_is_compacted_hourly_after_the_first_period() -> None:
     """See etcd-semantics, rule 26."""
-    clock = Clock(PeriodicCompaction(5 * HOUR_MS))
+    clock = Clock(5 * HOUR_MS)
     assert clock.run(299) == []
     assert clock.run(7 * 60 - 299) == [(300, 1), (360, 55), (420, 115)]
 
 
 def test_short_period_is_compacted_once_a_period() -> None:
     """A period of ten minutes has a sample each minute."""
-    assert Clock(PeriodicCompaction(10 * MINUTE_MS)).run(35) == [(10, 1), (20, 10), (30, 20)]
+    assert Clock(10 * MINUTE_MS).run(35) == [(10, 1), (20, 10), (30, 20)]
 
 
 def test_failed_compaction_is_repeated_at_the_next_sample() -> None:
     """That is a tenth of the interval later."""
-    clock = Clock(PeriodicCompaction(10 * MINUTE_MS))
+    clock = Clock(10 * MINUTE_MS)
     clock.fails = 1
     assert clock.run(12) == [(11, 1)]
 
 
 def test_new_leader_compacts_by_revisions_it_recorded_as_follower() -> None:
     """A follower does not compact."""
-    clock = Clock(PeriodicCompaction(10 * MINUTE_MS))
-    clock.is_leader = False
+    clock = Clock(10 * MINUTE_MS)
+    lead(clock.gateway, 2, OTHER)
     assert clock.run(34) == []
-    clock.is_leader = True
+    lead(clock.gateway, 3)
     assert clock.run(2) == [(35, 25)]
 
 
 def test_idle_store_is_compacted_once() -> None:
     """The revision does not change."""
-    rule = PeriodicCompaction(10 * MINUTE_MS)
-    rule.start(Millis(0))
-    targets = []
-    for minute in range(100):
-        target = rule.wake(Millis(minute * MINUTE_MS), 5, is_leader=True)
-        if target:
-            targets.append(target)
-            rule.ended(Millis(minute * MINUTE_MS), done=True)
-    assert targets == [5]
+    clock = Clock(10 * MINUTE_MS)
+    assert [target for minute in range(1, 100) for target in clock.compacts_at(minute * MINUTE_MS, 1)] == [1]
 
 
 def test_revision_mode_compacts_every_five_minutes() -> None:
     """It keeps the configured number of revisions."""
-    assert Clock(RevisionCompaction(12)).run(26) == [(15, 4), (20, 9), (25, 14)]
+    assert Clock(revisions=12).run(26) == [(15, 4), (20, 9), (25, 14)]
 
 
 def test_auto_compaction_mode_follows_the_configuration() -> None:
     """Mode and retention must fit; the default keeps all history."""
-    assert auto_compaction(CompactionConfig()).deadline is None
-    assert isinstance(
-        auto_compaction(CompactionConfig(auto_mode="revision", auto_retention_revisions=5)), RevisionCompaction
-    )
+    assert CompactionConfig().auto_mode == "off"
     for bad in ({"auto_mode": "periodic"}, {"auto_retention_ms": 5}, {"auto_mode": "revision", "auto_retention_ms": 5}):
         with pytest.raises(ValueError, match="no other"):
             CompactionConfig.model_validate(bad)
@@ -194,18 +188,11 @@ def test_auto_compaction_mode_follows_the_configuration() -> None:
 @given(period_ms=st.integers(1, 100 * HOUR_MS), steps=st.lists(st.integers(1, HOUR_MS), max_size=60))
 def test_history_of_a_period_is_never_compacted(period_ms: int, steps: list[int]) -> None:
     """This holds for any period, and if `wake` is called late."""
-    rule = PeriodicCompaction(period_ms)
-    rule.start(Millis(0))
-    now = 0
-    past: deque[tuple[int, int]] = deque()
-    for revision, step in enumerate(steps, start=1):
-        now += step
-        past.append((now, revision))
-        target = rule.wake(Millis(now), revision, is_leader=True)
-        if target:
-            rule.ended(Millis(now), done=True)
-            noted_at = next(at for at, known in past if known == target)
-            assert now - noted_at >= period_ms
+    clock, reported_at = Clock(period_ms), [0]
+    for revision, step in enumerate(steps, start=2):
+        reported_at.append(reported_at[-1] + step)
+        for target in clock.compacts_at(reported_at[-1], revision):
+            assert reported_at[-1] - reported_at[target - 1] >= period_ms
 
 
 def test_leader_proposes_the_compaction() -> None:

@@ -21,10 +21,15 @@ from core_parts import (
     view,
 )
 
+from actors.gateway.actor import Gateway
 from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
-from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.open_streams import StreamHead
-from actors.gateway.rpc_table import KEEP_ALIVE_STREAM, METHODS_BY_NUMBER, OBSERVE, RANGE_STREAM, SNAPSHOT, WATCH
+from actors.gateway.services.election import OBSERVE
+from actors.gateway.services.kv.methods import RANGE_STREAM
+from actors.gateway.services.lease import KEEP_ALIVE_STREAM
+from actors.gateway.services.maintenance.snapshot import SNAPSHOT
+from actors.gateway.services.table import METHODS_BY_NUMBER
+from actors.gateway.watch.watch_service import WATCH
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch
@@ -54,7 +59,7 @@ STREAMS = {
 
 
 @pytest.fixture
-def core() -> GatewayCore:
+def core() -> Gateway:
     """Return a gateway with a leader whose applier has only sent its first report."""
     made = make_core(caught_up=False)
     lead(made, 1, OTHER)
@@ -62,7 +67,7 @@ def core() -> GatewayCore:
     return made
 
 
-def sent(core: GatewayCore, to: str, now: int = 0) -> list[Message]:
+def sent(core: Gateway, to: str, now: int = 0) -> list[Message]:
     """End a turn; return the messages to an actor."""
     if core.deadline is not None and core.deadline <= now:
         core.wake(Millis(now))
@@ -71,25 +76,25 @@ def sent(core: GatewayCore, to: str, now: int = 0) -> list[Message]:
     return [effect.message for effect in effects if isinstance(effect, Send) and effect.to == to]
 
 
-def asked_reads(core: GatewayCore, now: int = 0) -> tuple[int, list[int]]:
+def asked_reads(core: Gateway, now: int = 0) -> tuple[int, list[int]]:
     """End a turn with reads for raft; return their batch number and kinds."""
     (reads,) = [message for message in sent(core, "raft", now) if isinstance(message, gateway_raft.RequestReads)]
     return reads.batch_number, [command.kind for command in decode_batch(reads.data).commands]
 
 
-def answer_reads(core: GatewayCore, now: int = 0) -> None:
+def answer_reads(core: Gateway, now: int = 0) -> None:
     """End a turn and answer its linearizable reads."""
     batch_number, kinds = asked_reads(core, now)
     tell(core, "applier", served(batch_number, *((0, b"") for _ in range(len(kinds)))), now)
 
 
-def answer_members(core: GatewayCore, now: int = 0) -> None:
+def answer_members(core: Gateway, now: int = 0) -> None:
     """End a turn and answer its request for the member list."""
     (asked,) = [message for message in sent(core, "raft", now) if isinstance(message, gateway_raft.ListMembers)]
     tell(core, "raft", gateway_raft.MembersAnswered(batch_number=asked.batch_number, code=0, members=MEMBERS), now)
 
 
-def test_no_request_reaches_the_applier_directly_before_catch_up(core: GatewayCore) -> None:
+def test_no_request_reaches_the_applier_directly_before_catch_up(core: Gateway) -> None:
     """This holds for each method and stream."""
     for number, each in METHODS_BY_NUMBER.items():
         core.submit(number, each, BODIES.get(each.name, b""), Millis(0), None)
@@ -102,7 +107,7 @@ def test_no_request_reaches_the_applier_directly_before_catch_up(core: GatewayCo
     assert shown == [], "no request succeeds before the gateway has caught up"
 
 
-def test_waiting_requests_are_served_after_catch_up(core: GatewayCore) -> None:
+def test_waiting_requests_are_served_after_catch_up(core: Gateway) -> None:
     """Serializable reads then go to the applier directly."""
     core.streams.open(1, WATCH, StreamHead(), Millis(0))
     core.streams.message(1, STREAMS[WATCH], Millis(0))
@@ -117,13 +122,13 @@ def test_waiting_requests_are_served_after_catch_up(core: GatewayCore) -> None:
     assert code == ErrorCode.OK
 
 
-def test_health_check_reads_before_catch_up(core: GatewayCore) -> None:
+def test_health_check_reads_before_catch_up(core: Gateway) -> None:
     """A member without a quorum is healthy in this sense."""
     core.submit(1, method("Range"), get(serializable=True), Millis(0), None, NODE_CREDENTIALS)
     assert [message.kind for message in sent(core, "applier")] == ["ServeReads"]
 
 
-def test_catch_up_repeats_its_read_after_a_timeout(core: GatewayCore) -> None:
+def test_catch_up_repeats_its_read_after_a_timeout(core: Gateway) -> None:
     """Waiting streams end with the same error, so that clients try another member."""
     core.streams.open(1, WATCH, StreamHead(), Millis(0))
     core.streams.message(1, STREAMS[WATCH], Millis(0))
@@ -135,9 +140,9 @@ def test_catch_up_repeats_its_read_after_a_timeout(core: GatewayCore) -> None:
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2])
-def test_catch_up_starts_again_after_a_restart_of_actors(core: GatewayCore, steps: int) -> None:
+def test_catch_up_starts_again_after_a_restart_of_actors(core: Gateway, steps: int) -> None:
     """Answers to the previous processes are ignored at any step."""
-    answers: tuple[Callable[[GatewayCore], None], ...] = (answer_reads, answer_members)
+    answers: tuple[Callable[[Gateway], None], ...] = (answer_reads, answer_members)
     for answer in answers[:steps]:
         answer(core)
     if steps == 2:
@@ -150,13 +155,13 @@ def test_catch_up_starts_again_after_a_restart_of_actors(core: GatewayCore, step
     batch_number, kinds = asked_reads(core)
     assert kinds.count(ReadKind.RANGE) == 1 + (steps == 2)
     assert ReadKind.BARRIER in kinds
-    assert not core.catch_up.done
+    assert not core.watermark.is_caught_up
     tell(core, "applier", served(batch_number, *((0, b"") for _ in range(len(kinds)))))
     answer_members(core)
-    assert core.catch_up.done
+    assert core.watermark.is_caught_up
 
 
-def test_member_change_waits_for_the_current_auth_state(core: GatewayCore) -> None:
+def test_member_change_waits_for_the_current_auth_state(core: Gateway) -> None:
     """Authentication may have been enabled since the last report."""
     core.submit(1, method("MemberRemove", "Cluster"), b"", Millis(0), None)
     batch_number, kinds = asked_reads(core)
@@ -167,7 +172,7 @@ def test_member_change_waits_for_the_current_auth_state(core: GatewayCore) -> No
     assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]
 
 
-def test_member_is_no_learner_before_catch_up(core: GatewayCore) -> None:
+def test_member_is_no_learner_before_catch_up(core: Gateway) -> None:
     """The table may be from before its promotion."""
     learner = view(ME, "n")._replace(is_learner=True)
     old = gateway_raft.LeadershipChanged(term=Term(1), leader=MemberId(OTHER), members=(learner, MEMBERS[1]))
@@ -181,12 +186,12 @@ def test_member_is_no_learner_before_catch_up(core: GatewayCore) -> None:
     assert core.answers[1:] == [(2, ErrorCode.NOT_SUPPORTED_FOR_LEARNER, b"")]
 
 
-def test_on_serving_is_called_once_when_the_member_table_has_the_client_urls() -> None:
+def test_on_ready_is_called_once_when_the_member_table_has_the_client_urls() -> None:
     """Restarts of actors do not repeat it."""
     made = make_core(caught_up=False)
     made.identity = made.identity._replace(client_urls=("http://n",))
     done_at_call: list[bool] = []
-    made.catch_up.on_serving = lambda: done_at_call.append(made.catch_up.done)
+    made.readiness.on_ready = lambda: done_at_call.append(made.watermark.is_caught_up)
     unnamed = view(ME, "")._replace(client_urls=())
     tell(
         made,

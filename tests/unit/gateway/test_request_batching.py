@@ -1,6 +1,7 @@
 """Batches of the gateway: size, order, limits in flight, refusals and losses."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from core_parts import (
@@ -14,17 +15,18 @@ from core_parts import (
     make_core,
     method,
     only_turn,
+    progress,
     put,
     served,
     tell,
     turn,
 )
 
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.request_batcher import UNANSWERED_BATCHES_MAX
+from actors.gateway.actor import Gateway
+from actors.gateway.core.batches import UNANSWERED_BATCHES_MAX
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
-from protocol.errors import ErrorCode
+from protocol.errors import ErrorCode, InvariantViolation
 from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch
 from protocol.messages import gateway_raft, raft_applier, raft_wal
 from protocol.protobuf import rpc_pb2 as rpc
@@ -32,7 +34,7 @@ from protocol.types import Incarnation, Millis
 
 
 @pytest.fixture
-def gateway() -> Iterator[GatewayCore]:
+def gateway() -> Iterator[Gateway]:
     """Return a gateway with a leader; check its invariants after the test."""
     made = make_core()
     lead(made, 1)
@@ -40,7 +42,7 @@ def gateway() -> Iterator[GatewayCore]:
     made.check_invariants()
 
 
-def test_commands_over_the_limit_of_a_batch_follow_in_a_second_one(gateway: GatewayCore) -> None:
+def test_commands_over_the_limit_of_a_batch_follow_in_a_second_one(gateway: Gateway) -> None:
     """Both batches are sent in the same turn, in order."""
     for call_id in range(COMMANDS_PER_BATCH_MAX + 5):
         ask(gateway, call_id, "Put", put(b"%d" % call_id))
@@ -50,7 +52,7 @@ def test_commands_over_the_limit_of_a_batch_follow_in_a_second_one(gateway: Gate
     assert decode_batch(second.data).commands[0].body == put(b"%d" % COMMANDS_PER_BATCH_MAX)
 
 
-def test_batch_stays_below_size_limit_except_for_a_single_large_command(gateway: GatewayCore) -> None:
+def test_batch_stays_below_size_limit_except_for_a_single_large_command(gateway: Gateway) -> None:
     """The order of the commands stays the same."""
     large = put(b"large", b"x" * (BATCH_BYTES_MAX + 1))
     half = put(b"half", b"x" * (BATCH_BYTES_MAX // 2))
@@ -65,7 +67,7 @@ def test_batch_stays_below_size_limit_except_for_a_single_large_command(gateway:
     ]
 
 
-def test_reads_queue_up_while_two_batches_are_unanswered(gateway: GatewayCore) -> None:
+def test_reads_queue_up_while_two_batches_are_unanswered(gateway: Gateway) -> None:
     """The next batch has all of them."""
     for call_id in (1, 2):
         ask(gateway, call_id, "Range", get())
@@ -77,7 +79,7 @@ def test_reads_queue_up_while_two_batches_are_unanswered(gateway: GatewayCore) -
     assert len(decode_batch(only_turn(gateway).data).commands) == 47
 
 
-def fill_batcher(gateway: GatewayCore, until: int | None = None) -> int:
+def fill_batcher(gateway: Gateway, until: int | None = None) -> int:
     """Send eight batches, each as large as all before it, so that none is delayed; return the number of calls."""
     calls = 0
     for _ in range(8):
@@ -88,7 +90,7 @@ def fill_batcher(gateway: GatewayCore, until: int | None = None) -> int:
     return calls
 
 
-def test_small_batch_waits_until_it_equals_the_commands_in_flight(gateway: GatewayCore) -> None:
+def test_small_batch_waits_until_it_equals_the_commands_in_flight(gateway: Gateway) -> None:
     """A single client does not wait."""
     for call_id in range(10):
         ask(gateway, call_id, "Put", put())
@@ -107,7 +109,7 @@ def test_small_batch_waits_until_it_equals_the_commands_in_flight(gateway: Gatew
     assert len(decode_batch(only_turn(gateway, 4).data).commands) == 10
 
 
-def test_full_batcher_sends_again_after_stall_time(gateway: GatewayCore) -> None:
+def test_full_batcher_sends_again_after_stall_time(gateway: Gateway) -> None:
     """Lost batches must not stop a gateway."""
     fill_batcher(gateway)
     for call_id in range(1000, 2000):
@@ -120,7 +122,7 @@ def test_full_batcher_sends_again_after_stall_time(gateway: GatewayCore) -> None
 
 
 @pytest.mark.parametrize("serializable", [False, True])
-def test_reads_to_a_stalled_applier_are_limited(gateway: GatewayCore, *, serializable: bool) -> None:
+def test_reads_to_a_stalled_applier_are_limited(gateway: Gateway, *, serializable: bool) -> None:
     """At most `UNANSWERED_BATCHES_MAX` batches are sent; calls that are still open follow after its answers."""
     sent: list[gateway_raft.RequestReads | raft_applier.ServeReads] = []
     end = 10_000
@@ -139,7 +141,7 @@ def test_reads_to_a_stalled_applier_are_limited(gateway: GatewayCore, *, seriali
     assert len(decode_batch(waiting.data).commands) == 20
 
 
-def test_expired_proposals_free_the_batcher(gateway: GatewayCore) -> None:
+def test_expired_proposals_free_the_batcher(gateway: Gateway) -> None:
     """The gauge of pending proposals no longer counts them."""
     lead(gateway, 2, OTHER)
     calls = fill_batcher(gateway, until=200)
@@ -151,7 +153,7 @@ def test_expired_proposals_free_the_batcher(gateway: GatewayCore) -> None:
     assert gateway.metrics.gauges["etcd_server_proposals_pending"] == 1
 
 
-def test_cancelled_proposals_free_the_batcher(gateway: GatewayCore) -> None:
+def test_cancelled_proposals_free_the_batcher(gateway: Gateway) -> None:
     """They do not count against the limit of batches in flight."""
     for call_id in range(8):
         ask(gateway, call_id, "Put", put())
@@ -161,7 +163,7 @@ def test_cancelled_proposals_free_the_batcher(gateway: GatewayCore) -> None:
     assert len(turn(gateway)) == 1
 
 
-def test_cancelled_call_is_not_sent(gateway: GatewayCore) -> None:
+def test_cancelled_call_is_not_sent(gateway: Gateway) -> None:
     """The other calls of the turn are."""
     ask(gateway, 1, "Put", put(b"gone"))
     ask(gateway, 2, "Put", put(b"stays"))
@@ -169,7 +171,7 @@ def test_cancelled_call_is_not_sent(gateway: GatewayCore) -> None:
     assert [command.body for command in decode_batch(only_turn(gateway).data).commands] == [put(b"stays")]
 
 
-def test_refused_reads_pause_only_linearizable_reads(gateway: GatewayCore) -> None:
+def test_refused_reads_pause_only_linearizable_reads(gateway: Gateway) -> None:
     """Proposals and serializable reads continue."""
     ask(gateway, 1, "Range", get())
     read = only_turn(gateway)
@@ -180,7 +182,7 @@ def test_refused_reads_pause_only_linearizable_reads(gateway: GatewayCore) -> No
     assert [message.kind for message in turn(gateway, 21)] == ["RequestReads"]
 
 
-def test_refused_reads_are_sent_again_before_later_ones(gateway: GatewayCore) -> None:
+def test_refused_reads_are_sent_again_before_later_ones(gateway: Gateway) -> None:
     """The answer to the refused batch is ignored."""
     for call_id in (1, 2):
         ask(gateway, call_id, "Range", get(b"%d" % call_id))
@@ -196,7 +198,7 @@ def test_refused_reads_are_sent_again_before_later_ones(gateway: GatewayCore) ->
 
 
 @pytest.mark.parametrize("kind", ["Put", "Range"])
-def test_call_fails_if_raft_has_too_many_requests(gateway: GatewayCore, kind: str) -> None:
+def test_call_fails_if_raft_has_too_many_requests(gateway: Gateway, kind: str) -> None:
     """The request is not sent again."""
     ask(gateway, 1, kind, put() if kind == "Put" else get())
     batch_number = only_turn(gateway).batch_number
@@ -206,7 +208,7 @@ def test_call_fails_if_raft_has_too_many_requests(gateway: GatewayCore, kind: st
     assert turn(gateway, 100) == []
 
 
-def test_refusal_of_a_failed_batch_is_ignored(gateway: GatewayCore) -> None:
+def test_refusal_of_a_failed_batch_is_ignored(gateway: Gateway) -> None:
     """It does not pause later proposals."""
     ask(gateway, 1, "Put", put())
     batch_number = only_turn(gateway).batch_number
@@ -216,7 +218,7 @@ def test_refusal_of_a_failed_batch_is_ignored(gateway: GatewayCore) -> None:
     assert len(turn(gateway)) == 1
 
 
-def test_deadline_is_never_in_the_past(gateway: GatewayCore) -> None:
+def test_deadline_is_never_in_the_past(gateway: Gateway) -> None:
     """Regression, simulator seed 23: reads that expired while their batcher was paused caused a busy loop."""
     ask(gateway, 1, "Range", get(), until=5)
     batch_number = only_turn(gateway).batch_number
@@ -235,7 +237,7 @@ def test_deadline_is_never_in_the_past(gateway: GatewayCore) -> None:
     assert gateway.deadline is None, "nothing is left to wait for"
 
 
-def test_refused_batch_is_proposed_to_the_next_leader(gateway: GatewayCore) -> None:
+def test_refused_batch_is_proposed_to_the_next_leader(gateway: Gateway) -> None:
     """It is in no log, so its calls do not fail at the leader change."""
     ask(gateway, 1, "Put", put())
     first = only_turn(gateway)
@@ -250,7 +252,7 @@ def test_refused_batch_is_proposed_to_the_next_leader(gateway: GatewayCore) -> N
     assert gateway.answers == [(1, 0, b"response")]
 
 
-def test_refused_batch_without_open_calls_is_not_proposed_again(gateway: GatewayCore) -> None:
+def test_refused_batch_without_open_calls_is_not_proposed_again(gateway: Gateway) -> None:
     """Its only call is cancelled."""
     ask(gateway, 1, "Put", put())
     first = only_turn(gateway)
@@ -259,19 +261,19 @@ def test_refused_batch_without_open_calls_is_not_proposed_again(gateway: Gateway
     assert turn(gateway, 50) == []
 
 
-def test_answers_to_an_earlier_gateway_process_are_ignored(gateway: GatewayCore) -> None:
+def test_answers_to_an_earlier_gateway_process_are_ignored(gateway: Gateway) -> None:
     """Batch numbers start again with each process; a restarted applier replays old batches."""
     ask(gateway, 1, "Put", put())
     batch_number = only_turn(gateway).batch_number
     replayed = applied(batch_number, 0).model_copy(update={"incarnation": Incarnation(3)})
     tell(gateway, "applier", replayed)
     assert gateway.answers == []
-    assert gateway.applied == 9
+    assert gateway.watermark.applied == 9
     tell(gateway, "applier", applied(batch_number, 0))
     assert gateway.answers == [(1, 0, b"response")]
 
 
-def test_read_over_half_a_second_counts_as_slow(gateway: GatewayCore) -> None:
+def test_read_over_half_a_second_counts_as_slow(gateway: Gateway) -> None:
     """In `etcd_server_slow_read_indexes_total`."""
     ask(gateway, 1, "Range", get())
     batch_number = only_turn(gateway).batch_number
@@ -279,7 +281,7 @@ def test_read_over_half_a_second_counts_as_slow(gateway: GatewayCore) -> None:
     assert gateway.metrics.counters["etcd_server_slow_read_indexes_total"] == 1
 
 
-def test_only_linearizable_member_list_needs_a_read_index(gateway: GatewayCore) -> None:
+def test_only_linearizable_member_list_needs_a_read_index(gateway: Gateway) -> None:
     """The header has no revision (etcd-semantics, rule 3)."""
     members = method("MemberList", "Cluster")
     gateway.submit(1, members, rpc.MemberListRequest().SerializeToString(), Millis(0), None)
@@ -304,7 +306,7 @@ def test_only_linearizable_member_list_needs_a_read_index(gateway: GatewayCore) 
     assert gateway.answers == [(2, 0, body)]
 
 
-def test_status_has_current_leader_and_term(gateway: GatewayCore) -> None:
+def test_status_has_current_leader_and_term(gateway: Gateway) -> None:
     """Without a leader it has etcd's error for that."""
     status = method("Status", "Maintenance")
     for call_id, leader in ((1, OTHER), (2, 0)):
@@ -320,19 +322,38 @@ def test_status_has_current_leader_and_term(gateway: GatewayCore) -> None:
     assert list(without.errors) == ["etcdserver: no leader"]
 
 
-def test_failed_status_is_returned_unchanged(gateway: GatewayCore) -> None:
+def test_failed_status_is_returned_unchanged(gateway: Gateway) -> None:
     """Leader and term are added to successful ones only."""
     gateway.submit(1, method("Status", "Maintenance"), b"", Millis(0), None)
     tell(gateway, "applier", served(only_turn(gateway).batch_number, (ErrorCode.UNHEALTHY, b"")))
     assert gateway.answers == [(1, ErrorCode.UNHEALTHY, b"")]
 
 
-def test_start_sends_no_messages() -> None:
-    """The only timer is that of the first hash check."""
+def test_idle_services_have_no_hook_and_no_timer_but_that_of_the_hash_check() -> None:
+    """So they cost a put nothing."""
     gateway = make_core()
-    assert gateway.start(Millis(0)) == []
+    lead(gateway, 1)
+    progress(gateway, 1)
+    assert turn(gateway) == []
+    assert gateway.scheduler.planned == []
     assert gateway.deadline == gateway.config.storage.hash_check_interval_ms
-    assert gateway.handle(raft_wal.RecoverLog(), Source("raft"), Millis(0)) == []
+
+
+def test_unknown_message_is_an_error() -> None:
+    with pytest.raises(InvariantViolation, match="RecoverLog"):
+        make_core().handle(raft_wal.RecoverLog(), Source("raft"), Millis(0))
+
+
+def test_read_that_shows_an_older_state_than_clients_have_seen_fails_alone(
+    gateway: Gateway, internal_errors: Path
+) -> None:
+    ask(gateway, 1, "Put", put())
+    tell(gateway, "applier", applied(only_turn(gateway).batch_number, 0, index=9))
+    ask(gateway, 2, "Range", get(serializable=True))
+    tell(gateway, "applier", served(only_turn(gateway).batch_number, (0, b"old"), index=8))
+    assert gateway.answers[1:] == [(2, ErrorCode.INTERNAL, b"")]
+    assert "clients had seen 9" in internal_errors.read_text()
+    internal_errors.write_text("")
 
 
 def test_quota_is_in_the_metrics() -> None:

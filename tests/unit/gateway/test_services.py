@@ -46,9 +46,9 @@ def test_lock_is_granted_in_the_order_of_requests(world: ServiceWorld) -> None:
         code, response = world.answers.pop(call)
         assert (code, response.key) == (ErrorCode.OK, b"x/%x" % lease)
         assert [world.waits(other) for other in calls[place + 1 :]] == [True] * (len(calls) - place - 1)
-        assert world.core.watches.watchers == len(calls) - place - 1
+        assert world.core.watch.hub.watchers == len(calls) - place - 1
         world.do(lock.UnlockRequest(key=response.key))
-    assert (world.keys(b"x/"), world.core.service_sessions.open_flows) == ([], 0)
+    assert (world.keys(b"x/"), world.core.flows.open_flows) == ([], 0)
 
 
 def test_lock_with_the_same_lease_returns_the_same_key(world: ServiceWorld) -> None:
@@ -100,7 +100,7 @@ def test_lock_cancelled_during_a_request_deletes_its_key(world: ServiceWorld) ->
     world.core.holding = False
     world.core.carry_out(world.now)
     world.run()
-    assert (world.keys(b"x/"), world.core.service_sessions.open_flows) == ([], 0)
+    assert (world.keys(b"x/"), world.core.flows.open_flows) == ([], 0)
 
 
 def test_waiter_with_expired_lease_gets_an_error(world: ServiceWorld) -> None:
@@ -162,7 +162,7 @@ def test_waiter_survives_compaction_of_the_unlock(world: ServiceWorld) -> None:
         actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(2)), Source("supervisor"), world.now
     )
     world.run()
-    compact = rpc.CompactionRequest(revision=core.revision + 2)
+    compact = rpc.CompactionRequest(revision=core.watermark.revision + 2)
     world.start(lock.UnlockRequest(key=held.key), rpc.PutRequest(key=b"other"), compact)
     assert any(isinstance(message, gateway_raft.ProposeBatch) for message in core.held)
     assert not any(isinstance(message, event_subscription.SubscribeEvents) for message in core.held)
@@ -245,7 +245,7 @@ def test_observer_gets_each_leader_and_value_in_order(world: ServiceWorld) -> No
     assert revisions == sorted(revisions)
     assert observer not in world.ended
     world.cancel(observer)
-    assert (world.core.watches.watchers, world.core.service_sessions.open_flows) == (0, 0)
+    assert (world.core.watch.hub.watchers, world.core.flows.open_flows) == (0, 0)
 
 
 def test_observers_share_one_copy_of_a_large_value(world: ServiceWorld) -> None:

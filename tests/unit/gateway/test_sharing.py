@@ -7,8 +7,8 @@ from core_parts import lead, make_core, method, only_turn, put, turn
 from hypothesis import given
 from hypothesis import strategies as st
 
+from actors.gateway.actor import Gateway
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.gateway_core import GatewayCore
 from actors.gateway.sharing.holder import Holder, losses
 from actors.gateway.sharing.limit import SharedLimit
 from actors.gateway.sharing.queue import FairQueue
@@ -88,7 +88,7 @@ def test_branches_of_a_queue_take_turns_at_each_level() -> None:
     assert [queue.popleft() for _ in range(len(queue))] == ["bx0", "ax1", "bx1", "ay1", "bx2", "ax2", "ay2", "ax3"]
 
 
-def submit(core: GatewayCore, who: Holder, call_ids: range, name: str, body: bytes) -> None:
+def submit(core: Gateway, who: Holder, call_ids: range, name: str, body: bytes) -> None:
     """Submit the same request of KV several times."""
     for call_id in call_ids:
         core.submit(call_id, method(name), body, Millis(0), None, Credentials(holder=who))

@@ -6,10 +6,9 @@ import weakref
 import pytest
 from core_parts import INCARNATION, make_core, mark_caught_up
 
-from actors.gateway.gateway_core import GatewayCore
-from actors.gateway.maintenance.snapshot_save_service import BLOB_BYTES, PIECE_BYTES, STREAMS_MAX
+from actors.gateway.actor import Gateway
 from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
-from actors.gateway.rpc_table import SNAPSHOT
+from actors.gateway.services.maintenance.snapshot import BLOB_BYTES, PIECE_BYTES, SNAPSHOT, STREAMS_MAX
 from actors.runtime.actor_interface import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
@@ -24,7 +23,7 @@ NOW = Millis(0)
 class Saver:
     """A client that reads a snapshot, and the applier that exports it."""
 
-    def __init__(self, gateway: GatewayCore, call_id: int, file: bytes, *, slow: bool = False) -> None:
+    def __init__(self, gateway: Gateway, call_id: int, file: bytes, *, slow: bool = False) -> None:
         self.gateway = gateway
         self.call_id = call_id
         self.file = file
@@ -86,13 +85,13 @@ class Saver:
 
 
 @pytest.fixture
-def gateway() -> GatewayCore:
+def gateway() -> Gateway:
     """Return a gateway."""
     return make_core()
 
 
 @pytest.mark.parametrize("size", [4096, BLOB_BYTES, PIECE_BYTES, PIECE_BYTES + 4096, 3 * HIGH_WATER_BYTES + 8192])
-def test_snapshot_is_the_file_followed_by_its_sha256(gateway: GatewayCore, size: int) -> None:
+def test_snapshot_is_the_file_followed_by_its_sha256(gateway: Gateway, size: int) -> None:
     """Messages have 32 KiB and the number of remaining bytes; then the file is deleted."""
     file = bytes(range(256)) * (size // 256)
     saver = Saver(gateway, 1, file).run()
@@ -105,7 +104,7 @@ def test_snapshot_is_the_file_followed_by_its_sha256(gateway: GatewayCore, size:
     assert (saver.outcome, saver.asked[-1]) == (ErrorCode.OK, "DropExport")
 
 
-def test_slow_client_delays_the_next_piece(gateway: GatewayCore) -> None:
+def test_slow_client_delays_the_next_piece(gateway: Gateway) -> None:
     """The gateway reads it when the client has read the previous ones."""
     file = bytes(4 * HIGH_WATER_BYTES)
     saver = Saver(gateway, 1, file, slow=True).run()
@@ -119,15 +118,15 @@ def test_slow_client_delays_the_next_piece(gateway: GatewayCore) -> None:
     assert sum(len(message.blob) for message in saver.messages) == len(file) + 32
 
 
-def test_cancelled_snapshot_deletes_the_file(gateway: GatewayCore) -> None:
+def test_cancelled_snapshot_deletes_the_file(gateway: Gateway) -> None:
     """The stream is the last to hold it."""
-    saver = Saver(gateway, 1, bytes(4 * HIGH_WATER_BYTES), slow=True).run()
-    file = weakref.ref(gateway._snapshots._streams[saver.export_number].file.source)
+    Saver(gateway, 1, bytes(4 * HIGH_WATER_BYTES), slow=True).run()
+    file = weakref.ref(gateway.streams._streams[1].handler._service.file.source)
     gateway.streams.cancel(1)
     assert file() is None
 
 
-def test_snapshot_over_the_limit_is_refused(gateway: GatewayCore) -> None:
+def test_snapshot_over_the_limit_is_refused(gateway: Gateway) -> None:
     """The end of another one makes room."""
     savers = [Saver(gateway, call_id, bytes(4 * HIGH_WATER_BYTES), slow=True).run() for call_id in range(STREAMS_MAX)]
     assert Saver(gateway, 99, b"").run().outcome == ErrorCode.TOO_MANY_REQUESTS
@@ -136,7 +135,7 @@ def test_snapshot_over_the_limit_is_refused(gateway: GatewayCore) -> None:
     assert Saver(gateway, 100, bytes(4096)).run().outcome == ErrorCode.OK
 
 
-def test_failed_snapshot_ends_with_an_error_and_without_digest(gateway: GatewayCore) -> None:
+def test_failed_snapshot_ends_with_an_error_and_without_digest(gateway: Gateway) -> None:
     """The applier restarts before the file is written, or its disk is full."""
     saver = Saver(gateway, 1, bytes(4096))
     gateway.end_turn(NOW)

@@ -3,10 +3,9 @@
 import pytest
 from core_parts import INCARNATION, make_core, served, tell, turn
 
-from actors.gateway.gateway_core import GatewayCore
+from actors.gateway.actor import Gateway
 from actors.gateway.open_streams import StreamHead
-from actors.gateway.rpc_table import RAFT_TRACE
-from actors.gateway.services.raft_trace_service import STREAMS_MAX, UNSENT_BYTES_MAX
+from actors.gateway.services.trace import RAFT_TRACE, STREAMS_MAX, UNSENT_BYTES_MAX
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind, decode_batch
@@ -18,7 +17,7 @@ from protocol.types import Index, Millis
 NOW = Millis(0)
 
 
-def requests(gateway: GatewayCore) -> list[bool]:
+def requests(gateway: Gateway) -> list[bool]:
     """End a turn; return what raft is asked to do: to report, or to stop."""
     effects = gateway.end_turn(NOW)
     gateway.check_invariants()
@@ -29,7 +28,7 @@ def requests(gateway: GatewayCore) -> list[bool]:
     ]
 
 
-def received(gateway: GatewayCore) -> dict[int, tuple[list[bytes], ErrorCode | None]]:
+def received(gateway: Gateway) -> dict[int, tuple[list[bytes], ErrorCode | None]]:
     """Return the reports and the status that each stream gets; the client does not acknowledge them."""
     dirty, gateway.streams.dirty = gateway.streams.dirty, []
     found = {}
@@ -43,7 +42,7 @@ def received(gateway: GatewayCore) -> dict[int, tuple[list[bytes], ErrorCode | N
 
 
 @pytest.fixture
-def gateway() -> GatewayCore:
+def gateway() -> Gateway:
     """Return a gateway without a leader, one of whose clients traces raft."""
     core = make_core()
     core.streams.open(1, RAFT_TRACE, StreamHead(), NOW)
@@ -51,7 +50,7 @@ def gateway() -> GatewayCore:
     return core
 
 
-def test_raft_reports_only_while_there_is_a_stream(gateway: GatewayCore) -> None:
+def test_raft_reports_only_while_there_is_a_stream(gateway: Gateway) -> None:
     """Each stream gets every report."""
     gateway.streams.open(2, RAFT_TRACE, StreamHead(), NOW)
     assert requests(gateway) == [True], "the new client needs the recent events"
@@ -63,13 +62,13 @@ def test_raft_reports_only_while_there_is_a_stream(gateway: GatewayCore) -> None
     assert requests(gateway) == [False]
 
 
-def test_restarted_raft_is_asked_again(gateway: GatewayCore) -> None:
+def test_restarted_raft_is_asked_again(gateway: Gateway) -> None:
     """It has forgotten the request."""
     tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="raft", incarnation=INCARNATION))
     assert requests(gateway) == [True]
 
 
-def test_slow_client_misses_reports(gateway: GatewayCore) -> None:
+def test_slow_client_misses_reports(gateway: Gateway) -> None:
     """It does not fill the memory of the gateway."""
     report = b"x" * (UNSENT_BYTES_MAX // 4)
     for _ in range(20):
@@ -77,7 +76,7 @@ def test_slow_client_misses_reports(gateway: GatewayCore) -> None:
     assert len(received(gateway)[1][0]) == 4
 
 
-def test_number_of_streams_is_limited(gateway: GatewayCore) -> None:
+def test_number_of_streams_is_limited(gateway: Gateway) -> None:
     """The refused one does not end the others."""
     for call_id in range(2, STREAMS_MAX + 2):
         gateway.streams.open(call_id, RAFT_TRACE, StreamHead(), NOW)

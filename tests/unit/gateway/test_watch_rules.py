@@ -282,10 +282,9 @@ def test_idle_watcher_gets_progress_notifications() -> None:
     world.settle()
     world.put(b"other")
     world.settle()
-    due = world.service.deadline
-    assert due is not None
+    due = world.core.watch.notifications.due[0][0]
     assert 1000 <= due <= 1100
-    world.service.wake(due)
+    world.core.wake(due)
     world.settle()
 
     told_progress = client.responses[2:]
@@ -300,11 +299,11 @@ def test_event_replaces_the_next_progress_notification() -> None:
     client = watching(world, b"k", progress_notify=True)
     world.put(b"k")
     world.settle()
-    world.service.wake(Millis(1100))
+    world.core.wake(Millis(1100))
     world.settle()
     assert len(client.responses) == 2
 
-    world.service.wake(Millis(2300))
+    world.core.wake(Millis(2300))
     world.settle()
 
     assert client.responses[-1].header.revision == 2
@@ -320,7 +319,7 @@ def test_watcher_that_is_behind_gets_no_progress_notification() -> None:
     world.end_gateway_turn()
     world.applier_turn()
     world.gateway_turn()  # the watcher is created; the first slice of the log has not arrived
-    world.service.wake(Millis(1100))
+    world.core.wake(Millis(1100))
     world.end_gateway_turn()
     client.read()
 
@@ -334,7 +333,7 @@ def test_progress_request_is_answered_once_for_the_stream(world: WatchWorld) -> 
     world.watch(client, b"other")
     world.settle()
     world.put(b"k")
-    world.shown = 2  # this gateway has answered the put, but its event is still in flight
+    world.core.watermark.revision = 2  # this gateway has answered the put, but its event is still in flight
     world.ask_progress(client)
     world.settle()
 

@@ -70,7 +70,7 @@ def test_no_turn_is_long_with_many_overlapping_watchers(
         world.do(rpc.DeleteRangeRequest(key=b"k", range_end=b"l"))
         world.store_open = True
     first_steps: dict[str, Callable[[], object]] = {
-        "notifications": lambda: world.service.wake(Millis(2000)),
+        "notifications": lambda: world.core.wake(Millis(2000)),
         "cancellation": lambda: world.table.cancel(client.call_id),
         "progress requests": lambda: [world.ask_progress(client) for _ in range(20)],
     }

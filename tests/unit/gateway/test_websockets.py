@@ -15,7 +15,7 @@ from actors.gateway.http.asgi_bodies_and_calls import HOLDER
 from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
 from actors.gateway.http.json_gateway import BODY_FACTOR
 from actors.gateway.http1.websockets import with_websockets
-from actors.gateway.rpc_table import KEEP_ALIVE_STREAM
+from actors.gateway.services.lease import KEEP_ALIVE_STREAM
 from actors.gateway.sharing.holder import Holder
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis

@@ -8,24 +8,21 @@ import random
 from collections import deque
 from typing import Any, Final, NamedTuple
 
+from core_parts import lead, make_core, tell
+
 from actors.applier.event_publisher import EventPublisher
 from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.open_streams import StreamHead, StreamTable
-from actors.gateway.rpc_table import WATCH
+from actors.gateway.open_streams import StreamHead
 from actors.gateway.sharing.holder import NODE, Holder
-from actors.gateway.sharing.spools import ClientSpools
-from actors.gateway.watch.delivery_and_catch_up import WatchHub
-from actors.gateway.watch.watch_service import WatchService
-from actors.runtime.actor_metrics import ActorMetrics
-from actors.runtime.internal_errors import InternalErrors
+from actors.gateway.watch.watch_service import WATCH
+from actors.runtime.effects import Send
+from config.cluster_settings import WatchConfig
 from protocol import codec
 from protocol.message import LocalMessage
-from protocol.messages import event_subscription
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import ClusterId, Incarnation, MemberId, Millis, Revision, Term
-from storage.mvcc.response_encoding import header_bytes
-from storage.spool import SpoolDirectory, whole
+from protocol.types import Millis, Revision
+from storage.spool import whole
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -193,18 +190,14 @@ class WatchWorld:
         self.store_open = True
         self.to_applier: deque[bytes] = deque()
         self.to_gateway: deque[bytes] = deque()
-        self.shown = 1
-        self.table = StreamTable(1000, 1000, InternalErrors(ActorMetrics()))
-        self.table.require_leader.on_leader_changed(MemberId(1), Millis(0))
-        self.spools = ClientSpools(SpoolDirectory(SimDisk(random.Random(1)), "gateway"), 1 << 30)
-        self.hub = WatchHub(Incarnation(1), lambda: self.shown, 1000, self.spools)
+        self.core = make_core(
+            watch=WatchConfig.model_construct(max_watchers=1000, progress_notify_interval_ms=progress_interval_ms)
+        )
+        lead(self.core, 3)
+        self.core.watermark.revision = Revision(1)
+        self.core.watch.max_response_bytes = max_response_bytes
+        self.table, self.spools, self.hub = self.core.streams, self.core.spools, self.core.watch.hub
         self.now = Millis(0)
-
-        def header(revision: int) -> bytes:
-            return header_bytes(ClusterId(1), MemberId(2), Revision(revision), Term(3))
-
-        self.service = WatchService(self.hub, header, progress_interval_ms, max_response_bytes)
-        self.table.serve(WATCH, self.service.open)
         self.clients: dict[int, WatchClient] = {}
         self.history: dict[int, list[Change]] = {}
         self._state: dict[bytes, mvcc.KeyValue] = {}
@@ -267,23 +260,18 @@ class WatchWorld:
     def gateway_turn(self, limit: int | None = None) -> None:
         """Let the gateway handle messages of the applier and send responses."""
         while self.to_gateway and limit != 0:
-            message = codec.decode(self.to_gateway.popleft())
-            if isinstance(message, event_subscription.EventsApplied):
-                self.hub.on_applied(message)
-            elif isinstance(message, event_subscription.EventsRead):
-                self.hub.on_read(message)
-            elif isinstance(message, event_subscription.EventsSubscribed):
-                self.hub.on_subscribed(message)
+            tell(self.core, "applier", codec.decode(self.to_gateway.popleft()), self.now)
             limit = None if limit is None else limit - 1
         self.end_gateway_turn()
 
     def end_gateway_turn(self) -> None:
         """Handle waiting requests, and send what the turn has collected."""
-        if self.hub.tasks:
-            self.hub.work()
-        while self.service.deadline == Millis(0):
-            self.service.wake(Millis(0))
-        self.to_applier += [codec.encode(message) for message in self.hub.take()]
+        self.core.wake(self.now)
+        while self.core.watch._resuming:
+            self.core.wake(self.now)
+        for effect in self.core.end_turn(self.now):
+            assert isinstance(effect, Send), effect
+            self.to_applier += [codec.encode(effect.message)] if effect.to == "applier" else []
         dirty, self.table.dirty = self.table.dirty, []
         for stream in dirty:
             messages, outcome = self.table.take(stream)

@@ -62,7 +62,7 @@ def test_preload_imports_modules_of_all_actors() -> None:
         "actors.applier.applier_actor",
         "actors.raft.raft_actor",
         "actors.wal.wal_actor",
-        "actors.gateway.gateway_core",
+        "actors.gateway.actor",
         "storage.engine.posix_disk",
         "storage.engine.rocksdb_engine",
     }

@@ -12,36 +12,16 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.auth.identity_from_credentials import RequiredAccess
+from actors.gateway.core.methods import Method
 from actors.gateway.grpc.method_metrics import GrpcServerState
 from actors.gateway.http.asgi_bodies_and_calls import HOLDER, call_core
-from actors.gateway.rpc_table import METHODS, Method, Route, RoutingDecision
+from actors.gateway.services.auth.service import VERIFY_PASSWORD
+from actors.gateway.services.table import METHODS
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.spool import Body, whole
 
 _BASIC: Final = b"basic "
-_NUMBER: Final = 90
-"""The number of all methods of the v2 API, which the ZeroMQ protocol does not have."""
-
-
-def v2_method(
-    name: str,
-    route: Route,
-    kind: CommandKind | ReadKind,
-    access: RequiredAccess = RequiredAccess.STORE,
-    *,
-    quota: bool = False,
-) -> Method:
-    """Return a method for `V2Calls.call`."""
-    decision = RoutingDecision(ErrorCode.OK, route, int(kind), quota=quota)
-    return Method(_NUMBER, "v2", name, lambda _body, _operations_max: decision, access)
-
-
-VERIFY_PASSWORD: Final = v2_method(
-    "verify a password", Route.AUTHENTICATION, ReadKind.CREDENTIALS, RequiredAccess.NOTHING
-)
 
 
 class CallRefused(Exception):

@@ -13,6 +13,7 @@ from typing import Any, Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from actors.gateway.auth.credentials_from_headers import Credentials
+from actors.gateway.core.methods import internal, linearizable, serializable
 from actors.gateway.grpc.method_metrics import GrpcError
 from actors.gateway.http.asgi_bodies_and_calls import (
     HOLDER,
@@ -26,7 +27,7 @@ from actors.gateway.http.asgi_bodies_and_calls import (
     send_body,
     send_head,
 )
-from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls, v2_method
+from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls
 from actors.gateway.http.v2.v2_keys_calls_and_responses import (
     error_response,
     refusal_response,
@@ -36,8 +37,7 @@ from actors.gateway.http.v2.v2_keys_calls_and_responses import (
 )
 from actors.gateway.http.v2.v2_keys_parameters import METHODS, V2_KEYS, V2Request, V2Wait, form_of, parse_v2_request
 from actors.gateway.open_streams import Pieces, StreamHead
-from actors.gateway.rpc_table import Route
-from actors.gateway.services.v2_wait_service import V2_WAIT, encode_v2_wait
+from actors.gateway.services.v2 import V2_WAIT, encode_v2_wait
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import ReadKind
 from protocol.types import ClusterId
@@ -46,8 +46,8 @@ from protocol.v2.v2_errors import V2Error, V2ErrorCode
 from storage.v2.v2_dispatch import V2Response, unpack_v2_response
 
 _HTML: Final = (b"content-type", b"text/html; charset=utf-8")
-_PERMIT_COMMAND: Final = v2_method("permit a write", Route.LINEARIZABLE, ReadKind.PERMIT_V2_COMMAND)
-_PERMIT_WAIT: Final = v2_method("permit a wait", Route.LOCAL, ReadKind.PERMIT_V2_WAIT)
+_PERMIT_COMMAND: Final = internal("permit a write", linearizable(ReadKind.PERMIT_V2_COMMAND))
+_PERMIT_WAIT: Final = internal("permit a wait", serializable(ReadKind.PERMIT_V2_WAIT))
 
 
 class V2KeysApi:

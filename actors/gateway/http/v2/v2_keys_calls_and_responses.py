@@ -2,10 +2,10 @@
 
 from typing import Final
 
+from actors.gateway.core.methods import Method, command, internal, linearizable, serializable
 from actors.gateway.http.asgi_bodies_and_calls import Fields
-from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, v2_method
+from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused
 from actors.gateway.http.v2.v2_keys_parameters import V2Request, V2Wait
-from actors.gateway.rpc_table import Method, Route
 from protocol.errors import WIRE_ERRORS
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.v2.v2_command import V2_REMOVALS, V2Command, encode_v2_command, encode_v2_read
@@ -16,10 +16,10 @@ from storage.v2.v2_json import error_json, without_nodes
 
 _ACTION_BYTES: Final = 64
 """A response names its action within this many bytes."""
-_WRITE: Final = v2_method("write", Route.COMMAND, CommandKind.V2, quota=True)
-_DELETE: Final = v2_method("delete", Route.COMMAND, CommandKind.V2)
-_READ: Final = v2_method("read", Route.LINEARIZABLE, ReadKind.V2)
-_READ_LOCAL: Final = v2_method("read", Route.LOCAL, ReadKind.V2)
+_WRITE: Final = internal("write", command(CommandKind.V2, grows_store=True))
+_DELETE: Final = internal("delete", command(CommandKind.V2))
+_READ: Final = internal("read", linearizable(ReadKind.V2))
+_READ_LOCAL: Final = internal("read", serializable(ReadKind.V2))
 
 
 def store_call(request: V2Request) -> tuple[Method, bytes]:

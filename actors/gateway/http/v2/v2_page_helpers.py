@@ -10,10 +10,10 @@ from google.protobuf.message import Message
 from starlette.responses import PlainTextResponse, Response
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
+from actors.gateway.core.methods import command, internal, linearizable
 from actors.gateway.grpc.method_metrics import GrpcError
 from actors.gateway.http.asgi_bodies_and_calls import Receive, Send, read_body
-from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls, v2_method
-from actors.gateway.rpc_table import Route
+from actors.gateway.http.v2.v2_credentials_and_calls import CallRefused, V2Calls
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.protobuf.auth_pb2 import Permission, Role
@@ -21,9 +21,9 @@ from protocol.protobuf.rpc_pb2 import MemberListRequest
 from protocol.types import ClusterId
 from protocol.v2.v2_command import V2Command, encode_v2_command
 
-_PERMIT_ROOT: Final = v2_method("permit root", Route.LINEARIZABLE, ReadKind.PERMIT_ROOT)
-_CHANGE: Final = v2_method("change", Route.COMMAND, CommandKind.V2, quota=True)
-_ACCOUNTS: Final = v2_method("read users and roles", Route.LINEARIZABLE, ReadKind.USERS_AND_ROLES)
+_PERMIT_ROOT: Final = internal("permit root", linearizable(ReadKind.PERMIT_ROOT))
+_CHANGE: Final = internal("change", command(CommandKind.V2, grows_store=True))
+_ACCOUNTS: Final = internal("read users and roles", linearizable(ReadKind.USERS_AND_ROLES))
 _PLAIN: Final = {"X-Content-Type-Options": "nosniff"}
 
 

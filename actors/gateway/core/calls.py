@@ -1,0 +1,259 @@
+"""Unary calls from their arrival to their answer.
+
+A call is *open* while it waits for a step: a batch, the applier, a thread. Only then does it count in the shared limit
+and have a timeout. The answer to the step closes it, and either finishes it or goes to `Call.steps`, which can open it
+for another step.
+
+Invariants: a call is finished or cancelled exactly once; the open calls stay within the limits of number and bytes;
+an exception in a step fails only its call.
+"""
+
+from collections.abc import Callable, Generator
+from typing import Final, Protocol
+
+from actors.gateway.auth.credentials_from_headers import Credentials
+from actors.gateway.core.methods import Method
+from actors.gateway.core.scheduler import Scheduler, Timer
+from actors.gateway.sharing.limit import SharedLimit
+from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
+from config.cluster_settings import ClusterConfig
+from protocol.errors import ClientError, ErrorCode
+from protocol.log_entries.caller_identity import NO_IDENTITY
+from protocol.types import Incarnation, Millis
+from storage.spool import Body, whole
+
+TIMEOUT_BASE_MS: Final = 5000
+"""A step times out after this and two election timeouts (etcd-semantics, rule 13)."""
+LONG_TIMEOUT_MS: Final = 3_600_000
+"""The usual timeout is for a request that does not get through. etcd has none for long work on its response."""
+BUCKET_MS: Final = 100
+"""Deadlines are grouped in buckets of this width, so a timeout is up to this late."""
+SWEEP_MS: Final = 100
+"""The queues drop a call within this time after it was cancelled or has expired."""
+
+OnAnswer = Callable[[int, bytes], None]
+"""Receives the error code and, if that is OK, the whole response."""
+Steps = Generator[None, Body, Body]
+"""The steps of a call: it opens the call and yields, gets the answer or a `ClientError`, and returns the response."""
+
+
+class Call:
+    """One request, of a client or of the gateway itself."""
+
+    def __init__(
+        self,
+        call_id: int | None,
+        method: Method,
+        body: bytes,
+        deadline: Millis | None,
+        credentials: Credentials,
+        on_answer: OnAnswer | None,
+    ) -> None:
+        """A client's call has a `call_id`, for its answer in `Calls.answers`; the gateway's own have `on_answer`."""
+        self.id = call_id
+        self.method = method
+        self.body = body
+        self.deadline = deadline
+        self.credentials = credentials
+        self.on_answer = on_answer
+        self.identity = NO_IDENTITY
+        self.is_open = False
+        self.is_finished = False
+        self.bucket = 0
+        self.steps: Steps | None = None
+        """Gets the answer to the current step, instead of the caller."""
+        self.begin_again: Callable[[Call], None] | None = None
+        """Called if the current step succeeds, when that only precedes the first one."""
+        self.kind = 0
+        self.request = b""
+        """With `kind`, what the current step sends in its batch."""
+        self.is_unapplied = False
+        """Whether the current step is a command that is not applied yet."""
+        self.can_take_effect = False
+        """Whether the current step is a change that has left the gateway."""
+        self.lost_at: Incarnation | None = None
+        """The restart of raft and the applier at which it was open."""
+
+
+class WaitingRoom(Protocol):
+    """A queue in which open calls wait. Without a sweep, the calls of clients that are gone would accumulate."""
+
+    def waiting_calls(self) -> list[Call]: ...
+
+    def drop_closed(self) -> None: ...
+
+
+class Calls:
+    """The unfinished calls of one gateway."""
+
+    def __init__(self, config: ClusterConfig, scheduler: Scheduler, metrics: ActorMetrics) -> None:
+        self.answers: list[tuple[int, int, Body]] = []
+        """Id, error code and response of clients' calls; the loop takes them at the end of each turn."""
+        self.scheduler = scheduler
+        self.errors = InternalErrors(metrics)
+        self.rooms: list[WaitingRoom] = []
+        self._metrics = metrics
+        self._timeout_ms = TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
+        self._calls_max = config.limits.max_pending_requests
+        self._bytes_max = config.limits.max_pending_bytes
+        self._limit: SharedLimit[Call] = SharedLimit(self._calls_max * self._bytes_max, self._evict)
+        """A call counts with its part of the calls or of the bytes, whichever is larger."""
+        self._of_clients: dict[int, Call] = {}
+        self._buckets: dict[int, dict[Call, ErrorCode]] = {}
+        """The open calls by the time at which they expire, with their error then."""
+        self._expiry = Timer(scheduler, self._expire)
+        self._sweep = Timer(scheduler, self._drop_closed)
+
+    def add(self, call_id: int, call: Call) -> None:
+        """Remember a client's call, for `cancel`."""
+        self._of_clients[call_id] = call
+
+    def open(self, call: Call, *, is_long: bool = False) -> None:
+        """Let a call wait for a step, until its client's deadline or the timeout.
+
+        Raises:
+            ClientError: a limit is reached, and the call's client is the largest holder.
+        """
+        assert not call.is_open, "a call has one step at a time"
+        size = len(call.body) + len(call.credentials.token)
+        if not self._limit.take(call.credentials.holder, call, max(self._bytes_max, size * self._calls_max)):
+            raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
+        call.is_open = True
+        call.can_take_effect = False
+        self._set_timeout(call, LONG_TIMEOUT_MS if is_long else self._timeout_ms)
+
+    def extend(self, call: Call) -> None:
+        """Give an open call `LONG_TIMEOUT_MS` from now on."""
+        del self._buckets[call.bucket][call]
+        self._set_timeout(call, LONG_TIMEOUT_MS)
+
+    def _set_timeout(self, call: Call, timeout_ms: int) -> None:
+        now, deadline = self.scheduler.now, call.deadline
+        if deadline is not None and deadline < now + timeout_ms:
+            # A client can send any deadline; one in the past becomes "now", so that bucket numbers stay in range.
+            self._expire_at(call, max(deadline, now), ErrorCode.DEADLINE_EXCEEDED)
+        else:
+            self._expire_at(call, now + timeout_ms, ErrorCode.TIMEOUT)
+
+    def _expire_at(self, call: Call, due: int, code: ErrorCode) -> None:
+        call.bucket = bucket = -(-due // BUCKET_MS)
+        waiting = self._buckets.get(bucket)
+        if waiting is None:
+            waiting = self._buckets[bucket] = {}
+            if self._expiry.due is None or bucket * BUCKET_MS < self._expiry.due:
+                self._expiry.set(Millis(bucket * BUCKET_MS))
+        waiting[call] = code
+
+    def close(self, call: Call) -> None:
+        """End the wait of a call; its step's answer is ignored from now on."""
+        if call.is_open:
+            call.is_open = False
+            self._limit.release(call)
+            del self._buckets[call.bucket][call]
+
+    def answer(self, call: Call, code: int, body: Body) -> None:
+        """Pass on the answer to a step, if the call still waits for it."""
+        if not call.is_open:
+            return
+        self.close(call)
+        steps, begin_again = call.steps, call.begin_again
+        if begin_again is not None and not code:
+            call.begin_again = None
+            begin_again(call)
+            return
+        if steps is None:
+            self.finish(call, code, body)
+            return
+        try:
+            steps.throw(ClientError(ErrorCode(code))) if code else steps.send(body)
+        except StopIteration as end:
+            self.finish(call, 0, end.value)
+        except Exception as error:  # noqa: BLE001 - only this call fails
+            self.fail(call, error)
+
+    def run(self, call: Call, steps: Steps) -> None:
+        """Begin the steps of a call; their result finishes it. They are closed if it ends before."""
+        call.steps = steps
+        next(steps)
+
+    def finish(self, call: Call, code: int, body: Body) -> None:
+        """Give a call its response."""
+        self._end(call)
+        if call.id is not None:
+            self.answers.append((call.id, code, body))
+        elif call.on_answer is not None:
+            call.on_answer(code, whole(body))
+
+    def fail(self, call: Call, error: Exception) -> None:
+        """Finish a call with the code of a `ClientError`; any other exception is our bug."""
+        if call.is_finished:
+            raise error  # from the `on_answer` of a periodic task, which only a restart begins again
+        if not isinstance(error, ClientError):
+            self.errors.report(error, "request")
+        self.finish(call, error.code if isinstance(error, ClientError) else ErrorCode.INTERNAL, b"")
+
+    def cancel(self, call_id: int) -> None:
+        """Forget a call whose client is gone; its command may still be applied."""
+        call = self._of_clients.get(call_id)
+        if call is not None:
+            self._end(call)
+            self._plan_sweep()
+
+    def _end(self, call: Call) -> None:
+        assert not call.is_finished, "a call ends once"
+        self.close(call)
+        call.is_finished = True
+        if call.steps is not None:
+            call.steps.close()
+        if call.id is not None:
+            self._of_clients.pop(call.id, None)
+        if call.is_unapplied:
+            self._metrics.count("etcd_server_proposals_failed_total")
+
+    def all_open(self) -> list[Call]:
+        return [call for bucket in self._buckets.values() for call in bucket if call.is_open]
+
+    def _evict(self, call: Call) -> None:
+        """Let a call that has lost its place expire in this turn.
+
+        It is not finished here, because its `on_answer` would run within another client's `open`.
+        """
+        self.close(call)
+        self._expire_at(call, 0, ErrorCode.TIMEOUT if call.can_take_effect else ErrorCode.TOO_MANY_REQUESTS)
+
+    def _expire(self) -> None:
+        now = self.scheduler.now
+        for bucket in sorted([bucket for bucket in self._buckets if bucket * BUCKET_MS <= now]):
+            waiting = self._buckets[bucket]
+            while waiting:  # an `on_answer` can close and add calls
+                for call, code in list(waiting.items()):
+                    if call in waiting:
+                        self.close(call)
+                        waiting.pop(call, None)
+                        if not call.is_finished:
+                            self.finish(call, code, b"")
+                self._plan_sweep()
+            del self._buckets[bucket]
+        self._expiry.set(Millis(min(self._buckets) * BUCKET_MS) if self._buckets else None)
+
+    def _plan_sweep(self) -> None:
+        if self._sweep.due is None:
+            self._sweep.set(Millis(self.scheduler.now + SWEEP_MS))
+
+    def _drop_closed(self) -> None:
+        for room in self.rooms:
+            room.drop_closed()
+
+    def check(self, has_stream: Callable[[int], bool]) -> None:
+        """Assert that something will answer each call; `has_stream` tells those that run as a stream."""
+        self._limit.check()
+        open_calls = self.all_open()
+        assert len(self._limit) == len(open_calls), "calls miscounted"
+        assert self._expiry.due == (min(self._buckets) * BUCKET_MS if self._buckets else None), "a bucket is forgotten"
+        held = {call for room in self.rooms for call in room.waiting_calls()}
+        lost = [call.method.name for call in open_calls if call not in held]
+        for call_id, call in self._of_clients.items():
+            if call not in self._buckets.get(call.bucket, ()) and not has_stream(call_id):
+                lost.append(call.method.name)
+        assert not lost, f"calls that nothing will answer: {lost[:10]}"

@@ -1,0 +1,131 @@
+"""How a service declares an RPC: its names, who may call it, and the route of a request."""
+
+from collections.abc import Callable
+from enum import Enum
+from typing import Final, NamedTuple
+
+from google.protobuf.message import Message
+
+from protocol.log_entries.command_batch import CommandKind, ReadKind
+
+
+class RequiredAccess(Enum):
+    """What the gateway requires of the caller of a method while authentication is enabled."""
+
+    NOTHING = "nothing"
+    """Nothing; credentials are ignored."""
+    STORE = "store"
+    """Nothing; the store checks the request. Requests that do not reach the store need another value."""
+    USER = "user"
+    """Any user."""
+    ROOT = "root"
+    """A user with the role root, according to this gateway's copy of the auth store."""
+
+
+STORE: Final = RequiredAccess.STORE
+
+
+class AtLearner(Enum):
+    """Whether a learner serves a method (etcd-semantics, rule 68)."""
+
+    NEVER = "never"
+    SERIALIZABLE = "serializable"
+    """Only serializable reads."""
+    ALWAYS = "always"
+
+
+class Queue(Enum):
+    """The three ways to the store."""
+
+    COMMANDS = "commands"
+    """Through the log."""
+    LINEARIZABLE = "linearizable"
+    """To the applier, once that has applied all that was committed when the request came."""
+    SERIALIZABLE = "serializable"
+    """To the applier, immediately."""
+
+
+class Route(NamedTuple):
+    """Where a request goes, and as which `CommandKind` or `ReadKind`."""
+
+    queue: Queue
+    kind: int
+    grows_store: bool = False
+    """Whether the quota applies."""
+    needs_user: bool = False
+    """Whether the store always refuses the request without a user; the gateway then refuses it before the log."""
+    is_long: bool = False
+    """Whether it reads the whole store, so that the usual timeout does not apply."""
+
+
+def command(kind: CommandKind, *, grows_store: bool = False, needs_user: bool = False) -> Route:
+    return Route(Queue.COMMANDS, int(kind), grows_store, needs_user)
+
+
+def linearizable(kind: ReadKind) -> Route:
+    return Route(Queue.LINEARIZABLE, int(kind))
+
+
+def serializable(kind: ReadKind, *, is_long: bool = False) -> Route:
+    return Route(Queue.SERIALIZABLE, int(kind), is_long=is_long)
+
+
+Check = Callable[[bytes, int], Route | None]
+"""Gets a request and the limit of operations of a txn, and raises `ClientError` or `DecodeError` for an invalid one.
+
+Returns the route, or None if the request needs more than one route: then the service's handler gets it (`Core.serve`).
+"""
+
+
+def parsed(request: type[Message], route: Route | None) -> Check:
+    """Return the check of a method whose requests are valid if they can be parsed."""
+
+    def check(body: bytes, _operations_max: int) -> Route | None:
+        request.FromString(body)
+        return route
+
+    return check
+
+
+class Method(NamedTuple):
+    """One unary RPC."""
+
+    number: int | None
+    """Identifies it in the ZeroMQ protocol, and is never reused; None if only the gateway itself calls it."""
+    service: str
+    name: str
+    check: Check
+    access: RequiredAccess
+    json_paths: tuple[str, ...] = ()
+    """Its paths in the JSON gateway, after `/v3`."""
+    at_learner: AtLearner = AtLearner.NEVER
+
+    @property
+    def path(self) -> bytes:
+        """The gRPC path."""
+        return f"/{self.service}/{self.name}".encode()
+
+
+def internal(
+    name: str,
+    route: Route | None,
+    access: RequiredAccess = RequiredAccess.STORE,
+    at_learner: AtLearner = AtLearner.NEVER,
+) -> Method:
+    """Return a method for requests that the gateway builds itself, which need no check."""
+    return Method(None, "", name, lambda _body, _operations_max: route, access, (), at_learner)
+
+
+class StreamMethod(NamedTuple):
+    """One streaming RPC; the fields are those of `Method`. The numbers of streams begin at 101."""
+
+    number: int | None
+    service: str
+    name: str
+    json_paths: tuple[str, ...] = ()
+    at_learner: AtLearner = AtLearner.NEVER
+
+    @property
+    def path(self) -> bytes:
+        """The gRPC path."""
+        return f"/{self.service}/{self.name}".encode()

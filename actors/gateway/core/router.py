@@ -1,0 +1,375 @@
+"""The gateway's core: takes requests, checks who sends them, and routes them to raft, the applier or a service.
+
+A service registers here what it needs: `serve` and `streams.serve` for its methods, `handlers.add` for its messages,
+a `Timer` or `TurnHook` of `scheduler`, and the lists `on_restart`, `on_progress`, `on_measure` and `on_check`.
+A refusal is a `ClientError`, raised anywhere on the way.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.auth.identity_from_credentials import Authorization, Tokens
+from actors.gateway.core.batches import BatchNumbers
+from actors.gateway.core.calls import Call, Calls, OnAnswer, Steps
+from actors.gateway.core.early_replies import EarlyReplies
+from actors.gateway.core.late_answers import LateAnswers
+from actors.gateway.core.methods import (
+    AtLearner,
+    Method,
+    Queue,
+    RequiredAccess,
+    Route,
+    StreamMethod,
+    command,
+    internal,
+    linearizable,
+)
+from actors.gateway.core.quota import Quota
+from actors.gateway.core.reads import Reads
+from actors.gateway.core.scheduler import Scheduler, earlier
+from actors.gateway.core.watermark import Watermark
+from actors.gateway.core.writes import Writes
+from actors.gateway.open_streams import StreamTable
+from actors.gateway.sharing.spools import ClientSpools
+from actors.runtime.actor_interface import Source
+from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Effect, Halt
+from config.cluster_settings import ClusterConfig
+from protocol.errors import ClientError, ErrorCode
+from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.message import Message
+from protocol.messages.actor_lifecycle import ActorStarted, StopActor
+from protocol.messages.applier_gateway import CallAnswered, CommandsApplied, ReadsServed, StoreProgressed
+from protocol.messages.authentication import AuthChanged
+from protocol.messages.early_replies import BatchCommitted
+from protocol.messages.gateway_raft import LeadershipChanged, ProposalRefused, ReadsRefused
+from protocol.messages.membership import MemberView
+from protocol.node_identity import NodeIdentity
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import NO_MEMBER, MemberId, Millis, Revision, Term
+from storage.engine.disk_interface import Disk
+from storage.mvcc.response_encoding import header_bytes
+from storage.spool import Body
+
+BARRIER: Final = linearizable(ReadKind.BARRIER)
+"""A read of nothing: after its answer, this member has applied all that was committed before."""
+_AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
+
+
+class Core:
+    """The actor "gateway" without its services: `submit` takes requests, `answers` has the results."""
+
+    def __init__(self, identity: NodeIdentity, config: ClusterConfig, disk: Disk, tokens: Tokens) -> None:
+        """`disk` is the data directory, for spools."""
+        self.name = "gateway"
+        self.identity = identity
+        self.config = config
+        self.metrics = ActorMetrics()
+        self.unix_ns: Callable[[], int] = lambda: 0
+        """The time of day in nanoseconds; set by the process."""
+        self.term = Term(0)
+        self.leader: MemberId = NO_MEMBER
+        self.leader_since = Millis(0)
+        self.members: tuple[MemberView, ...] = ()
+        """The newest table that raft has sent; it is committed, but can be older than that of other members."""
+        self._is_restricted = False
+        """Whether this member is a learner that serves only what etcd's learners serve."""
+        self._is_stopped = False
+        self._request_bytes_max, self._txn_operations_max = config.limits.max_request_bytes, config.limits.max_txn_ops
+
+        self.on_restart: list[Callable[[ActorStarted], None]] = []
+        self.on_progress: list[Callable[[StoreProgressed], None]] = []
+        self.on_measure: list[Callable[[], None]] = []
+        self.on_check: list[Callable[[], None]] = []
+        self._services: dict[Method, Callable[[Call], None]] = {}
+
+        self.scheduler = Scheduler()
+        self.calls = calls = Calls(config, self.scheduler, self.metrics)
+        self.errors = calls.errors
+        self.access = Authorization(tokens)
+        self.watermark = watermark = Watermark()
+        self.spools = ClientSpools.of(identity, disk, config.limits.max_spool_bytes)
+        election_timeout_ms = config.raft.election_timeout_ms
+        self.streams = StreamTable(config.limits.max_open_streams, election_timeout_ms, self.errors, self.scheduler)
+        self.streams.identify = self.access.identify
+        self.batch_numbers = numbers = BatchNumbers(identity)
+        late = LateAnswers(calls, watermark, self.spools)
+        self._early = EarlyReplies(identity, watermark, self.access)
+        self._quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
+        self.writes = Writes(calls, numbers, watermark, late, self._early, self._quota, self.has_leader)
+        self.reads = Reads(calls, numbers, watermark, late, self.metrics, election_timeout_ms, self.has_leader)
+
+        self.handlers: Handlers[[], None] = Handlers()
+        self.handlers.add(BatchCommitted, self.writes.on_committed)
+        self.handlers.add(CommandsApplied, self.writes.on_applied)
+        self.handlers.add(ProposalRefused, self.writes.on_refused)
+        self.handlers.add(ReadsServed, self.reads.on_served)
+        self.handlers.add(ReadsRefused, self.reads.linearizable.on_refused)
+        self.handlers.add(CallAnswered, late.on_answered)
+        self.handlers.add(AuthChanged, lambda message: self.access.on_changed(message, self.scheduler.now))
+        self.handlers.add(LeadershipChanged, self._on_leadership_changed)
+        self.handlers.add(StoreProgressed, self._on_store_progressed)
+        self.handlers.add(ActorStarted, self._on_actor_started)
+
+    # --- requests ----------------------------------------------------------------------------------
+
+    def submit(
+        self,
+        call_id: int,
+        method: Method,
+        body: bytes,
+        now: Millis,
+        deadline: Millis | None,
+        credentials: Credentials = NO_CREDENTIALS,
+    ) -> None:
+        """Take a client's request; its answer appears in `answers`, possibly within this call."""
+        self.scheduler.now = now
+        call = Call(call_id, method, body, deadline, credentials, None)
+        self.calls.add(call_id, call)
+        self.route(call)
+
+    def request(self, method: Method, body: bytes, credentials: Credentials, on_answer: OnAnswer) -> None:
+        """Make a request of the gateway's own, with the credentials of the client that caused it.
+
+        `on_answer` is called exactly once, possibly within this call.
+        """
+        self.route(Call(None, method, body, None, credentials, on_answer))
+
+    def cancel(self, call_id: int) -> None:
+        """Forget a call whose client is gone; its command may still be applied."""
+        self.calls.cancel(call_id)
+        self.streams.cancel(call_id)
+
+    @property
+    def answers(self) -> list[tuple[int, int, Body]]:
+        """Answered calls: id, error code, response. The loop takes them at the end of each turn."""
+        return self.calls.answers
+
+    @answers.setter
+    def answers(self, answers: list[tuple[int, int, Body]]) -> None:
+        self.calls.answers = answers
+
+    def route(self, call: Call) -> None:
+        """Begin the first step of a call, or finish it with a refusal."""
+        try:
+            self._route(call)
+        except Exception as error:  # noqa: BLE001 - only this call fails
+            self.calls.fail(call, error)
+
+    def _route(self, call: Call) -> None:
+        method, credentials = call.method, call.credentials
+        if credentials.holder.is_stranger:
+            self.access.identify(credentials, self.scheduler.now)
+        if self.access.must_authorize or credentials.token:
+            identity = self.access.authorize(method.access, credentials, self.watermark.applied, self.scheduler.now)
+            if identity is None:
+                self._route_after_barrier(call)
+                return
+            call.identity = identity
+        try:
+            route = method.check(call.body, self._txn_operations_max)
+        except DecodeError:
+            raise ClientError(ErrorCode.MALFORMED) from None
+        if self._is_restricted and not credentials.is_node and not self._learner_serves(method.at_learner, route):
+            raise ClientError(ErrorCode.NOT_SUPPORTED_FOR_LEARNER)
+        if route is None:
+            self._services[method](call)
+        else:
+            self.ask(call, route, call.body)
+
+    def _learner_serves(self, rule: AtLearner, route: Route | None) -> bool:
+        is_serializable = route is not None and route.queue is Queue.SERIALIZABLE
+        return rule is AtLearner.ALWAYS or (rule is AtLearner.SERIALIZABLE and is_serializable)
+
+    def _route_after_barrier(self, call: Call) -> None:
+        """Begin a call again after this member has caught up, because its copy of the auth store may be too old."""
+        self.ask(call, BARRIER, b"")
+        call.begin_again = self._route_again
+
+    def _route_again(self, call: Call) -> None:
+        call.credentials = call.credentials._replace(has_caught_up=True)
+        self.route(call)
+
+    # --- for services ------------------------------------------------------------------------------
+
+    def serve(self, method: Method, handler: Callable[[Call], None]) -> None:
+        """Let `handler` get the calls for which the check of `method` returns no route."""
+        self._services[method] = handler
+
+    def serve_steps(self, method: Method, steps: Callable[[Call], Steps]) -> None:
+        """As `serve`, for a handler that is written as a generator."""
+        self.serve(method, lambda call: self.calls.run(call, steps(call)))
+
+    def open(self, call: Call, *, is_long: bool = False) -> None:
+        """As `Calls.open`; raises also if the gateway has stopped."""
+        if self._is_stopped:
+            raise ClientError(ErrorCode.STOPPED)
+        self.calls.open(call, is_long=is_long)
+
+    def ask(self, call: Call, route: Route, body: bytes) -> None:
+        """Open a call, and send `body` to the store as its next step.
+
+        Raises:
+            ClientError: the step is refused.
+        """
+        if route.queue is Queue.COMMANDS:
+            self._ask_log(call, route, body)
+            return
+        self.open(call, is_long=route.is_long)
+        if route.queue is Queue.SERIALIZABLE and (self.watermark.is_caught_up or call.credentials.is_node):
+            self.reads.serializable.add(call, route.kind, body)
+        else:
+            self.reads.linearizable.add(call, route.kind, body)
+
+    def _ask_log(self, call: Call, route: Route, body: bytes) -> None:
+        if len(body) > self._request_bytes_max:
+            raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
+        is_over_quota = route.grows_store and self._quota.would_exceed(len(body))
+        if is_over_quota and self._quota.is_raised:
+            raise ClientError(ErrorCode.NO_SPACE)
+        if route.needs_user and self.access.enabled and not call.identity.revision:
+            # The store would refuse it as well, but requests without credentials would fill the log of every node.
+            if call.credentials.has_caught_up:
+                raise ClientError(ErrorCode.USER_EMPTY)
+            self._route_after_barrier(call)
+            return
+        self.open(call)
+        if is_over_quota:
+            self._quota.refuse_after_alarm(call)
+        else:
+            self.writes.add(call, route.kind, body)
+
+    def step(self, call: Call, route: Route, body: bytes) -> Steps:
+        """`ask` as a part of `Steps`: return the answer, or raise `ClientError`."""
+        self.ask(call, route, body)
+        return (yield)
+
+    def permit(self, method: Method, body: bytes, credentials: Credentials, on_answer: OnAnswer) -> None:
+        """As `request`, for a check of permissions: while authentication is disabled, the answer is OK at once."""
+        if self.access.must_authorize:
+            self.request(method, body, credentials, on_answer)
+        else:
+            on_answer(0, b"")
+
+    def propose(self, kind: CommandKind, body: bytes, on_answer: OnAnswer) -> None:
+        """Propose a command of the node itself, which needs no permission."""
+        self.request(_AS_NODE, bytes((kind,)) + body, NO_CREDENTIALS, on_answer)
+
+    def raise_alarm(self, alarm: rpc.AlarmType.ValueType, member: MemberId, on_answer: OnAnswer) -> None:
+        request = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=member, alarm=alarm)
+        self.propose(CommandKind.ALARM, request.SerializeToString(), on_answer)
+
+    def header(self, revision: int) -> bytes:
+        """Return the encoded field `header` of a response."""
+        return header_bytes(self.identity.cluster, self.identity.member, Revision(revision), self.term)
+
+    def has_leader(self) -> bool:
+        return self.leader != NO_MEMBER
+
+    @property
+    def is_leader(self) -> bool:
+        return self.leader == self.identity.member
+
+    def on_caught_up(self) -> None:
+        """Serve from this member's own state from now on; called after a linearizable read of the member table."""
+        self.watermark.is_caught_up = True
+        self.access.on_caught_up()
+        self._update_role()
+
+    # --- the actor ---------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> Millis | None:
+        return earlier(self.scheduler.deadline, self.streams.deadline)
+
+    def start(self, now: Millis) -> list[Effect]:
+        """Do nothing: raft and the applier report their state without a request."""
+        self.scheduler.now = now
+        return []
+
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        self.scheduler.now = now
+        if isinstance(message, StopActor):
+            return self._stop()
+        self.handlers.of(message)(message)
+        return []
+
+    def wake(self, now: Millis) -> list[Effect]:
+        self.scheduler.now = now
+        self.streams.wake(now)
+        self.scheduler.wake()
+        return []
+
+    def end_turn(self, now: Millis) -> list[Effect]:
+        """Return the batches and other messages that this turn has gathered."""
+        self.scheduler.now = now
+        effects = self.scheduler.end_turn()
+        if self.errors.logs:
+            effects += self.errors.take()
+        return self.watermark.release(effects)
+
+    def measure(self) -> None:
+        commands = self.writes.batcher
+        self.metrics.gauge("etcd_server_proposals_pending", commands.unanswered + commands.waiting)
+        self.metrics.gauge("etcd_server_quota_backend_bytes", self.config.storage.quota_bytes)
+        for measure in self.on_measure:
+            measure()
+
+    def check_invariants(self) -> None:
+        self.calls.check(self.streams.has)
+        self.streams.check()
+        for check in self.on_check:
+            check()
+
+    def _on_leadership_changed(self, message: LeadershipChanged) -> None:
+        self.members = message.members
+        self._update_role()
+        self.streams.require_leader.on_leader_changed(message.leader, self.scheduler.now)
+        if (message.term, message.leader) != (self.term, self.leader):
+            self.term, self.leader, self.leader_since = message.term, message.leader, self.scheduler.now
+            self.writes.batcher.paused_until = self.reads.linearizable.paused_until = Millis(0)
+            self.writes.fail_proposed(ErrorCode.LEADER_CHANGED)
+
+    def _update_role(self) -> None:
+        # Before the node has caught up, the table may be from before a promotion, so the member counts as a voter.
+        own = [view for view in self.members if view.member == self.identity.member]
+        is_learner = self.watermark.is_caught_up and bool(own) and own[0].is_learner
+        self._is_restricted = is_learner and not self.config.raft.learners_serve_clients
+        self.streams.restrict(self._refusal_of_stream)
+
+    def _refusal_of_stream(self, method: StreamMethod) -> ErrorCode | None:
+        is_refused = self._is_restricted and not self._learner_serves(method.at_learner, None)
+        return ErrorCode.NOT_SUPPORTED_FOR_LEARNER if is_refused else None
+
+    def _on_store_progressed(self, message: StoreProgressed) -> None:
+        if message.applied == self.watermark.applied:
+            self.watermark.advance(message.applied, message.revision)  # only checks an early reply
+        self._early.has_no_alarms = not message.alarms
+        self._quota.on_progressed(message)
+        self.spools.fit_to_disk()
+        for on_progress in self.on_progress:
+            on_progress(message)
+
+    def _on_actor_started(self, message: ActorStarted) -> None:
+        self.watermark.restart(message.actor)
+        if message.actor == "raft":
+            self.leader = NO_MEMBER
+            self.streams.require_leader.on_leader_changed(NO_MEMBER, self.scheduler.now)
+            self.writes.fail_proposed(ErrorCode.TIMEOUT_CONNECTION_LOST)
+            self.reads.raft_started(message.incarnation)
+        elif message.actor == "applier":
+            self._early.applier_started()
+            self.reads.applier_started(message.incarnation)
+        for on_restart in self.on_restart:
+            on_restart(message)
+
+    def _stop(self) -> list[Effect]:
+        self._is_stopped = True
+        for call in self.calls.all_open():
+            self.calls.answer(call, ErrorCode.STOPPED, b"")
+        self.streams.end_all(ErrorCode.STOPPED)
+        return [Halt("stopped")]

@@ -1,0 +1,191 @@
+"""The RPCs of Auth. Those with a password have several steps, because threads check and hash passwords.
+
+Invariants:
+* a password is hashed only after the caller's permission is checked;
+* a password is in no log, message or response.
+"""
+
+import time
+from base64 import b64encode
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgpack
+from google.protobuf.message import Message
+
+from actors.gateway.auth.bcrypt_passwords import BcryptPasswords, Passwords
+from actors.gateway.auth.identity_from_credentials import Tokens
+from actors.gateway.auth.simple_tokens import SimpleTokens
+from actors.gateway.core.calls import Call, Steps
+from actors.gateway.core.methods import STORE, Method, RequiredAccess, Route, command, internal, linearizable, parsed
+from actors.gateway.core.router import Core
+from actors.gateway.services.auth.workers import PasswordWorkers
+from config.auth_token_option import SIMPLE
+from config.cluster_settings import AuthConfig
+from protocol.errors import ClientError, ErrorCode
+from protocol.log_entries.caller_identity import TokenAssignment, encode_token_assignment
+from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.protobuf import rpc_pb2 as rpc
+from storage.spool import whole
+
+Signer = Callable[[str, int], str]
+"""Returns a signed token for a user and an auth revision; slow, so it runs in a thread."""
+
+
+def _method(number: int, name: str, request: type[Message], route: Route | None, json_path: str) -> Method:
+    return Method(number, "etcdserverpb.Auth", name, parsed(request, route), STORE, (f"/auth/{json_path}",))
+
+
+AUTHENTICATE: Final = _method(23, "Authenticate", rpc.AuthenticateRequest, None, "authenticate")._replace(
+    access=RequiredAccess.NOTHING
+)
+USER_ADD: Final = _method(24, "UserAdd", rpc.AuthUserAddRequest, None, "user/add")
+CHANGE_PASSWORD: Final = _method(28, "UserChangePassword", rpc.AuthUserChangePasswordRequest, None, "user/changepw")
+METHODS: Final = (
+    AUTHENTICATE,
+    USER_ADD,
+    CHANGE_PASSWORD,
+    _method(20, "AuthEnable", rpc.AuthEnableRequest, command(CommandKind.AUTH_ENABLE), "enable"),
+    _method(21, "AuthDisable", rpc.AuthDisableRequest, command(CommandKind.AUTH_DISABLE), "disable"),
+    _method(22, "AuthStatus", rpc.AuthStatusRequest, linearizable(ReadKind.AUTH_STATUS), "status"),
+    _method(25, "UserGet", rpc.AuthUserGetRequest, linearizable(ReadKind.USER_GET), "user/get"),
+    _method(26, "UserList", rpc.AuthUserListRequest, linearizable(ReadKind.USER_LIST), "user/list"),
+    _method(27, "UserDelete", rpc.AuthUserDeleteRequest, command(CommandKind.USER_DELETE), "user/delete"),
+    _method(29, "UserGrantRole", rpc.AuthUserGrantRoleRequest, command(CommandKind.USER_GRANT_ROLE), "user/grant"),
+    _method(30, "UserRevokeRole", rpc.AuthUserRevokeRoleRequest, command(CommandKind.USER_REVOKE_ROLE), "user/revoke"),
+    _method(31, "RoleAdd", rpc.AuthRoleAddRequest, command(CommandKind.ROLE_ADD), "role/add"),
+    _method(32, "RoleGet", rpc.AuthRoleGetRequest, linearizable(ReadKind.ROLE_GET), "role/get"),
+    _method(33, "RoleList", rpc.AuthRoleListRequest, linearizable(ReadKind.ROLE_LIST), "role/list"),
+    _method(34, "RoleDelete", rpc.AuthRoleDeleteRequest, command(CommandKind.ROLE_DELETE), "role/delete"),
+    _method(
+        35,
+        "RoleGrantPermission",
+        rpc.AuthRoleGrantPermissionRequest,
+        command(CommandKind.ROLE_GRANT_PERMISSION),
+        "role/grant",
+    ),
+    _method(
+        36,
+        "RoleRevokePermission",
+        rpc.AuthRoleRevokePermissionRequest,
+        command(CommandKind.ROLE_REVOKE_PERMISSION),
+        "role/revoke",
+    ),
+)
+VERIFY_PASSWORD: Final = internal("verify a password", None, RequiredAccess.NOTHING)
+"""Takes an AuthenticateRequest, and fails unless the password is right. It makes no token, so it writes nothing."""
+
+
+class Authenticator(NamedTuple):
+    """How a gateway makes and checks tokens and passwords."""
+
+    tokens: Tokens
+    passwords: Passwords
+    signs: bool = False
+    """Whether tokens are signed (JWT), not simple ones."""
+    signer: Signer | None = None
+    """None if this node has no private key and can only verify tokens."""
+
+    @classmethod
+    def of(cls, config: AuthConfig) -> "Authenticator":
+        """Return the authenticator that the configuration describes.
+
+        Raises:
+            ConfigError: a key for signed tokens cannot be used.
+        """
+        options, passwords = config.token_options, BcryptPasswords(config.bcrypt_cost)
+        if options.kind == SIMPLE:
+            return cls(SimpleTokens(config.token_ttl_s * 1000), passwords)
+        from actors.gateway.auth.jwt_tokens import SignedTokens
+
+        tokens = SignedTokens(options, time.time)
+        return cls(tokens, passwords, True, tokens.sign if tokens.can_sign else None)
+
+
+class AuthService:
+    """The calls that have a password."""
+
+    def __init__(self, core: Core, authenticator: Authenticator) -> None:
+        self._core = core
+        self._authenticator = authenticator
+        self._passwords = authenticator.passwords
+        self._workers = PasswordWorkers(core)
+        core.serve_steps(AUTHENTICATE, self._authenticate)
+        core.serve_steps(VERIFY_PASSWORD, self._verify_password)
+        core.serve_steps(USER_ADD, self._add_user)
+        core.serve_steps(CHANGE_PASSWORD, self._change_password)
+
+    def _authenticate(self, call: Call) -> Steps:
+        """Read the stored hash, check the password, make a token; start again if users have changed meanwhile."""
+        core, request = self._core, rpc.AuthenticateRequest.FromString(call.body)
+        name, password = request.name, request.password
+        while True:
+            revision, hashed = msgpack.unpackb(whole((yield from self._read_hash(call, name))))
+            job = partial(self._make_token, name, password, hashed, revision)
+            is_quick = self._passwords.has_verified(password, hashed)
+            token = whole((yield from self._workers.run(call, name, job, is_quick=is_quick))).decode()
+            if self._authenticator.signs:
+                status = whole((yield from core.step(call, linearizable(ReadKind.AUTH_STATUS), b"")))
+                header = rpc.AuthStatusResponse.FromString(status).header
+                return rpc.AuthenticateResponse(header=header, token=token).SerializeToString()
+            assignment = encode_token_assignment(TokenAssignment(name, token, revision))
+            try:
+                return (yield from core.step(call, command(CommandKind.ASSIGN_TOKEN), assignment))
+            except ClientError as error:
+                if error.code is not ErrorCode.AUTH_OLD_REVISION:
+                    raise
+
+    def _verify_password(self, call: Call) -> Steps:
+        request = rpc.AuthenticateRequest.FromString(call.body)
+        _, hashed = msgpack.unpackb(whole((yield from self._read_hash(call, request.name))))
+        if not self._passwords.has_verified(request.password, hashed):
+            yield from self._workers.run(call, request.name, partial(self._match, request.password, hashed))
+        return b""
+
+    def _read_hash(self, call: Call, name: str) -> Steps:
+        """Return the auth revision and the stored hash of a user's password, packed."""
+        if len(call.body) > self._core.config.limits.max_request_bytes:
+            raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
+        return self._core.step(call, linearizable(ReadKind.CREDENTIALS), name.encode())
+
+    def _match(self, password: str, hashed: bytes) -> bytes:
+        """Raise `ClientError` unless the password is right; runs in a thread."""
+        if not self._passwords.matches(password, hashed):
+            raise ClientError(ErrorCode.AUTH_FAILED)
+        return b""
+
+    def _make_token(self, name: str, password: str, hashed: bytes, revision: int) -> bytes:
+        """Return a signed token, or the random prefix of a simple one; runs in a thread."""
+        self._match(password, hashed)
+        if not self._authenticator.signs:
+            return self._passwords.token_prefix().encode()
+        if self._authenticator.signer is None:
+            raise ClientError(ErrorCode.TOKENS_VERIFIED_ONLY)
+        return self._authenticator.signer(name, revision).encode()
+
+    def _add_user(self, call: Call) -> Steps:
+        """Add a user with the client's hash, with a new hash of the client's password, or without a password."""
+        request = rpc.AuthUserAddRequest.FromString(call.body)
+        if request.options.no_password:
+            request.password = request.hashedPassword = ""
+        elif request.password or not request.hashedPassword:
+            yield from self._hash_password(call, request)
+        return (yield from self._core.step(call, command(CommandKind.USER_ADD), request.SerializeToString()))
+
+    def _change_password(self, call: Call) -> Steps:
+        request = rpc.AuthUserChangePasswordRequest.FromString(call.body)
+        if request.password:
+            yield from self._hash_password(call, request)
+        return (
+            yield from self._core.step(call, command(CommandKind.USER_CHANGE_PASSWORD), request.SerializeToString())
+        )
+
+    def _hash_password(self, call: Call, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest) -> Steps:
+        """Check the caller's permission, and replace the password in `request` by its hash."""
+        access = self._core.access
+        if access.enabled and call.identity.user not in access.root_users:
+            yield from self._core.step(call, linearizable(ReadKind.PERMIT_ROOT), b"")
+        hashed = yield from self._workers.run(call, request.name, partial(self._passwords.hash, request.password))
+        request.password, request.hashedPassword = "", b64encode(whole(hashed)).decode()
+        return hashed

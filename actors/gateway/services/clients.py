@@ -1,0 +1,96 @@
+"""The RPC `actd.Clients.List`: the connections of this member and their watchers, as JSON.
+
+Each message has a part of one list: `{"connections": [...]}` or `{"watchers": [...]}`. `ClientConnection` and
+`_described` have the fields. A watcher belongs to the connection that has its stream.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeVar
+
+from actors.gateway.core.methods import StreamMethod
+from actors.gateway.core.router import Core
+from actors.gateway.open_streams import Stream
+from actors.gateway.services.server_stream import ServerStream, root_only
+from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
+from protocol.types import Millis
+
+T = TypeVar("T")
+LIST_CLIENTS: Final = StreamMethod(171, "actd.Clients", "List")
+METHODS: Final = (LIST_CLIENTS,)
+ROWS_PER_MESSAGE: Final = 200
+"""The rows of one turn, which take less than a millisecond."""
+ROWS_MAX: Final = 10_000
+"""Limit of each list."""
+
+
+class ClientConnection(NamedTuple):
+    """One connection of a client."""
+
+    protocol: str
+    """`gRPC`, `HTTP` or `ZeroMQ`."""
+    address: str
+    """Where the client is; empty if the transport does not tell it."""
+    name: str
+    """What the client calls itself, or the name in its certificate."""
+    connected_ms: int
+    """Time since it has connected."""
+    silent_ms: int
+    """Time since its last message. ZeroMQ does not tell when a client is gone. 0 for other protocols."""
+    streams: tuple[int, ...]
+    """Its open streams."""
+    buffered_bytes: int
+    """Data that the client has not read."""
+
+
+def _parts(rows: list[T]) -> Iterator[list[T]]:
+    for at in range(0, len(rows), ROWS_PER_MESSAGE):
+        yield rows[at : at + ROWS_PER_MESSAGE]
+
+
+class ClientListService:
+    """Lists the clients of one gateway."""
+
+    def __init__(self, core: Core, hub: WatchHub) -> None:
+        self.sources: list[Callable[[], Iterable[ClientConnection]]] = []
+        """Functions that return the connections of one port each; set by the process."""
+        self._hub = hub
+        core.streams.serve(LIST_CLIENTS, root_only(core, lambda stream, _now: _ListStream(stream, self._messages())))
+
+    def _messages(self) -> Iterator[bytes]:
+        connections = [connection._asdict() for source in self.sources for connection in islice(source(), ROWS_MAX)]
+        for rows in _parts(connections):
+            yield json.dumps({"connections": rows}).encode()
+        watchers = list(islice(self._hub.all_watchers(), ROWS_MAX))
+        for part in _parts(watchers):
+            yield json.dumps({"watchers": [self._described(watcher) for watcher in part]}).encode()
+
+    def _described(self, watcher: Watcher) -> dict[str, Any]:
+        return {
+            "stream": watcher.owner.stream.call_id,
+            "key": watcher.key.hex(),
+            "range_end": "00" if watcher.end is None else watcher.end.hex(),
+            "state": watcher.state.value,
+            "lag_revisions": self._hub.lag(watcher),
+        }
+
+
+class _ListStream(ServerStream):
+    """One `List` call: a message for each turn of the loop."""
+
+    def __init__(self, stream: Stream, messages: Iterator[bytes]) -> None:
+        self._stream = stream
+        self._messages = messages
+        self._send_next()
+
+    def _send_next(self) -> None:
+        message = next(self._messages, None)
+        if message is None:
+            self._stream.end()
+        else:
+            self._stream.send(message)
+            self._stream.pause()
+
+    def on_writable(self, now: Millis) -> None:
+        self._send_next()

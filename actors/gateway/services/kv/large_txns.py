@@ -1,0 +1,98 @@
+"""Checks large txns in steps during several turns, so that they do not delay other clients.
+
+Most large txns have large values and few operations, and need one step only. So new txns come first, and those with
+more steps are checked one after the other; in both queues, clients take turns. Only one txn is kept parsed, because
+that takes up to thirty times its bytes; the others are parsed again. After the check the core handles a txn like any
+other request.
+Invariant: a turn starts no step after `STEPS_PER_TURN`.
+"""
+
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from actors.gateway.core.calls import Call
+from actors.gateway.core.methods import Route
+from actors.gateway.core.router import Core
+from actors.gateway.core.scheduler import Timer, TurnHook
+from actors.gateway.services.kv.methods import TXN, check_txn_in_steps
+from actors.gateway.services.kv.validation import Steps
+from actors.gateway.sharing.queue import FairQueue
+from protocol.errors import ClientError, ErrorCode
+from protocol.types import Millis
+
+STEPS_PER_TURN: Final = 3
+"""Each step takes one or two milliseconds."""
+BYTES_PER_STEP: Final = 64 * 1024
+"""Parsing this number of bytes counts as one step."""
+
+
+class LargeTxns:
+    """The large txns of one gateway whose check is not done."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._new: FairQueue[Call] = FairQueue()
+        """Txns before their first step."""
+        self._long: FairQueue[Call] = FairQueue()
+        self._parsed: tuple[Call, Steps[Route]] | None = None
+        """The one txn that is kept parsed, and its check; it is in neither queue."""
+        self._hook = TurnHook(core.scheduler, self._work, adds_calls=True)
+        self._timer = Timer(core.scheduler)
+        core.calls.rooms.append(self)
+        core.serve(TXN, self._add)
+
+    def _add(self, call: Call) -> None:
+        self._core.open(call)
+        self._new.append(call.credentials.holder.path, call)
+        self._hook.plan()
+
+    def _has_work(self) -> bool:
+        return bool(self._new or self._long or self._parsed)
+
+    def _work(self) -> bool:
+        steps_left = STEPS_PER_TURN
+        while steps_left > 0 and self._has_work():
+            is_new = bool(self._new)
+            if is_new or self._parsed is None:
+                call = (self._new if is_new else self._long).popleft()
+                steps = check_txn_in_steps(call.body, self._core.config.limits.max_txn_ops)
+                steps_left -= len(call.body) // BYTES_PER_STEP if call.is_open else 0
+            else:
+                (call, steps), self._parsed = self._parsed, None
+            if not call.is_open:
+                continue
+            steps_left -= 1
+            if self._step(call, steps):
+                continue
+            if self._parsed is None and not (is_new and self._long):
+                self._parsed = (call, steps)
+            else:
+                self._long.append(call.credentials.holder.path, call)
+        self._timer.set(Millis(self._core.scheduler.now + 1) if self._has_work() else None)
+        return self._has_work()
+
+    def _step(self, call: Call, steps: Steps[Route]) -> bool:
+        """Run one step of a check; return whether it was the last."""
+        try:
+            next(steps)
+        except StopIteration as end:
+            route: Route = end.value
+            self._core.calls.close(call)
+            # From the beginning, because the client's token may have become invalid meanwhile.
+            call.method = TXN._replace(check=lambda _body, _operations_max: route)
+            self._core.route(call)
+        except Exception as error:  # noqa: BLE001 - only this txn fails
+            self._core.calls.fail(call, ClientError(ErrorCode.MALFORMED) if isinstance(error, DecodeError) else error)
+        else:
+            return False
+        return True
+
+    def waiting_calls(self) -> list[Call]:
+        return [*self._new, *self._long, *([self._parsed[0]] if self._parsed else [])]
+
+    def drop_closed(self) -> None:
+        for call in self.waiting_calls():
+            if not call.is_open:
+                self._new.discard(call)
+                self._long.discard(call)

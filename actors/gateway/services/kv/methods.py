@@ -1,0 +1,94 @@
+"""The RPCs of KV, and the route of each request."""
+
+from typing import Final
+
+from actors.gateway.core.methods import (
+    STORE,
+    AtLearner,
+    Method,
+    Route,
+    StreamMethod,
+    command,
+    linearizable,
+    parsed,
+    serializable,
+)
+from actors.gateway.services.kv import validation
+from protocol.errors import ClientError, ErrorCode
+from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.log_entries.plain_put_parser import plain_put
+from protocol.protobuf import rpc_pb2 as rpc
+from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
+
+TXN_BYTES_AT_ONCE_MAX: Final = 64 * 1024
+"""A larger txn is left to `LargeTxns`, because even parsing it would delay other requests."""
+
+_PUT: Final = command(CommandKind.PUT, grows_store=True, needs_user=True)
+_DELETE: Final = command(CommandKind.DELETE_RANGE, needs_user=True)
+_RANGE: Final = linearizable(ReadKind.RANGE)
+_SERIALIZABLE_RANGE: Final = serializable(ReadKind.RANGE)
+_TXN_WITH_PUT: Final = command(CommandKind.TXN, grows_store=True, needs_user=True)
+
+
+def _require(code: ErrorCode) -> None:
+    if code:
+        raise ClientError(code)
+
+
+def _check_put(body: bytes, _operations_max: int) -> Route:
+    if plain_put(body) is None:
+        _require(validation.check_put(rpc.PutRequest.FromString(body)))
+    return _PUT
+
+
+def _check_range(body: bytes, _operations_max: int) -> Route:
+    request = rpc.RangeRequest.FromString(body)
+    _require(validation.check_range(request))
+    return _SERIALIZABLE_RANGE if request.serializable else _RANGE
+
+
+def _check_page(body: bytes, _operations_max: int) -> Route:
+    return (serializable if rpc.RangeRequest.FromString(body).serializable else linearizable)(ReadKind.RANGE_PAGE)
+
+
+def _check_delete(body: bytes, _operations_max: int) -> Route:
+    _require(validation.check_delete(rpc.DeleteRangeRequest.FromString(body)))
+    return _DELETE
+
+
+def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Route]:
+    """As a `Check`, but yield between steps, so that the caller can interrupt a long one."""
+    request = rpc.TxnRequest.FromString(body)
+    result = yield from validation.txn_steps(request, operations_max)
+    _require(result.code)
+    if result.read_only:
+        return (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
+    return command(CommandKind.TXN, grows_store=result.has_put, needs_user=result.has_keys)
+
+
+def _check_txn(body: bytes, operations_max: int) -> Route | None:
+    """Return the route of a txn that one step of the check decides; leave larger ones to `LargeTxns`."""
+    if operations_max and guarded_put(body) is not None:
+        return _TXN_WITH_PUT
+    if len(body) > TXN_BYTES_AT_ONCE_MAX:
+        return None
+    try:
+        next(check_txn_in_steps(body, operations_max))
+    except StopIteration as end:
+        route: Route = end.value
+        return route
+    return None
+
+
+_KV: Final = "etcdserverpb.KV"
+PUT: Final = Method(1, _KV, "Put", _check_put, STORE, ("/kv/put",))
+RANGE: Final = Method(2, _KV, "Range", _check_range, STORE, ("/kv/range",), at_learner=AtLearner.SERIALIZABLE)
+DELETE: Final = Method(3, _KV, "DeleteRange", _check_delete, STORE, ("/kv/deleterange",))
+TXN: Final = Method(4, _KV, "Txn", _check_txn, STORE, ("/kv/txn",))
+COMPACT: Final = Method(
+    5, _KV, "Compact", parsed(rpc.CompactionRequest, command(CommandKind.COMPACT)), STORE, ("/kv/compaction",)
+)
+RANGE_STREAM: Final = StreamMethod(150, _KV, "RangeStream", ("/kv/rangestream",))
+RANGE_PAGE: Final = Method(None, _KV, "RangePage", _check_page, STORE)
+"""One page of a RangeStream."""
+METHODS: Final = (PUT, RANGE, DELETE, TXN, COMPACT, RANGE_STREAM)

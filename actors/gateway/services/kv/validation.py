@@ -1,0 +1,173 @@
+"""Refuses the same invalid requests as etcd's API layer, before they are proposed.
+
+Source: etcd-semantics, rules 5, 9, 14, 21, 22. Invariant: applying a request does not need these checks again.
+"""
+
+from collections.abc import Generator, Iterable
+from typing import Final, NamedTuple, TypeVar
+
+from actors.gateway.validation.written_key_sets import NO_WRITES, KeyRange, Writes
+from protocol.errors import ClientError, ErrorCode
+from protocol.protobuf import rpc_pb2 as rpc
+
+OPERATIONS_PER_STEP: Final = 1000
+"""Operations of a txn that are checked in one step, which takes one or two milliseconds."""
+T = TypeVar("T")
+
+
+def check_range(request: rpc.RangeRequest) -> ErrorCode:
+    """Return OK, or why a Range is refused."""
+    if not request.key:
+        return ErrorCode.EMPTY_KEY
+    if request.sort_order not in (0, 1, 2) or request.sort_target not in (0, 1, 2, 3, 4):
+        return ErrorCode.INVALID_SORT_OPTION
+    return ErrorCode.OK
+
+
+def check_range_stream(request: rpc.RangeRequest) -> ErrorCode:
+    """Return OK, or why a RangeStream is refused: it supports only key order, and no filters by revision."""
+    code = check_range(request)
+    if code:
+        return code
+    if request.sort_order and (request.sort_order, request.sort_target) != (rpc.RangeRequest.ASCEND, 0):
+        return ErrorCode.RANGE_STREAM_SORTED
+    filters = request.min_mod_revision, request.max_mod_revision, request.min_create_revision
+    return ErrorCode.RANGE_STREAM_FILTERED if any((*filters, request.max_create_revision)) else ErrorCode.OK
+
+
+def check_put(request: rpc.PutRequest) -> ErrorCode:
+    """Return OK, or why a Put is refused."""
+    if not request.key:
+        return ErrorCode.EMPTY_KEY
+    if request.ignore_value and request.value:
+        return ErrorCode.VALUE_PROVIDED
+    if request.ignore_lease and request.lease:
+        return ErrorCode.LEASE_PROVIDED
+    return ErrorCode.OK
+
+
+def check_delete(request: rpc.DeleteRangeRequest) -> ErrorCode:
+    """Return OK, or why a DeleteRange is refused."""
+    return ErrorCode.OK if request.key else ErrorCode.EMPTY_KEY
+
+
+class TxnCheckResult(NamedTuple):
+    """OK or the reason for a refusal, and what the branches of a txn can do."""
+
+    code: ErrorCode
+    read_only: bool = False
+    """No branch writes, so the txn needs no log entry (etcd-semantics, rule 20)."""
+    has_put: bool = False
+    """A branch has a put, so the quota applies."""
+    has_keys: bool = False
+    """The txn has a key, so it needs a user while authentication is enabled."""
+
+
+Steps = Generator[None, None, T]
+"""A check that pauses after about `OPERATIONS_PER_STEP` operations and returns its result at the end."""
+
+
+def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckResult]:
+    """Check a txn in steps, because the largest requests have hundreds of thousands of operations."""
+    check = _TxnCheck()
+    try:
+        yield from check.txn(request, operations_max, inner=False)
+    except ClientError as refused:
+        return TxnCheckResult(refused.code)
+    if check.writes_twice:
+        return TxnCheckResult(ErrorCode.DUPLICATE_KEY)
+    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, check.has_keys)
+
+
+class _TxnCheck:
+    """The check of one txn. Each level of nesting returns what its branches write."""
+
+    __slots__ = ("_until_pause", "has_keys", "has_put", "writes", "writes_twice")
+
+    def __init__(self) -> None:
+        self.has_keys = False
+        self.has_put = False
+        self.writes = False
+        """Whether there is any operation but ranges; like etcd, count each nested txn as a write."""
+        self.writes_twice = False
+        """Whether a branch can write a key twice; etcd checks this last."""
+        self._until_pause = OPERATIONS_PER_STEP
+
+    def txn(self, txn: rpc.TxnRequest, operations_max: int, *, inner: bool) -> Steps[tuple[Writes, Writes]]:
+        """Return what the two branches write; it can be incomplete for the outermost txn, where it is not needed."""
+        compares, success, failure = txn.compare, txn.success, txn.failure
+        largest = max(len(compares), len(success), len(failure))
+        if largest > operations_max:
+            raise ClientError(ErrorCode.TOO_MANY_OPERATIONS)
+        for compare in compares:
+            if not compare.key:
+                raise ClientError(ErrorCode.EMPTY_KEY)
+        self.has_keys = self.has_keys or bool(compares)
+        self._until_pause -= 1 + len(compares)
+        if self._until_pause <= 0:
+            self._until_pause = OPERATIONS_PER_STEP
+            yield
+        left = operations_max - largest
+        return (
+            (yield from self._branch(success, left, inner=inner)) if success else NO_WRITES,
+            (yield from self._branch(failure, left, inner=inner)) if failure else NO_WRITES,
+        )
+
+    def _branch(self, branch: Iterable[rpc.RequestOp], operations_left: int, *, inner: bool) -> Steps[Writes]:
+        puts: list[bytes] = []
+        deleted: list[KeyRange] = []
+        nested: list[tuple[Writes, Writes]] = []
+        for operation in branch:
+            request_type = operation.WhichOneof("request")
+            code = ErrorCode.OK
+            if request_type == "request_range":
+                code = check_range(operation.request_range)
+                self.has_keys = True
+            elif request_type == "request_put":
+                code = check_put(operation.request_put)
+                puts.append(operation.request_put.key)
+            elif request_type == "request_delete_range":
+                code = check_delete(operation.request_delete_range)
+                deleted.append((operation.request_delete_range.key, operation.request_delete_range.range_end))
+            elif request_type == "request_txn":
+                self.writes = True
+                branches = yield from self.txn(operation.request_txn, operations_left, inner=True)
+                if branches[0] or branches[1]:
+                    nested.append(branches)
+            else:
+                code = ErrorCode.KEY_NOT_FOUND
+            if code:
+                raise ClientError(code)
+            self._until_pause -= 1
+        if puts or deleted:
+            self.has_put = self.has_put or bool(puts)
+            self.writes = self.has_keys = True
+        if self.writes_twice or (not nested and len(puts) + len(deleted) < (1 if inner else 2)):
+            return NO_WRITES
+        return (yield from self._join(puts, deleted, nested))
+
+    def _join(self, puts: list[bytes], deleted: list[KeyRange], nested: list[tuple[Writes, Writes]]) -> Steps[Writes]:
+        """Return what a branch writes, and set `writes_twice` by etcd's rules (etcd-semantics, rule 21).
+
+        A branch's own deletions conflict with all puts in it, those of a nested txn only with later puts. The two
+        branches of a txn exclude each other, so both can write the same key.
+        """
+        joined = Writes([], deleted)
+        for success, failure in nested:
+            for branch in (success, failure):
+                if joined and branch:
+                    self._until_pause -= 1 + len(branch) // 8
+                    if self._until_pause <= 0:
+                        self._until_pause = OPERATIONS_PER_STEP
+                        yield
+                    self.writes_twice = self.writes_twice or joined.overlap_puts(branch)
+            joined = joined.merge(success).merge(failure)
+        own = Writes(puts, ())
+        self.writes_twice = self.writes_twice or len(set(puts)) < len(puts) or joined.overlap_puts(own)
+        return joined.merge(own)
+
+
+def is_serializable(request: rpc.TxnRequest) -> bool:
+    """Return whether all ranges of a read-only txn are serializable."""
+    ranges = [operation.request_range for operation in (*request.success, *request.failure)]
+    return bool(ranges) and all(each.serializable for each in ranges)

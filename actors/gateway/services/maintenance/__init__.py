@@ -1,0 +1,1 @@
+"""etcd's Maintenance service, and the periodic tasks: auto-compaction and hash checks."""

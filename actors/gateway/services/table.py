@@ -1,0 +1,33 @@
+"""The methods of all services, by the names under which transports and apis look them up."""
+
+from typing import Final
+
+from actors.gateway.core.methods import Method, StreamMethod
+from actors.gateway.services import clients, cluster, election, health, lease, lock, trace
+from actors.gateway.services.auth import service as auth
+from actors.gateway.services.kv import methods as kv
+from actors.gateway.services.maintenance import service as maintenance
+from actors.gateway.watch import watch_service as watch
+
+_ALL: Final[list[Method | StreamMethod]] = [
+    method
+    for service in (kv, watch, lease, cluster, maintenance, auth, lock, election, health, trace, clients)
+    for method in service.METHODS
+]
+_OF_ETCD: Final = [method for method in _ALL if not method.service.startswith("actd.")]
+"""The others are only for ZeroMQ clients."""
+
+STREAM_METHODS: Final = {method.path: method for method in _OF_ETCD if isinstance(method, StreamMethod)}
+"""Streaming RPCs by gRPC path."""
+METHODS: Final = {
+    method.path: method for method in _OF_ETCD if isinstance(method, Method) and method.path not in STREAM_METHODS
+}
+"""Unary RPCs by gRPC path."""
+METHODS_BY_NUMBER: Final = {method.number: method for method in _ALL if isinstance(method, Method) and method.number}
+STREAM_METHODS_BY_NUMBER: Final = {
+    method.number: method for method in _ALL if isinstance(method, StreamMethod) and method.number
+}
+JSON_PATHS: Final = {path: (method.service, method.name) for method in _ALL for path in method.json_paths}
+"""Service and name of each RPC by its path after `/v3`. They are etcd's, which has none for `RangeStream`."""
+
+assert len(METHODS_BY_NUMBER | STREAM_METHODS_BY_NUMBER) == len(_ALL), "each method has a number of its own"
