@@ -36,17 +36,12 @@ class Log:
         return self._ends[-1] - self._begin if self._ends else 0
 
     def bytes_between(self, after: Index, last: Index) -> int:
-        """Return the data bytes of the entries `after < index <= last` that are in memory."""
-        return max(self._end(last) - self._end(after), 0) if last > after else 0
+        """Return the data bytes of the entries `after < index <= last` that are in memory; `last` must exist."""
+        return self._end(last) - self._end(after) if last > after else 0
 
     def _end(self, index: Index) -> int:
         offset = index - self.mark.index
-        if offset <= 0:
-            return self._begin
-        ends = self._ends
-        if offset > len(ends):
-            return ends[-1] if ends else self._begin
-        return ends[offset - 1]
+        return self._ends[offset - 1] if offset > 0 else self._begin
 
     def term_at(self, index: Index) -> Term | None:
         """Return the term at `index`; None if the log does not contain it."""

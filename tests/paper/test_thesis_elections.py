@@ -271,6 +271,17 @@ def test_member_with_live_leader_ignores_vote_request() -> None:
         assert not answers(cluster, 3)
 
 
+@pytest.mark.parametrize(("early_ms", "term"), [(1, 1), (0, 99)])
+def test_leader_is_live_for_the_minimum_election_timeout(early_ms: int, term: int) -> None:
+    """After that time without its messages a server accepts vote requests again (section 4.2.3)."""
+    cluster = CoreCluster()
+    cluster.step(cluster[2], N1, heartbeat(1))
+    persist_all(cluster[2])
+    cluster.now = Millis(cluster.now + cluster.config.election_timeout_ms - early_ms)
+    cluster.step(cluster[2], N3, vote_request(99))
+    assert cluster.core(2).term == term
+
+
 def test_server_without_heartbeats_does_not_disturb_leader() -> None:
     """A server without heartbeats cannot win or raise the term while the others have a live leader (section 4.2.3)."""
     cluster = CoreCluster()

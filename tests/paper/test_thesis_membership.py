@@ -205,7 +205,7 @@ def test_new_leader_completes_joint_change() -> None:
     cluster.advance(5000)
 
     configuration = cluster.leader.core.configuration
-    assert (configuration.voters, configuration.joint) == ((N1, N2, N3, N4), False)
+    assert (configuration.voters, configuration.joint, configuration.auto_leave) == ((N1, N2, N3, N4), False, False)
 
 
 def test_demoted_voter_becomes_learner() -> None:

@@ -270,10 +270,11 @@ def test_rule_23_response_does_not_depend_on_the_other_commands_of_its_entry(sto
 
 
 def test_postponed_range_counts_the_keys_of_its_own_revision(store: StoreDriver) -> None:
+    """The first range takes the room of the entry."""
     store.store.room_bytes = 50_000
     for key in (b"a", b"b", b"c"):
         store.put(key, bytes(60_000))
     page = RequestOp(request_range=RangeRequest(key=b"a", range_end=b"z", limit=1))
-    answer, _ = store.do(TxnRequest(success=[page, put_op(b"d")]), PutRequest(key=b"e"))
-    found = answer.response.responses[0].response_range
+    answer, _ = store.do(TxnRequest(success=[page, page, put_op(b"d")]), PutRequest(key=b"e"))
+    found = answer.response.responses[1].response_range
     assert (len(found.kvs), found.more, found.count) == (1, True, 3)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from protocol.errors import ErrorCode
 from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
 from protocol.log_entries.entry_and_hard_state import EntryKind
+from protocol.messages.membership import MemberView
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.rpc_pb2 import (
     CORRUPT,
@@ -23,6 +24,8 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import Incarnation
+from storage.mvcc.reads.read_dispatch import begin_corrupt_store_read
+from storage.mvcc.reads.status_response import StatusFields, complete_status
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import MEMBER, StoreDriver
@@ -139,3 +142,16 @@ def test_alarm_of_unknown_kind_is_stored(kind: int, member: int) -> None:
     store.restart(crash=True)
     assert listed(store) == ([(member, kind)] if kind else [])
     assert len(store.status().errors) == len(listed(store))
+
+
+def test_corrupt_store_refuses_ranges_and_reports_its_status(store: StoreDriver) -> None:
+    """The status tells the operator why."""
+    store.alarm(ACTIVATE, CORRUPT, 9)
+    header, fields = store.store.header(store.store.revision), StatusFields(0, 0)
+    body = rpc.RangeRequest(key=b"a").SerializeToString()
+    assert begin_corrupt_store_read(store.store, ReadKind.RANGE, body, header, fields) == (ErrorCode.CORRUPT, b"")
+    _, body = begin_corrupt_store_read(store.store, ReadKind.STATUS, b"", header, fields)
+    learner = MemberView(9, "n", (), (), is_learner=True)
+    status = rpc.StatusResponse.FromString(complete_status(body, 9, 8, 2, [learner]))
+    assert (status.header.revision, status.leader, status.isLearner) == (1, 8, True)
+    assert ["CORRUPT" in error for error in status.errors] == [True]

@@ -150,7 +150,10 @@ def test_oldest_write_at_follows_acknowledgements() -> None:
     assert pending_writes.oldest_write_at() == 10
     pending_writes.acknowledge(1)
     assert pending_writes.oldest_write_at() == 20
+    pending_writes.take_ready(state(1), log, [acknowledgement(2)], Millis(30))
     pending_writes.acknowledge(2)
+    assert pending_writes.oldest_write_at() == 30, "an empty write holds the message"
+    pending_writes.acknowledge(3)
     assert pending_writes.oldest_write_at() is None
 
 
