@@ -75,7 +75,7 @@ class ActorFactory(Protocol):
         ...
 
     def is_reading(self, applier: Any) -> bool:
-        """Return whether a long read runs. Its slices have no effects."""
+        """Return whether a long read or a hash check runs. Their slices have no effects."""
         ...
 
     def dump(self, applier: Any) -> list[tuple[bytes, bytes]]:
@@ -150,8 +150,8 @@ class ProductionActorFactory:
         return applier.store is not None and not applier.store.compacting
 
     def is_reading(self, applier: ApplierActor) -> bool:
-        """Return whether a long read runs. Its slices have no effects."""
-        return applier._reads.in_progress > 0
+        """Return whether a long read or a hash check runs. Their slices have no effects."""
+        return applier._reads.in_progress > 0 or applier._hash_checks.busy
 
     def dump(self, applier: ApplierActor) -> list[tuple[bytes, bytes]]:
         """Return all rows that must be equal on all members."""
