@@ -22,7 +22,6 @@ from actors.gateway.listener.client_memory import ClientMemory
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.listener.zmq_descriptor_limit import ZmqConnectionLimiter, descriptors_max
 from actors.gateway.services.health import HEALTH_WATCH, HealthService
-from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.zmq.curve_authentication import open_curve
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.links.socket_poller import SocketPoller
@@ -55,7 +54,7 @@ def run_gateway(context: ProcessContext) -> int:
 
     core.readiness.on_ready = on_serving
     core.streams.serve(HEALTH_WATCH, health.open_watch)
-    shared = GrpcServerState(gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), context.config.limits, health)
+    shared = GrpcServerState(gateway.dispatcher, all_methods(), context.config.limits, health)
 
     view = NodeView(shared, core, context.identity)
     view.request_metrics = gateway.request_metrics
@@ -107,4 +106,4 @@ def _client_ports(
     for addresses in addresses_by_socket(context.node.client_listeners):
         yield port(addresses, shared, all_pages)
     for address in context.node.metrics_listeners:
-        yield port((address,), GrpcServerState(shared.calls, {}, limits, shared.health), monitoring_pages)
+        yield port((address,), GrpcServerState(shared.dispatcher, {}, limits, shared.health), monitoring_pages)

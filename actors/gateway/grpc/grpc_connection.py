@@ -83,7 +83,7 @@ class GrpcConnection:
         self.holder = holder
         self._http2 = http2
         self._shared = shared
-        self._calls = shared.calls
+        self._dispatcher = shared.dispatcher
         self._pages = pages
         self._on_output = on_output
         self._open_calls: dict[int, tuple[int, GrpcMethod, Millis]] = {}
@@ -190,7 +190,7 @@ class GrpcConnection:
 
     def on_drained(self, stream_id: int) -> None:
         if stream_id in self._streams:
-            self._calls.stream_held(self._streams[stream_id].call_id, 0)
+            self._dispatcher.stream_held(self._streams[stream_id].call_id, 0)
         self._pages.on_drained(stream_id)
 
     def on_closed(self) -> None:
@@ -212,8 +212,10 @@ class GrpcConnection:
         grpc_head.call_counts.streams += 1
         self._http2.allow_stall(stream_id)
         reader = MessageReader(grpc_head.encoding, self._shared.message_bytes_max)
-        head = StreamHead(grpc_head.require_leader, grpc_head.deadline(self._calls.now_ms()), grpc_head.credentials)
-        call_id = self._calls.open_stream(entry.stream, head, partial(self._on_stream, stream_id))
+        head = StreamHead(
+            grpc_head.require_leader, grpc_head.deadline(self._dispatcher.now_ms()), grpc_head.credentials
+        )
+        call_id = self._dispatcher.open_stream(entry.stream, head, partial(self._on_stream, stream_id))
         stream = self._streams[stream_id] = _Stream(entry, reader, call_id)
         return stream
 
@@ -229,7 +231,7 @@ class GrpcConnection:
                 self._shared.received_bytes += len(message)
                 stream.message_received = True
                 stream.entry.received += 1
-                self._calls.stream_message(stream.call_id, message)
+                self._dispatcher.stream_message(stream.call_id, message)
                 messages_left -= 1
                 if not messages_left:
                     self.unprocessed_streams[stream_id] = None
@@ -240,7 +242,7 @@ class GrpcConnection:
                     not stream.message_received and stream.entry.kind == "server_stream"
                 ):
                     raise truncated(stream.reader.buffered_bytes)
-                self._calls.stream_half_closed(stream.call_id)
+                self._dispatcher.stream_half_closed(stream.call_id)
         except GrpcError as fault:
             self._cancel_stream(stream_id, fault.code)
             self._send_status(stream_id, stream, fault)
@@ -302,7 +304,7 @@ class GrpcConnection:
         stream = self._streams.pop(stream_id, None)
         if stream is not None:
             stream.entry.handled[code] += 1
-            self._calls.cancel(stream.call_id)
+            self._dispatcher.cancel(stream.call_id)
 
     # --- calls ------------------------------------------------------------------------------------
 
@@ -312,29 +314,29 @@ class GrpcConnection:
         entry.started += 1
         entry.received += 1
         self._shared.received_bytes += len(message)
-        if entry.method is None:
+        if entry.method is None:  # `HEALTH_CHECK`
             self._check_health(stream_id, entry, message)
             return
         grpc_head.call_counts.unary += 1
-        if grpc_head.require_leader and self._calls.core.streams.require_leader.refuses_calls:
+        if grpc_head.require_leader and self._dispatcher.core.streams.require_leader.refuses_calls:
             entry.handled[GrpcCode.UNAVAILABLE] += 1
             self._http2.send_headers(stream_id, error_block(ErrorCode.NO_LEADER), end_stream=True)
             return
-        now = self._calls.now_ms()
+        now = self._dispatcher.now_ms()
         answer = partial(self._answer, stream_id, entry, now)
-        call_id = self._calls.submit(entry.method, message, grpc_head.deadline(now), answer, grpc_head.credentials)
+        call_id = self._dispatcher.submit(entry.method, message, grpc_head.deadline(now), answer, grpc_head.credentials)
         self._open_calls[stream_id] = (call_id, entry, now)
 
     def _cancel(self, stream_id: int) -> None:
         call_id, entry, began = self._open_calls.pop(stream_id)
-        entry.ended(GrpcCode.CANCELED, self._calls.now_ms() - began)
-        self._calls.cancel(call_id)
+        entry.ended(GrpcCode.CANCELED, self._dispatcher.now_ms() - began)
+        self._dispatcher.cancel(call_id)
 
     def _answer(self, stream_id: int, entry: GrpcMethod, began: Millis, code: int, body: Body) -> None:
         if self._open_calls.pop(stream_id, None) is not None:  # after an exception here, `INTERNAL` follows
-            entry.ended(_CODE_OF[code] if code else 0, self._calls.now_ms() - began)
+            entry.ended(_CODE_OF[code] if code else 0, self._dispatcher.now_ms() - began)
         if unread_bytes := self._http2.unsent_bytes:
-            body = self._calls.core.spools.spill(self.holder, body, unread_bytes)
+            body = self._dispatcher.core.spools.spill(self.holder, body, unread_bytes)
         if code:
             self._http2.send_headers(stream_id, error_block(code), end_stream=True)
         else:

@@ -13,7 +13,6 @@ from typing import Final
 
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, read_credentials
 from actors.gateway.grpc.method_metrics import (
-    HEALTH_SERVICE,
     SERVICES,
     CallCounts,
     GrpcError,
@@ -110,8 +109,6 @@ def _check_head(
         raise GrpcError(GrpcCode.INTERNAL, f"parsed a :method field: {method} which should be POST", 405)
     if known is None:
         raise GrpcError(GrpcCode.UNIMPLEMENTED, _unknown_method(head.path, methods))
-    if known.method is None and known.stream is None and known.service != HEALTH_SERVICE:
-        raise GrpcError(GrpcCode.UNIMPLEMENTED, f"method {known.name} not implemented")
     if encoding not in ENCODINGS:
         text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding.decode("latin-1")}"'
         raise GrpcError(GrpcCode.UNIMPLEMENTED, text)

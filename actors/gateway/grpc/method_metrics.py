@@ -1,7 +1,7 @@
 """What gRPC and its JSON spelling have in common: the methods with their counters, errors, and the size limit.
 
-Invariant: each method has its counters from the start, also methods without an implementation, because dashboards
-compute open streams as started minus handled.
+Invariant: each method has its counters from the start, because dashboards compute open streams as started minus
+handled.
 """
 
 from bisect import bisect_left
@@ -13,13 +13,15 @@ from google.protobuf.descriptor import FileDescriptor
 from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.core.methods import Method, StreamMethod
 from actors.gateway.services.health import HealthService
+from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.runtime.actor_metrics import Sample
 from config.cluster_settings import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.histogram_bounds import HISTOGRAM_BOUNDS
 from protocol.protobuf import election_pb2, health_pb2, lock_pb2, rpc_pb2
 
-HEALTH_SERVICE: Final = "grpc.health.v1.Health"
+HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
+"""The only RPC that is no call of the core, because it must be answered before the core serves."""
 _FILES: Final[tuple[FileDescriptor, ...]] = (
     rpc_pb2.DESCRIPTOR,
     lock_pb2.DESCRIPTOR,
@@ -99,15 +101,13 @@ class CallCounts:
 class GrpcMethod:
     """One method of one service, with its counters."""
 
-    def __init__(
-        self, service: str, name: str, kind: str, method: Method | None, stream: StreamMethod | None = None
-    ) -> None:
+    def __init__(self, service: str, name: str, kind: str, method: Method | None, stream: StreamMethod | None) -> None:
         self.service = service
         self.name = name
         self.kind = kind
         """`unary`, `client_stream`, `server_stream` or `bidi_stream`."""
         self.method = method
-        """The core's unary method; None for streams, for the health service and without an implementation."""
+        """The core's unary method; None for streams and for `HEALTH_CHECK`."""
         self.stream = stream
         """The core's streaming method, or None."""
         self.started = 0
@@ -139,18 +139,19 @@ def _kind(*, client: bool, server: bool) -> str:
     return "server_stream" if server else "unary"
 
 
-def all_methods(served: Mapping[bytes, Method], streams: Mapping[bytes, StreamMethod]) -> dict[bytes, GrpcMethod]:
-    """Return every method of etcd's API by path; `served` and `streams` are those that the core implements."""
+def all_methods() -> dict[bytes, GrpcMethod]:
+    """Return every method of etcd's API by path, with new counters."""
     table: dict[bytes, GrpcMethod] = {}
     for file in _FILES:
         for service in file.services_by_name.values():
             for method in service.methods:
                 path = f"/{service.full_name}/{method.name}".encode()
                 kind = _kind(client=method.client_streaming, server=method.server_streaming)
-                table[path] = GrpcMethod(service.full_name, method.name, kind, served.get(path), streams.get(path))
-                assert table[path].stream is None or method.server_streaming, f"{path.decode()} does not stream"
-    missing = sorted({*served, *streams} - set(table))
-    assert not missing, f"in no .proto file: {missing}"
+                table[path] = GrpcMethod(
+                    service.full_name, method.name, kind, METHODS.get(path), STREAM_METHODS.get(path)
+                )
+                assert (path in STREAM_METHODS) == method.server_streaming, f"{path.decode()} is of another kind"
+    assert {*METHODS, *STREAM_METHODS, HEALTH_CHECK} == set(table), "the services have the RPCs of the .proto files"
     return table
 
 
@@ -196,9 +197,9 @@ class GrpcServerState:
     """What all connections of the client ports share: methods, limits, counters, health."""
 
     def __init__(
-        self, calls: Dispatcher, methods: Mapping[bytes, GrpcMethod], limits: LimitsConfig, health: HealthService
+        self, dispatcher: Dispatcher, methods: Mapping[bytes, GrpcMethod], limits: LimitsConfig, health: HealthService
     ) -> None:
-        self.calls = calls
+        self.dispatcher = dispatcher
         self.methods = methods
         self.health = health
         self.message_bytes_max = limits.max_request_bytes + RECEIVE_OVERHEAD_BYTES

@@ -34,7 +34,7 @@ HOLDER: Final = ContextVar("holder", default=NODE)
 WEBSOCKET: Final = "actd.websocket"
 """A key in the scope of a request that is a WebSocket."""
 BEGIN_WAIT: Final = "actd.begin_wait"
-"""The scope's key for the function that `begin_wait` calls."""
+"""The scope's key for the function that `begin_wait` dispatcher."""
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limit of a request where the transport keeps it whole: over HTTP/2, and in a message of a WebSocket."""
 BODY_PIECE_BYTES: Final = 64 * 1024
@@ -74,7 +74,7 @@ def clean_path(path: bytes) -> bytes:
 
 
 async def call_core(
-    calls: Dispatcher, method: Method, message: bytes, deadline: Millis | None, credentials: Credentials
+    dispatcher: Dispatcher, method: Method, message: bytes, deadline: Millis | None, credentials: Credentials
 ) -> tuple[int, Body]:
     """Make a call and return its error code and response. If the task is cancelled, so is the call."""
     answered: asyncio.Future[tuple[int, Body]] = asyncio.get_running_loop().create_future()
@@ -83,11 +83,11 @@ async def call_core(
         if not answered.done():
             answered.set_result((code, body))
 
-    call_id = calls.submit(method, message, deadline, on_answer, credentials)
+    call_id = dispatcher.submit(method, message, deadline, on_answer, credentials)
     try:
         return await answered
     finally:
-        calls.cancel(call_id)
+        dispatcher.cancel(call_id)
 
 
 @asynccontextmanager

@@ -136,7 +136,7 @@ class JsonGateway:
         self.routes: Routes = {f"{API_PREFIX}/": self, f"{OLD_API_PREFIX}/": self}
         self._is_auth_enabled = is_auth_enabled
         self.shared = shared
-        self.calls = shared.calls
+        self.dispatcher = shared.dispatcher
         self._by_path = json_routes(shared.methods)
         self._turns: FairQueue[asyncio.Event] = FairQueue()
         """The requests that wait to read or write JSON, which one does at a time."""
@@ -162,12 +162,8 @@ class JsonGateway:
             begin_wait(scope, allow_stall=route.entry.stream is not None)
             if route.entry.stream is not None:
                 await _StreamExchange(self, route, fields, receive, send).serve()
-            elif route.entry.method is not None:
-                await self._serve_call(route, fields, receive, send)
             else:
-                route.entry.started += 1
-                route.entry.handled[GrpcCode.UNIMPLEMENTED] += 1
-                raise GrpcError(GrpcCode.UNIMPLEMENTED, f"method {route.entry.name} not implemented")
+                await self._serve_call(route, fields, receive, send)
         except GrpcError as fault:
             await _send_fault(send, fault)
 
@@ -178,12 +174,12 @@ class JsonGateway:
         entry = route.entry
         entry.started += 1
         entry.received += 1
-        began, status = self.calls.now_ms(), GrpcCode.CANCELED
+        began, status = self.dispatcher.now_ms(), GrpcCode.CANCELED
         try:
             code, answer = await self._call_core(route, fields, message)
             status = fault_of(code).code if code else GrpcCode.OK
         finally:
-            entry.ended(status, self.calls.now_ms() - began)
+            entry.ended(status, self.dispatcher.now_ms() - began)
         if code:
             raise fault_of(code)
         entry.sent += 1
@@ -198,11 +194,11 @@ class JsonGateway:
         await send({"type": "http.response.body", "body": b""})
 
     async def _call_core(self, route: JsonRoute, fields: RequestFields, message: bytes) -> tuple[int, Body]:
-        if fields.require_leader and self.calls.core.streams.require_leader.refuses_calls:
+        if fields.require_leader and self.dispatcher.core.streams.require_leader.refuses_calls:
             return ErrorCode.NO_LEADER, b""
-        deadline = fields.deadline(self.calls.now_ms())
+        deadline = fields.deadline(self.dispatcher.now_ms())
         assert route.entry.method is not None, "streaming methods are served by `_StreamExchange`"
-        return await call_core(self.calls, route.entry.method, message, deadline, fields.credentials)
+        return await call_core(self.dispatcher, route.entry.method, message, deadline, fields.credentials)
 
     async def read_request(self, route: JsonRoute, receive: Receive) -> bytes:
         """Return the message of a request as protobuf.
@@ -221,7 +217,7 @@ class JsonGateway:
         self._start_next_turn()
         try:
             await turn.wait()
-            if self.calls.overdue:
+            if self.dispatcher.overdue:
                 await asyncio.sleep(0)
             yield
         finally:
@@ -245,7 +241,7 @@ class JsonGateway:
                     except StopIteration as end:
                         result: T = end.value
                         return result
-                    if self.calls.overdue:
+                    if self.dispatcher.overdue:
                         break
 
     def encode(self, route: JsonRoute, body: bytes) -> Generator[None, None, bytes]:
@@ -287,7 +283,7 @@ class _StreamExchange:
         self, gateway: JsonGateway, route: JsonRoute, fields: RequestFields, receive: Receive, send: Send
     ) -> None:
         self._gateway = gateway
-        self._calls = gateway.calls
+        self._dispatcher = gateway.dispatcher
         self._route = route
         self._entry = route.entry
         self._fields = fields
@@ -306,14 +302,14 @@ class _StreamExchange:
 
     async def serve(self) -> None:
         """Serve the call until the service, the client or the deadline ends it."""
-        deadline = self._fields.deadline(self._calls.now_ms())
+        deadline = self._fields.deadline(self._dispatcher.now_ms())
         single_message = None
         if self._entry.kind == "server_stream":
             single_message = await self._gateway.read_request(self._route, self._receive)
         assert self._entry.stream is not None, "not a streaming method"
         head = StreamHead(self._fields.require_leader, deadline, self._fields.credentials)
         self._entry.started += 1
-        self._call_id = self._calls.open_stream(self._entry.stream, head, self._on_stream)
+        self._call_id = self._dispatcher.open_stream(self._entry.stream, head, self._on_stream)
         receiving = asyncio.ensure_future(self._receive_messages(single_message))
         try:
             await self._send_responses()
@@ -323,7 +319,7 @@ class _StreamExchange:
             if self._outcome is None:
                 code = GrpcCode.CANCELED if self._fault is None else self._fault.code
                 self._entry.handled[code] += 1
-                self._calls.cancel(self._call_id)
+                self._dispatcher.cancel(self._call_id)
 
     # --- from the client ------------------------------------------------------------------------------
 
@@ -334,7 +330,7 @@ class _StreamExchange:
                 self._submit_message(single_message)
             else:
                 await self._receive_values()
-            self._calls.stream_half_closed(self._call_id)
+            self._dispatcher.stream_half_closed(self._call_id)
         except JsonError as fault:
             self._fault = GrpcError(GrpcCode.INVALID_ARGUMENT, str(fault))
         except GrpcError as fault:
@@ -366,7 +362,7 @@ class _StreamExchange:
 
     def _submit_message(self, message: bytes) -> None:
         self._entry.received += 1
-        self._calls.stream_message(self._call_id, message)
+        self._dispatcher.stream_message(self._call_id, message)
 
     # --- from the service -----------------------------------------------------------------------------
 
@@ -437,7 +433,7 @@ class _StreamExchange:
         before = self._queued_bytes
         self._queued_bytes -= size
         if before >= NOTIFY_BELOW_BYTES > self._queued_bytes and self._outcome is None:
-            self._calls.stream_held(self._call_id, 0)
+            self._dispatcher.stream_held(self._call_id, 0)
 
     async def _write(self, data: bytes) -> None:
         if not self._head_sent:

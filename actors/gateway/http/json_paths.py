@@ -15,7 +15,9 @@ API_PREFIX: Final = "/v3"
 OLD_API_PREFIX: Final = "/v3beta"
 """The prefix in etcd 3.3, which later versions still serve."""
 
-CLIENT_STREAMING_PATHS: Final = frozenset({"/watch", "/lease/keepalive"})
+CLIENT_STREAMING_PATHS: Final = frozenset(
+    path for path, rpc in JSON_PATHS.items() if Default().FindMethodByName(".".join(rpc)).client_streaming
+)
 """The paths on which a client may send more than one message."""
 
 

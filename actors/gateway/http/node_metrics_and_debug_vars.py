@@ -50,7 +50,7 @@ class NodeView:
         self._missing_reports: set[str] = set()
         """The actors that have not answered the newest request for metrics."""
         self._all_reported = asyncio.Event()
-        self.health_checks = HealthChecks(shared.calls, lambda: core.leader != NO_MEMBER)
+        self.health_checks = HealthChecks(shared.dispatcher, lambda: core.leader != NO_MEMBER)
 
     def members(self) -> tuple[Sequence[MemberView], MemberId]:
         """Return the member table and the leader, as this member knows them."""
@@ -59,7 +59,7 @@ class NodeView:
     @property
     def leadership_ms(self) -> int:
         """For how long the leader has been known."""
-        return self._shared.calls.now_ms() - self._core.leader_since
+        return self._shared.dispatcher.now_ms() - self._core.leader_since
 
     def measured(self) -> MetricsPage:
         """Return the page with the newest metrics of the gateway."""

@@ -129,9 +129,9 @@ class ClientPort:
         self._limit: SharedLimit[Connection] = SharedLimit(connections_max, self._evict)
         self._address = address
         self._shared = shared
-        self._dispatcher = shared.calls
-        self._loop = shared.calls.loop
-        self._metrics = shared.calls.core.metrics
+        self._dispatcher = shared.dispatcher
+        self._loop = shared.dispatcher.loop
+        self._metrics = shared.dispatcher.core.metrics
         self._pages = pages
         self._limits = limits
         self._handshakes = None if tls is None else Handshakes(self._loop, tls, self._metrics)

@@ -38,7 +38,7 @@ class Http2Socket:
     ) -> None:
         """`on_lost` is called when the socket is closed."""
         self.holder = holder
-        self._dispatcher = shared.calls
+        self._dispatcher = shared.dispatcher
         self._limits = limits
         self._on_lost = on_lost
         self._transport = transport

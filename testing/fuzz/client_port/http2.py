@@ -65,7 +65,7 @@ class _Pages:
 @cache
 def _lone_gateway() -> tuple[LoneGateway, GrpcServerState]:
     lone_gateway = LoneGateway()
-    methods = all_methods(METHODS, STREAM_METHODS)
+    methods = all_methods()
     return lone_gateway, GrpcServerState(lone_gateway.gateway.dispatcher, methods, LimitsConfig(), HealthService())
 
 

@@ -15,7 +15,6 @@ from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_code
 from actors.gateway.http.json_gateway import JsonGateway
 from actors.gateway.http.json_paths import json_routes
 from actors.gateway.services.health import HealthService
-from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.sharing.holder import NODE
 from config.cluster_settings import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
@@ -23,7 +22,7 @@ from testing.fuzz.cpu_and_memory_limits import INPUT_BYTES_MAX
 from testing.fuzz.lone_gateway import LoneGateway
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 
-_ROUTES: Final = json_routes(all_methods(METHODS, STREAM_METHODS))
+_ROUTES: Final = json_routes(all_methods())
 _PATHS: Final = tuple(sorted(_ROUTES))
 _REQUESTS: Final = {route.request.DESCRIPTOR.full_name: route.request for route in _ROUTES.values()}
 _FORMS: Final[tuple[type[Message], ...]] = (*_REQUESTS.values(), rpc.RangeResponse, rpc.TxnResponse, rpc.WatchResponse)
@@ -32,9 +31,7 @@ _FORMS: Final[tuple[type[Message], ...]] = (*_REQUESTS.values(), rpc.RangeRespon
 @cache
 def _lone_gateway() -> tuple[LoneGateway, JsonGateway]:
     lone_gateway = LoneGateway()
-    shared = GrpcServerState(
-        lone_gateway.gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), LimitsConfig(), HealthService()
-    )
+    shared = GrpcServerState(lone_gateway.gateway.dispatcher, all_methods(), LimitsConfig(), HealthService())
     return lone_gateway, JsonGateway(shared, lambda: False)
 
 

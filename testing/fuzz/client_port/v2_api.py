@@ -19,7 +19,6 @@ from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
 from actors.gateway.http.v2.v2_member_pages import serve_members
 from actors.gateway.http.v2.v2_page_helpers import V2Page
 from actors.gateway.services.health import HealthService
-from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.sharing.holder import NODE
 from config.cluster_settings import LimitsConfig
 from protocol.types import MemberId
@@ -39,7 +38,7 @@ class _V2Gateway:
         self.gateway = LoneGateway()
         core = self.gateway.core
         core.unix_ns = lambda: NOW_NS
-        methods = all_methods(METHODS, STREAM_METHODS)
+        methods = all_methods()
         self.shared = GrpcServerState(self.gateway.gateway.dispatcher, methods, LimitsConfig(), HealthService())
         calls = V2Calls(self.shared, lambda: core.access.must_authorize)
         self._keys = V2KeysApi(calls, CLUSTER, lambda: NOW_NS)

@@ -30,7 +30,6 @@ from actors.gateway.http2.size_and_flood_limits import Http2Limits
 from actors.gateway.listener.client_port import UNDETECTED_CONNECTIONS_MAX, ClientPort
 from actors.gateway.open_streams import StreamTable
 from actors.gateway.services.health import HEALTH_WATCH, HealthService
-from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.sharing.spools import ClientSpools
 from actors.runtime.actor_interface import Source
 from actors.runtime.actor_metrics import ActorMetrics
@@ -171,9 +170,7 @@ class EchoGateway:
         self.core.streams.serve(HEALTH_WATCH, self.health.open_watch)
         self.loop = GatewayLoop(self.core, self.asyncio_loop)
         self.limits = limits or LimitsConfig()
-        self.shared = GrpcServerState(
-            self.loop.dispatcher, all_methods(METHODS, STREAM_METHODS), self.limits, self.health
-        )
+        self.shared = GrpcServerState(self.loop.dispatcher, all_methods(), self.limits, self.health)
         self.view = NodeView(self.shared, self.core, IDENTITY)
         self.pages = all_pages(self.shared, self.view)
         secured = tls and ServerTls(tls, Path(tls.cert_file), Path(tls.key_file), self.core.metrics)

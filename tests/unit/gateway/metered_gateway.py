@@ -27,7 +27,6 @@ from actors.gateway.http.node_metrics_and_debug_vars import NodeView
 from actors.gateway.http2 import frames as wire
 from actors.gateway.listener.client_port import ClientPort
 from actors.gateway.services.health import HealthService
-from actors.gateway.services.table import METHODS, STREAM_METHODS
 from actors.gateway.zmq import zmq_endpoint
 from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
 from actors.runtime.actor_interface import Source
@@ -124,9 +123,7 @@ class MeteredGateway:
         self.failures: list[object] = []
         self.loop.set_exception_handler(lambda _loop, context: self.failures.append(context))
         self.gateway = GatewayLoop(self.core, self.loop)
-        shared = GrpcServerState(
-            self.gateway.dispatcher, all_methods(METHODS, STREAM_METHODS), config.limits, HealthService()
-        )
+        shared = GrpcServerState(self.gateway.dispatcher, all_methods(), config.limits, HealthService())
         pages = all_pages(shared, NodeView(shared, self.core, identity))
         self.client_port = ClientPort("127.0.0.1:0", shared, pages, config.limits)
         self.zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()

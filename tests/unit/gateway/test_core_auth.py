@@ -9,8 +9,7 @@ from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
 from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
 from actors.gateway.auth.simple_tokens import SimpleTokens
 from actors.gateway.core.methods import RequiredAccess
-from actors.gateway.http.v2.v2_credentials_and_calls import VERIFY_PASSWORD
-from actors.gateway.services.auth.service import Authenticator
+from actors.gateway.services.auth.service import VERIFY_PASSWORD, Authenticator
 from actors.gateway.services.auth.workers import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX
 from actors.gateway.services.table import METHODS
 from actors.runtime.actor_interface import Source

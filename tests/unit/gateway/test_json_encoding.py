@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from actors.gateway.grpc.method_metrics import all_methods
 from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec
 from actors.gateway.http.json_paths import json_routes
-from actors.gateway.services.table import JSON_PATHS, METHODS, STREAM_METHODS
+from actors.gateway.services.table import JSON_PATHS
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.client_port.json_gateway import read_message
@@ -168,7 +168,7 @@ def test_invalid_stream_of_objects_raises_json_error() -> None:
 
 def test_every_rpc_has_a_json_path() -> None:
     """The message types are those of the RPC."""
-    table = all_methods(METHODS, STREAM_METHODS)
+    table = all_methods()
     reachable = {f"/{service}/{name}".encode() for service, name in JSON_PATHS.values()}
 
     assert reachable == {path for path in table if not path.startswith(b"/grpc.health")}

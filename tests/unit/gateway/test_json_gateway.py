@@ -18,7 +18,6 @@ from http2_peer import Peer, frame, get_http2, plain
 from stream_services import Echo
 
 from actors.gateway.core.methods import StreamMethod
-from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
 from actors.gateway.http.asgi_bodies_and_calls import HOLDER
 from actors.gateway.http.asgi_over_http2 import CONCURRENT_PAGES_MAX
 from actors.gateway.http.json_gateway import PART_BYTES, JsonGateway
@@ -115,27 +114,6 @@ def test_unknown_path_and_method_are_refused(gateway: EchoGateway) -> None:
     connection.request("POST", "/v3alpha/kv/put", "{}")
     assert connection.getresponse().status == 404
     connection.close()
-
-
-def test_unimplemented_rpc_gets_501_on_every_path(gateway: EchoGateway) -> None:
-    """The call is counted as over gRPC."""
-    methods = all_methods({}, {})
-    json_gateway = JsonGateway(
-        GrpcServerState(gateway.loop.dispatcher, methods, gateway.limits, gateway.health), lambda: False
-    )
-    events: list[dict[str, Any]] = []
-
-    async def send(event: dict[str, Any]) -> None:
-        events.append(event)
-
-    async def receive() -> Any:
-        return {"type": "http.request", "body": b"{}"}
-
-    for path, (service, name) in JSON_PATHS.items():
-        asyncio.run(json_gateway({"path": "/v3" + path, "method": "POST", "headers": []}, receive, send))
-        assert events[-2]["status"] == 501
-        assert json.loads(events[-1]["body"]) == {"code": 12, "message": f"method {name} not implemented"}
-        assert methods[f"/{service}/{name}".encode()].handled[12] >= 1
 
 
 def test_openapi_document_matches_served_paths(gateway: EchoGateway) -> None:

@@ -89,7 +89,7 @@ class V2Calls:
             CallRefused: the call has failed.
         """
         code, body = await call_core(
-            self.shared.calls, method, message, None, credentials._replace(holder=HOLDER.get())
+            self.shared.dispatcher, method, message, None, credentials._replace(holder=HOLDER.get())
         )
         if code:
             raise CallRefused(code)

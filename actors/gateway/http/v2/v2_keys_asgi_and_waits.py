@@ -115,12 +115,12 @@ class V2KeysApi:
                 responses.put_nowait(refusal_response(CallRefused(outcome)))
             return 0
 
-        calls = self._calls.shared.calls
-        call_id = calls.open_stream(V2_WAIT, StreamHead(credentials=Credentials(holder=HOLDER.get())), on_stream)
+        dispatcher = self._calls.shared.dispatcher
+        call_id = dispatcher.open_stream(V2_WAIT, StreamHead(credentials=Credentials(holder=HOLDER.get())), on_stream)
         try:
-            await self._send_events(wait, partial(calls.stream_message, call_id), responses, send)
+            await self._send_events(wait, partial(dispatcher.stream_message, call_id), responses, send)
         finally:
-            calls.cancel(call_id)
+            dispatcher.cancel(call_id)
 
     async def _send_events(
         self, wait: V2Wait, ask: Callable[[bytes], None], responses: asyncio.Queue[V2Response], send: Send
