@@ -217,6 +217,7 @@ def test_entry_that_cannot_be_applied_halts_the_node_fatally(tmp_path: Path) -> 
     assert "actd skip-entry" in halt.reason
 
 
+@pytest.mark.sources
 def test_memory_error_is_raised_and_entry_applied_after_restart(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_arguments: object) -> None:
         raise MemoryError
