@@ -1,8 +1,9 @@
 """The client library of actd: what users import."""
 
-from actd.asyncio_client import AsyncClient
-from actd.blocking_client import Client, Pipeline
-from actd.curve_keys import CurveKeys
+from actd.aio import AsyncClient
+from actd.cache import AsyncCache, Cache
+from actd.client import Client, Pipeline
+from actd.curve import CurveKeys
 from actd.errors import (
     ActdError,
     CallTimedOut,
@@ -13,6 +14,7 @@ from actd.errors import (
     WatchCompacted,
 )
 from actd.leases import AsyncLease, Lease, LeaseLost
+from actd.range_stream import AsyncRangeStream, RangeStream
 from actd.results import (
     Alarm,
     AuthStatusResult,
@@ -31,10 +33,8 @@ from actd.results import (
     TxnResult,
     WatchEvent,
 )
-from actd.streams.prefix_cache import AsyncCache, Cache
-from actd.streams.range_stream_iterators import AsyncRangeStream, RangeStream
-from actd.streams.watch_iterators import AsyncWatch, Watch
 from actd.txn import Delete, Get, Nested, Put, create_revision, lease, mod_revision, value, version
+from actd.watch import AsyncWatch, Watch
 
 __all__ = [
     "ActdError",

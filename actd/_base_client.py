@@ -11,22 +11,18 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, 
 
 from actd import calls
 from actd._driver import Asyncio, Blocking, Driver, Resource, shared
-from actd.calls import Call, Key
-from actd.calls.call import prefix_range
-from actd.connection.connection_state import Session
-from actd.connection.endpoint_failover import endpoint_filter
-from actd.connection.initial_endpoints import initial_endpoints
-from actd.connection.login import Login
-from actd.curve_keys import CurveKeys
+from actd._failover import endpoint_filter
+from actd._session import Login, Session
+from actd.cache import AsyncCache, Cache
+from actd.calls import Call, Key, prefix_range
+from actd.curve import CurveKeys
+from actd.endpoints import initial_endpoints
 from actd.leases import AsyncLease, Lease
+from actd.range_stream import AsyncRangeStream, RangeQueue, RangeStream
 from actd.results import SavedSnapshot
-from actd.streams.prefix_cache import AsyncCache, Cache
-from actd.streams.range_stream_iterators import AsyncRangeStream, RangeStream
-from actd.streams.range_stream_resume import RangeQueue
-from actd.streams.snapshot_download import SNAPSHOT_TIMEOUT_S, save_snapshot
-from actd.streams.watch_events_and_resume import Filter, WatchQueue
-from actd.streams.watch_iterators import AsyncWatch, Watch
+from actd.snapshot import SNAPSHOT_TIMEOUT_S, save_snapshot
 from actd.txn import Txn
+from actd.watch import AsyncWatch, Filter, Watch, WatchQueue
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -13,8 +13,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
+from actd._session import Session
 from actd.calls import Call
-from actd.connection.connection_state import Session
 
 P = ParamSpec("P")
 R = TypeVar("R")

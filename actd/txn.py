@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, NoReturn, TypeVar
 
-from actd import calls
-from actd.calls import Call, Key, as_bytes, protobuf
+from actd import calls, protobuf
+from actd.calls import Call, Key, as_bytes
 from actd.results import TxnResult
 from protocol.varint import varint
 

@@ -14,9 +14,9 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from actd import ActdError
-from dashboard import header_and_login_api
+from dashboard import header
 from dashboard.command_options import DashboardSettings
-from dashboard.health.health_history import HealthHistory
+from dashboard.health.history import HealthHistory
 from dashboard.html_pages import LOGIN, page
 from dashboard.logins import LoginRequired, Logins
 from dashboard.raft.demo_controls import DemoControls
@@ -58,7 +58,7 @@ def build_app(settings: DashboardSettings, views: Sequence[View] = VIEWS) -> Sta
             Route("/", first_view),
             *(html(view) for view in (*views, LOGIN)),
             *(Mount(f"/api/{view.name}", routes=list(view.routes)) for view in views),
-            Mount("/api/cluster", routes=header_and_login_api.ROUTES),
+            Mount("/api/cluster", routes=header.ROUTES),
             Mount("/static", StaticFiles(directory=STATIC)),
         ],
         middleware=[Middleware(RequestChecks, host_names=settings.host_names)],

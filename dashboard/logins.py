@@ -12,7 +12,7 @@ from starlette.requests import Request
 
 from actd import ActdError, AsyncClient
 from dashboard.command_options import Connect
-from dashboard.leader_and_member_clients import UserClients
+from dashboard.user_clients import UserClients
 
 SESSION_HEADER: Final = "dashboard-session"
 """The token of a login, or empty. Each request to the API must have this header."""

@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from actd import ActdError, Unavailable
-from dashboard.health.health_history import HealthHistory
+from dashboard.health.history import HealthHistory
 from dashboard.logins import LoginRequired
 from protocol.errors import ErrorCode
 

@@ -1,4 +1,4 @@
 """Messages, identifiers, errors and wire formats that all other packages use.
 
-Imports none of our other packages. Reads no clock. Does no IO, except that `curve_key_format` reads key files.
+Imports none of our other packages. Reads no clock. Does no IO, except that `curve` reads key files.
 """

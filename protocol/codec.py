@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from protocol.errors import PeerFault
 from protocol.message import REGISTRY, Message
-from protocol.msgpack_packer import pack
+from protocol.packer import pack
 
 MESSAGE_BYTES_MAX: Final = 68 * 1024 * 1024
 """Limit for one message. That of another node or a client is checked before it is unpacked; that of another process of

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from pydantic import BaseModel, ConfigDict
 
-from protocol.unchecked_messages import make_message
+from protocol.unchecked import make_message
 
 REGISTRY: dict[str, type["Message"]] = {}
 """Message classes by the name of their kind."""

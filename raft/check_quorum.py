@@ -4,9 +4,8 @@ Otherwise a leader that is cut off from the others would keep its clients waitin
 """
 
 from protocol.types import Millis
-from raft.leader_state import LeaderState
-from raft.member_state import MemberState
-from raft.quorum_arithmetic import VoteResult, vote_result
+from raft.quorum import VoteResult, vote_result
+from raft.state import LeaderState, MemberState
 
 
 def has_lost_quorum(state: MemberState, leading: LeaderState) -> bool:

@@ -1,7 +1,7 @@
 """One Raft member: its topics, and the dispatch of events and peer messages to them.
 
-Each topic is a class in its own module, with its own fields: `election`, `leader`, `follower`, `leadership_transfer`,
-`membership.membership_change_queue`, and the modules of `client_requests`. All topics read the `MemberState`, which
+Each topic is a class in its own module, with its own fields: `election`, `leader`, `follower`, `transfer`,
+`membership`, and the modules of `client_requests`. All topics read the `MemberState`, which
 `Raft` inherits. No topic knows `Raft`: each gets the topics that it calls.
 
 The owner calls `step`, `submit`, `read`, `persisted`, `applied_to` and `tick` for each event. At the end of a turn it
@@ -14,27 +14,26 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from protocol.entries import Entry, HardState, LogPosition
 from protocol.errors import ErrorCode, InvariantViolation
-from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogPosition
 from protocol.messages import peer
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
 from protocol.types import Index, MemberId, Millis, Term
 from raft.check_quorum import restart_quorum_check
-from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue, Results
-from raft.client_requests.proposals_and_forwarding import ProposalQueue
-from raft.client_requests.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
+from raft.configuration import Configuration
 from raft.election import Elections
-from raft.follower import Follower
+from raft.follower import Follower, check_term_step
 from raft.forwarding import RequestTable
 from raft.leader import Replication
-from raft.leadership_transfer import LeadershipTransfer
-from raft.log.pending_writes import NOTHING_READY, Ready
-from raft.member_state import MemberState, RecoveredState
-from raft.membership.configuration import Configuration
-from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.peer_message_checks import check_term_step
+from raft.lease_requests import LeaseRequestQueue, Results
+from raft.membership import MembershipChangeQueue
+from raft.pending_writes import NOTHING_READY, Ready
+from raft.proposals import ProposalQueue
+from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
 from raft.settings import RaftConfig
+from raft.state import MemberState, RecoveredState
+from raft.transfer import LeadershipTransfer
 
 APPLY_BYTES_MAX: Final = 8 << 20
 """Bytes of entries in one `take_committed`; the rest follows in the next turn."""
@@ -151,7 +150,7 @@ class Raft(MemberState):
         self.reads.read(batch_number, data)
 
     def submit_lease_requests(self, batch_number: int, data: bytes, now: Millis) -> None:
-        """Have the leader's lessor answer a batch of lease requests; see `forwarded_lease_requests`."""
+        """Have the leader's lessor answer a batch of lease requests; see `lease_requests`."""
         self._advance(now)
         self.lease_requests.submit(batch_number, data)
 

@@ -7,18 +7,17 @@ its term for a candidate; when the leader changes, the requests that wait for th
 
 import random
 
-from protocol.log_entries.entry_and_hard_state import EntryKind
+from protocol.entries import EntryKind
 from protocol.messages.peer import ConfirmMembership, RequestVote, RequestVoteReply, TimeoutNow
 from protocol.types import NO_MEMBER, MemberId, Millis, Term
-from raft.client_requests.forwarded_lease_requests import LeaseRequestQueue
-from raft.client_requests.proposals_and_forwarding import ProposalQueue
-from raft.client_requests.read_index import ReadIndexQueue
-from raft.leadership_transfer import LeadershipTransfer
-from raft.member_state import FAR_FUTURE, MemberState
-from raft.membership.configuration_changes import sync_followers
-from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.quorum_arithmetic import VoteResult, vote_result
-from raft.role_transition_table import Cause, Role
+from raft.lease_requests import LeaseRequestQueue
+from raft.membership import MembershipChangeQueue, sync_followers
+from raft.proposals import ProposalQueue
+from raft.quorum import VoteResult, vote_result
+from raft.read_index import ReadIndexQueue
+from raft.roles import Cause, Role
+from raft.state import FAR_FUTURE, MemberState
+from raft.transfer import LeadershipTransfer
 
 EARLY_ELECTIONS_MAX = 6
 """Attempts after a start that use a shorter timeout, because no leader is known."""
@@ -307,7 +306,7 @@ class Elections:
             self._record_vote(sender, granted=message.granted)
 
     def on_confirm_membership(self, sender: MemberId, message: ConfirmMembership) -> None:
-        """Do nothing: `actors.raft.peer_admission` has already answered removed members."""
+        """Do nothing: `actors.raft.peers` has already answered removed members."""
 
     def on_timeout_now(self, sender: MemberId, message: TimeoutNow) -> None:
         """Start an election immediately, without a pre-vote, if our leader asks for it (thesis, section 3.10)."""

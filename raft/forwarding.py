@@ -10,7 +10,7 @@ from typing import ClassVar, Final, Generic, TypeVar
 
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER, Millis, Term
-from raft.member_state import FAR_FUTURE, MemberState
+from raft.state import FAR_FUTURE, MemberState
 
 RETRY_HEARTBEATS: Final = 2
 """Heartbeat intervals until a request is sent again, unless its kind has another delay."""

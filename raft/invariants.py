@@ -2,7 +2,7 @@
 
 from protocol.types import NO_MEMBER
 from raft.core import Raft
-from raft.role_transition_table import Role
+from raft.roles import Role
 
 
 def check(raft: Raft) -> None:

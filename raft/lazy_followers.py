@@ -10,9 +10,8 @@ leadership transfer (see `leader`), or is not in REPLICATE.
 """
 
 from protocol.types import Index, Millis
-from raft.follower_progress import Progress, ProgressState
-from raft.leader_state import LeaderState
-from raft.member_state import MemberState
+from raft.progress import Progress, ProgressState
+from raft.state import LeaderState, MemberState
 
 
 def choose_lazy_followers(state: MemberState) -> None:

@@ -7,20 +7,19 @@ entries: they are sent again only when the follower has rejected a later append.
 
 from collections.abc import Callable
 
+from protocol.entries import LogPosition
 from protocol.errors import InvariantViolation, PeerFault
-from protocol.log_entries.entry_and_hard_state import LogPosition
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from raft import check_quorum, lazy_followers
-from raft.client_requests.read_index import ReadIndexQueue
 from raft.election import Elections
-from raft.follower_progress import Progress, ProgressState
-from raft.leader_state import LeaderState
-from raft.leadership_transfer import LeadershipTransfer
-from raft.member_state import MemberState
-from raft.membership.membership_change_queue import MembershipChangeQueue
-from raft.quorum_arithmetic import committed_index
-from raft.role_transition_table import Cause
+from raft.membership import MembershipChangeQueue
+from raft.progress import Progress, ProgressState
+from raft.quorum import committed_index
+from raft.read_index import ReadIndexQueue
+from raft.roles import Cause
+from raft.state import LeaderState, MemberState
+from raft.transfer import LeadershipTransfer
 
 
 class Replication:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from protocol.errors import ClientError, DiskFailed, ErrorCode
-from storage.engine.disk_interface import Disk, DiskFile
+from storage.engine.disk import Disk, DiskFile
 
 SPOOL_DIR: Final = "spool"
 IN_MEMORY_BYTES_MAX: Final = 2 * 1024 * 1024

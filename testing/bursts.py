@@ -14,7 +14,7 @@ from typing import Final
 from google.protobuf.message import Message
 
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.v2.v2_command import V2Read
+from protocol.v2 import V2Read
 
 PREFIX: Final = b"/k/"
 """The keys are also files of the v2 API."""

@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc
 
-from actors.tls.x509_builder import CertificateAndKey, issue, make_ca, revoke, write_file, write_pair
-from config.tls_and_curve_settings import TlsConfig
+from actors.tls.x509 import CertificateAndKey, issue, make_ca, revoke, write_file, write_pair
+from config.tls import TlsConfig
 
 HOSTS = ("127.0.0.1", "localhost")
 

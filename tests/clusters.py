@@ -12,7 +12,7 @@ import psutil
 
 from actd import Client, CurveKeys
 from actd.errors import ActdError, Unavailable
-from config.read_cluster_file import load_config
+from config.loader import load_config
 from testing.launcher.cluster import ActdCluster
 from testing.launcher.machine import free_ports as free_ports  # many tests import it from here
 

@@ -17,7 +17,7 @@ from protocol.protobuf.etcd_log_pb2 import (
     WalMetadata,
     WalRecord,
 )
-from storage.snapshots.bbolt_file import BoltWriter
+from storage.bbolt import BoltWriter
 
 METADATA, ENTRY, STATE, CRC, SNAPSHOT = range(1, 6)
 CLUSTER = 99

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
+from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.message import Message
 from protocol.messages import peer
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView

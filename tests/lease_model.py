@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 from lease_world import ELECTION_TIMEOUT_MS, LeaseWorld
 
-from actors.applier.lease_expiry_and_checkpoints import REFUSED_PAUSE_MS
+from actors.applier.lessor import REFUSED_PAUSE_MS
 from protocol.types import Millis
 
 LEASES = (1, -2, 3)

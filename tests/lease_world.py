@@ -6,12 +6,11 @@ election can lose it.
 
 import random
 
-from actors.applier.lease_expiry_and_checkpoints import Lessor
-from config.cluster_settings import LeasesConfig
-from protocol.log_entries.entry_and_hard_state import EntryKind
-from protocol.log_entries.lease_upkeep import LeaseUpkeep, encode_upkeep
+from actors.applier.lessor import Lessor
+from config.cluster import LeasesConfig
+from protocol.entries import EntryKind, LeaseUpkeep, encode_upkeep
 from protocol.types import Millis, Term
-from storage.cluster_state.lease_store import leases_from
+from storage.leases import leases_from
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

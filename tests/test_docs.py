@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from actors.gateway.services.table import METHODS_BY_NUMBER
-from config.cluster_settings import ClusterConfig
+from config.cluster import ClusterConfig
 from protocol import codec
 from protocol.errors import WIRE_ERRORS
 from protocol.message import REGISTRY
-from protocol.messages.zmq_client import ClientHello
+from protocol.messages.client import ClientHello
 from protocol.types import ClusterId
 from tools.generate import docs
 

@@ -10,20 +10,18 @@ from types import ModuleType
 import msgpack
 import pytest
 
-from actd.calls import protobuf
-from actors.gateway.grpc import grpc_headers_and_framing
-from actors.gateway.http import json_encoding
-from actors.gateway.http2 import frames
+from actd import protobuf
+from actors.gateway.apis.json import codec as json_codec
+from actors.gateway.transports.grpc import framing
+from actors.gateway.transports.http2 import frames
 from actors.links import zmtp
-from config import auth_token_option
-from protocol import codec, varint
-from protocol.log_entries import caller_identity
-from protocol.log_entries.command_batch import CommandKind
+from config import auth
+from protocol import caller, codec, v2, varint
+from protocol.commands import CommandKind
 from protocol.messages.raft_applier import EntriesApplied
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import Index
-from protocol.v2 import v2_command
-from storage.mvcc import record_format
+from storage.mvcc import records
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = sorted(path.parent.name for path in ROOT.glob("*/__init__.py"))
@@ -55,7 +53,7 @@ def test_interactive_examples_give_their_output() -> None:
     [
         (varint, varint.varint(300)),
         (protobuf, protobuf.blob(1, b"k") + protobuf.blob(2, b"v")),
-        (grpc_headers_and_framing, grpc_headers_and_framing.frame_message(b"\x0a\x01")),
+        (framing, framing.frame_message(b"\x0a\x01")),
         (frames, frames.SETTINGS_ACK),
         (zmtp, zmtp.frame_head(2) + b"hi"),
     ],
@@ -69,21 +67,21 @@ def test_values_in_examples_are_those_of_the_encoders() -> None:
     """Messages, JSON, log entries and options."""
     assert json.dumps(msgpack.unpackb(codec.encode(EntriesApplied(applied=Index(7))))) in shown_in(codec)
     put = PutRequest(key=b"foo", lease=5)
-    assert json_encoding.json_codec(put.DESCRIPTOR).render(put) in shown_in(json_encoding)
-    with_user = caller_identity.encode_with_identity(caller_identity.Identity("alice", 9), CommandKind.PUT, b"")
-    assert json.dumps(msgpack.unpackb(with_user)[:-1]).replace("]", ", put]") in shown_in(caller_identity)
-    command = v2_command.V2Command(v2_command.V2Action(1), b"/message", b"Hello", now_ns=17 * 10**17)
-    fields = repr(msgpack.unpackb(v2_command.encode_v2_command(command)))
-    assert fields.replace("'", '"').replace("False", "false") in shown_in(v2_command)
-    assert auth_token_option.parse_token_options(shown_in(auth_token_option)[0]).ttl_s == 600
+    assert json_codec.json_codec(put.DESCRIPTOR).render(put) in shown_in(json_codec)
+    with_user = caller.encode_with_identity(caller.Identity("alice", 9), CommandKind.PUT, b"")
+    assert json.dumps(msgpack.unpackb(with_user)[:-1]).replace("]", ", put]") in shown_in(caller)
+    command = v2.V2Command(v2.V2Action(1), b"/message", b"Hello", now_ns=17 * 10**17)
+    fields = repr(msgpack.unpackb(v2.encode_v2_command(command)))
+    assert fields.replace("'", '"').replace("False", "false") in shown_in(v2)
+    assert auth.parse_token_options(shown_in(auth)[0]).ttl_s == 600
 
 
 def test_record_in_example_is_read_as_described() -> None:
     """`00..02` is a revision of eight bytes."""
-    (shown,) = [code for code in shown_in(record_format) if code.startswith("12 ")]
+    (shown,) = [code for code in shown_in(records) if code.startswith("12 ")]
     record = bytes.fromhex(shown.replace("..", "00" * 6))
-    assert (record_format.record_key(record), record_format.value_of(record)) == (b"a", b"x")
-    assert record_format.trailer(record) == (record_format.PUT, 2, 0, 0, 0)
+    assert (records.record_key(record), records.value_of(record)) == (b"a", b"x")
+    assert records.trailer(record) == (records.PUT, 2, 0, 0, 0)
 
 
 def test_modules_in_docstrings_and_comments_exist() -> None:
@@ -92,7 +90,7 @@ def test_modules_in_docstrings_and_comments_exist() -> None:
     for module, text in SOURCES.items():
         for name in re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:\.[a-z]\w*)+)(?:\.[A-Z][\w.]*)?`", text):
             parent, _, last = name.rpartition(".")
-            places = [parent, *(["config.cluster_settings"] if parent in ("raft", "storage") else [])]
+            places = [parent, *(["config.cluster"] if parent in ("raft", "storage") else [])]
             is_word = any(re.search(rf"\b{last}\b", SOURCES.get(place, "")) for place in places)
             if name not in SOURCES and name not in NOT_MODULES and not is_word:
                 missing.append(f"{module}: {name}")

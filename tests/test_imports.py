@@ -33,27 +33,25 @@ ALLOWED = {
 EDGE = {"time", "random", "os", "socket", "asyncio", "zmq", "threading", "subprocess"}
 PURE = ("raft", "storage", "actors", "testing.checker")
 AT_THE_EDGE = {
-    "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/actor_loop.py",
-    "actors/runtime/process_entry_points.py", "actors/runtime/log_format_and_output.py",
-    "actors/runtime/joining_node.py", "actors/runtime/inquiry.py", "actors/runtime/listening_sockets.py",
+    "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/loop.py",
+    "actors/runtime/main.py", "actors/runtime/logs.py",
+    "actors/runtime/bootstrap.py", "actors/runtime/sockets.py",
     "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
-    "storage/engine/posix_disk.py", "storage/engine/rocksdb_engine.py",
+    "storage/engine/disk.py", "storage/engine/rocksdb.py",
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""
-RNG_TYPE_ONLY = {"raft/core.py", "actors/raft/raft_actor.py", "raft/election.py"}
+RNG_TYPE_ONLY = {"raft/core.py", "actors/raft/actor.py", "raft/election.py"}
 """Modules that import `random` only for the type of an argument."""
 ZMQ_FILES = {
-    "actors/gateway/zmq/curve_authentication.py", "actors/links/pyzmq_sockets.py",
-    "actors/runtime/process_entry_points.py", "actors/gateway/gateway_process.py", "actors/gateway/zmq/zmq_clients.py",
-    "actors/gateway/zmq/zmq_endpoint.py", "actd/connection/dealer_socket.py", "tools/request_costs.py",
+    "actors/gateway/transports/zmq/curve.py", "actors/links/pyzmq.py",
+    "actors/runtime/main.py", "actors/gateway/main.py", "actors/gateway/transports/zmq/client.py",
+    "actors/gateway/transports/zmq/endpoint.py", "actd/_socket.py", "tools/request_costs.py",
 }  # fmt: skip
 
 CYCLES_LEFT = {
-    "testing.simulator.clients": "alarm_client calls_and_history",
-    "testing.simulator.cluster": (
-        "actor_factory actor_process joining_node node_and_supervisor peer_packets watchdog world_and_virtual_time"
-    ),
-    "testing.simulator.faults": "fault_injector",
+    "testing.simulator.clients": "alarms history",
+    "testing.simulator.cluster": "actor_factory actor_process joining_node node peer_packets watchdog world",
+    "testing.simulator.faults": "injector",
     "testing.simulator.runs": "status_lines",
 }
 """Modules that import a module that imports them, directly or through others. Add none.

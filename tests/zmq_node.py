@@ -15,29 +15,29 @@ import uvloop
 import zmq
 from clusters import free_ports, wait_until
 
-from actors.applier.event_publisher import EventPublisher, EventRequest
+from actors.applier.events import EventPublisher, EventRequest
 from actors.gateway.actor import Gateway
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.core.batches import Batcher
+from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.methods import Method
-from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
-from actors.runtime.actor_interface import Source
+from actors.gateway.loop import GatewayLoop
+from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
+from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Log, Send
-from config.cluster_settings import ClusterConfig, LimitsConfig
-from config.node_addresses_and_directories import NodeConfig
+from config.cluster import ClusterConfig, LimitsConfig
+from config.node import NodeConfig
 from protocol import codec
+from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import ReadKind, decode_batch
 from protocol.message import Message
-from protocol.messages import gateway_raft, maintenance, raft_applier
-from protocol.messages.zmq_client import ClientHello, ClientHelloReply
-from protocol.node_identity import NodeIdentity
+from protocol.messages import gateway_applier, gateway_raft, raft_applier
+from protocol.messages.client import ClientHello, ClientHelloReply
+from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, StoreId
-from storage.cluster_state.lease_store import lease_record
-from storage.mvcc.mvcc_store import MvccStore
-from testing.simulator.cluster.fake_raft_and_applier import apply_batch, elect_own_node, serve_reads
+from storage.leases import lease_record
+from storage.mvcc.store import MvccStore
+from testing.simulator.cluster.fake_backend import apply_batch, elect_own_node, serve_reads
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -123,7 +123,7 @@ class SingleNodeCore(Gateway):
             elif isinstance(message, gateway_raft.ListMembers):
                 known = gateway_raft.MembersAnswered(batch_number=message.batch_number, code=0, members=(self._view,))
                 self.handle(known, Source("raft"), now)
-            elif isinstance(message, maintenance.ExportSnapshot):
+            elif isinstance(message, gateway_applier.ExportSnapshot):
                 self._export(message, now)
             else:
                 self._feed_events(message, now)
@@ -133,7 +133,7 @@ class SingleNodeCore(Gateway):
             for request in requests:
                 self._feed_events(request, now)
 
-    def _export(self, message: maintenance.ExportSnapshot, now: Millis) -> None:
+    def _export(self, message: gateway_applier.ExportSnapshot, now: Millis) -> None:
         """Export the file `snapshot`."""
         self.exports += 1
         spool = None
@@ -141,7 +141,7 @@ class SingleNodeCore(Gateway):
             spool = self.spools.directory.new_path()
             self.spools.directory.disk.open(spool, create=True).write_at(0, self.snapshot)
         self.handle(
-            maintenance.SnapshotExported(export_number=message.export_number, spool=spool), Source("applier"), now
+            gateway_applier.SnapshotExported(export_number=message.export_number, spool=spool), Source("applier"), now
         )
 
     def _keep_alive(self, message: gateway_raft.SendLeaseRequests, now: Millis) -> None:

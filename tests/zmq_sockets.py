@@ -5,9 +5,9 @@ from typing import Any
 
 import zmq
 
-from actors.links.local_links import LocalLinks
-from actors.links.peer_listener import PeerListener
-from actors.links.socket_poller import SocketPoller
+from actors.links.local import LocalLinks
+from actors.links.peers import PeerListener
+from actors.links.poller import SocketPoller
 from protocol.peer_header import PEER_HEADER_BYTES
 
 WAIT_MS = 60_000

@@ -20,29 +20,25 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, TextIO, cast
 
-from actors.runtime.log_format_and_output import configure_logs, get_logger, ignore_failed_output, open_log
-from actors.supervisor.data_directory import IDENTITY_FILE
+from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
+from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.supervisor.force_new_cluster import force_new_cluster
-from actors.supervisor.ports_in_use import check_ports
-from actors.supervisor.previous_process import wait_for_previous_process
-from actors.supervisor.rotating_log import RotatingLog
+from actors.supervisor.log_file import RotatingLog
+from actors.supervisor.ports import check_ports, wait_for_previous_process
 from actors.supervisor.supervisor import Supervisor
-from actors.supervisor.systemd_notify import Notifier, ReadyNotifier
-from actors.tls.certificate_choice import check_tls
-from config.discovery.initial_members import find_initial_members
-from config.flags.command_line import CommandLineError, HelpRequested, read_command_line
-from config.flags.flag_table import FLAGS
-from config.flags.given_values import Settings, data_dir_of
-from config.flags.help_and_version import help_text, version_text
-from config.flags.node_from_flags import NodePlan, plan
-from config.flags.precedence import read_settings
-from config.flags.translation.initial_cluster_flags import advertise_own_address
-from config.flags.translation.log_flags import LogPlan
+from actors.supervisor.systemd import Notifier, ReadyNotifier
+from actors.tls.certificates import check_tls
+from config.discovery import find_initial_members
+from config.flags.help import help_text, version_text
+from config.flags.sources import CommandLineError, HelpRequested, read_command_line, read_settings
+from config.flags.table import FLAGS
+from config.flags.translation import LogPlan, NodePlan, advertise_own_address, plan
+from config.flags.values import Settings, data_dir_of
 from protocol.errors import ActdError, ConfigError
 from tools.command import describe
 from tools.launch import PRODUCTION_ROLES, check_keys, preload
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory
-from tools.takeover.takeover_process import take_over_in_child
+from tools.takeover.process import take_over_in_child
 
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2

@@ -17,7 +17,7 @@ import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from actd import CurveKeys
-from actd.connection.initial_endpoints import initial_endpoints
+from actd.endpoints import initial_endpoints
 from dashboard.application import build_app
 from dashboard.command_options import DashboardSettings
 from dashboard.listening_socket import ListenRefused, open_listener, url_of

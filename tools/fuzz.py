@@ -17,8 +17,8 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from testing.fuzz.cpu_and_memory_limits import InputFailed, InputRunner
 from testing.fuzz.libfuzzer_worker import REPORT
+from testing.fuzz.runner import InputFailed, InputRunner
 from testing.fuzz.target_table import TARGETS
 from tools.command import Command
 

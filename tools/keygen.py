@@ -11,8 +11,8 @@ from typing import Annotated, Final
 
 import typer
 
-from actors.gateway.zmq.curve_authentication import make_keys
-from actors.tls.x509_builder import (
+from actors.gateway.transports.zmq.curve import make_keys
+from actors.tls.x509 import (
     CertificateAndKey,
     issue,
     load_pair,
@@ -22,7 +22,7 @@ from actors.tls.x509_builder import (
     write_file,
     write_pair,
 )
-from protocol.curve_key_format import key_file_text
+from protocol.curve import key_file_text
 from protocol.errors import ConfigError
 from tools.command import Command
 

@@ -26,32 +26,31 @@ from typing import Annotated, Final
 import structlog
 import typer
 
-from actors.gateway.gateway_process import run_gateway
-from actors.gateway.zmq.curve_authentication import check_curve
-from actors.runtime.log_format_and_output import LEVELS, configure_logs, ignore_failed_output
-from actors.runtime.process_entry_points import ROLES, Role
-from actors.supervisor.child_process import die_with_parent
-from actors.supervisor.ports_in_use import check_ports
+from actors.gateway.main import run_gateway
+from actors.gateway.transports.zmq.curve import check_curve
+from actors.runtime.logs import LEVELS, configure_logs, ignore_failed_output
+from actors.runtime.main import ROLES, Role
+from actors.supervisor.link import SupervisorGone, SupervisorLink
+from actors.supervisor.ports import check_ports
+from actors.supervisor.process import die_with_parent
 from actors.supervisor.supervisor import Supervisor
-from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
-from actors.tls.certificate_choice import check_tls
-from config.cluster_settings import ClusterConfig
-from config.dashboard_settings import DashboardConfig
-from config.node_addresses_and_directories import NodeConfig
-from config.read_cluster_file import load_config
+from actors.tls.certificates import check_tls
+from config.cluster import ClusterConfig, DashboardConfig
+from config.loader import load_config
+from config.node import NodeConfig
 from dashboard.listening_socket import ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError
-from protocol.messages import actor_lifecycle, gateway_raft
+from protocol.messages import gateway_raft, lifecycle
 from tools.command import Command
 
 PRODUCTION_ROLES: Final[Mapping[str, Role]] = MappingProxyType({**ROLES, "gateway": run_gateway})
 
 ACTOR_MODULES: Final = (
-    "actors.applier.applier_actor",
-    "actors.raft.raft_actor",
-    "actors.wal.wal_actor",
-    "storage.engine.posix_disk",
-    "storage.engine.rocksdb_engine",
+    "actors.applier.actor",
+    "actors.raft.actor",
+    "actors.wal",
+    "storage.engine.disk",
+    "storage.engine.rocksdb",
 )
 
 app = Command("actd", __doc__)
@@ -168,7 +167,7 @@ class Launcher:
                 for message in supervisor_link.receive():
                     if isinstance(message, gateway_raft.LeadershipChanged):
                         self._announce(message)
-                    elif isinstance(message, actor_lifecycle.NodeStopped):
+                    elif isinstance(message, lifecycle.NodeStopped):
                         self._reported_failures.add(name)
                         if message.failure:
                             self._print_failure(name, message.failure)

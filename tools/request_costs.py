@@ -18,7 +18,7 @@ import typer
 import zmq
 
 from actd import Client
-from actors.gateway.http2 import frames as wire
+from actors.gateway.transports.http2 import frames as wire
 from testing.fuzz.expensive_requests import EXPENSIVE_REQUESTS, REQUEST_BYTES, ExpensiveRequest
 from testing.launcher.cluster import ActdCluster
 from tools.command import Command

@@ -15,21 +15,21 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 import typer
 
-from actors.supervisor.data_directory import DataDirectory
-from config.cluster_settings import ClusterConfig, StorageConfig
-from config.node_addresses_and_directories import NodeConfig
-from config.read_cluster_file import load_config
+from actors.supervisor.data_dir import DataDirectory
+from config.cluster import ClusterConfig, StorageConfig
+from config.loader import load_config
+from config.node import NodeConfig
+from protocol.entries import HardState, LogMark
 from protocol.errors import Corruption, StartRefused
-from protocol.log_entries.entry_and_hard_state import HardState, LogMark
 from protocol.types import NO_MEMBER, Index, Term
-from raft.membership.configuration import founding_configuration
-from storage.cluster_state.hash_kv import hash_slices
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.snapshots.bbolt_file import BoltFile
-from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.snapshots.snapshot_file_contents import RestoredStore, StoreBuilder
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from raft.configuration import founding_configuration
+from storage.bbolt import BoltFile
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.hash import hash_slices
+from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_file import RestoredStore, StoreBuilder
+from storage.wal.writer import Wal, WalOwner
 from tools.command import Command
 
 FIRST_POSITION: Final = (Term(1), Index(1))

@@ -29,22 +29,22 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from testing.simulator.cluster.size_and_settings import SETTING_VALUES
-from testing.simulator.faults.fault_kinds_and_rates import FAULT_KINDS
-from testing.simulator.raft_core.core_run import run_core_seed
+from testing.simulator.cluster.settings import SETTING_VALUES
+from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
-from testing.simulator.runs.auth_run import run_auth_seed
-from testing.simulator.runs.burst_run import run_burst_seed
+from testing.simulator.raft_core.run import run_core_seed
+from testing.simulator.runs.auth import run_auth_seed
+from testing.simulator.runs.bursts import run_burst_seed
 from testing.simulator.runs.dashboard_recording import Recording
-from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.membership_run import run_member_seed
+from testing.simulator.runs.leases import run_lease_seed
+from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.minimize import minimize as shrink
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_phases import run_seed
-from testing.simulator.runs.run_report import Report
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.phases import run_seed
+from testing.simulator.runs.report import Report
 from testing.simulator.runs.status_lines import Show
-from testing.simulator.runs.v2_run import run_v2_seed
-from testing.simulator.runs.watch_run import run_watch_seed
+from testing.simulator.runs.v2 import run_v2_seed
+from testing.simulator.runs.watches import run_watch_seed
 from tools.command import Command
 
 FAILURES_SHOWN_MAX: Final = 5

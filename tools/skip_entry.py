@@ -12,16 +12,16 @@ from typing import Annotated, Final
 
 import typer
 
-from actors.supervisor.data_directory import stopped_member
-from config.cluster_settings import StorageConfig
+from actors.supervisor.data_dir import stopped_member
+from config.cluster import StorageConfig
+from protocol.commands import CommandKind, decode_batch
+from protocol.entries import Entry, EntryKind, entry_kind_name
 from protocol.errors import Corruption, StartRefused
-from protocol.log_entries.command_batch import CommandKind, decode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, entry_kind_name
-from storage.cluster_state.skipped_entries import skip_row
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.record_format import STATE_KEY, unpack_state
-from storage.snapshots.snapshot_directories import STORE_DIR, finish_staged_install
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.skipped_entries import skip_row
+from storage.snapshot_dirs import STORE_DIR, finish_staged_install
 from tools.command import Command
 from tools.inspect.show_wal import read_log
 

@@ -15,16 +15,16 @@ from typing import Annotated, BinaryIO
 
 import typer
 
-from actors.supervisor.data_directory import stopped_member
-from config.cluster_settings import StorageConfig
+from actors.supervisor.data_dir import stopped_member
+from config.cluster import StorageConfig
 from protocol.errors import Corruption, StartRefused
 from protocol.types import NO_MEMBER, ClusterId
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.mvcc_store import MvccStore
-from storage.snapshots.bbolt_file import BoltWriter
-from storage.snapshots.snapshot_directories import STORE_DIR, stage_path
-from storage.snapshots.snapshot_file_contents import etcd_buckets
+from storage.bbolt import BoltWriter
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.store import MvccStore
+from storage.snapshot_dirs import STORE_DIR, stage_path
+from storage.snapshot_file import etcd_buckets
 from tools.command import Command
 from tools.inspect.show_wal import read_log
 from tools.takeover.new_directory import node_directory

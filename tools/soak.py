@@ -16,7 +16,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from testing.chaos.soak.load_and_measurements import Measurements, run
+from testing.chaos.soak.load import Measurements, run
 from testing.launcher.process import ClusterFailed
 from tools.command import Command
 

@@ -1,6 +1,8 @@
 """Locks, semaphores, elections, barriers, queues and transactional memory (docs/recipes.md)."""
 
-from actd.recipes.barriers_and_queues import (
+from actd.recipes._recipe import NotHeld
+from actd.recipes.locks import AsyncElection, AsyncLock, AsyncSemaphore, Election, Lock, Semaphore
+from actd.recipes.queues import (
     AsyncBarrier,
     AsyncDoubleBarrier,
     AsyncPriorityQueue,
@@ -11,9 +13,7 @@ from actd.recipes.barriers_and_queues import (
     Queue,
     Taken,
 )
-from actd.recipes.flow_steps import NotHeld
-from actd.recipes.locks_and_elections import AsyncElection, AsyncLock, AsyncSemaphore, Election, Lock, Semaphore
-from actd.recipes.transactional_memory import AsyncMemory, Memory, transact, transact_async
+from actd.recipes.stm import AsyncMemory, Memory, transact, transact_async
 
 __all__ = [
     "AsyncBarrier",

@@ -16,10 +16,10 @@ from actors.gateway.services.maintenance.snapshot import SnapshotService
 from actors.gateway.services.readiness import Readiness
 from actors.gateway.services.trace import TraceService
 from actors.gateway.services.v2 import V2Expiry, V2Waits
-from actors.gateway.watch.watch_service import WatchService
-from config.cluster_settings import ClusterConfig
-from protocol.node_identity import NodeIdentity
-from storage.engine.disk_interface import Disk
+from actors.gateway.services.watch.service import WatchService
+from config.cluster import ClusterConfig
+from protocol.node import NodeIdentity
+from storage.engine.disk import Disk
 
 
 class Gateway(Core):

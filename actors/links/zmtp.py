@@ -1,7 +1,11 @@
-"""ZeroMQ's wire protocol, ZMTP 3.0, for PUSH and PULL sockets: greeting, handshake, frames.
+"""The bytes on links: ZeroMQ's wire protocol, ZMTP 3.0, for PUSH and PULL sockets, and our packets in its frames.
 
 The parser takes bytes and returns messages; it uses no socket. It implements https://rfc.zeromq.org/spec/23 with the
 mechanism NULL, and answers the heartbeats of ZMTP 3.1, so that the other end of a connection can be libzmq.
+
+A packet is one ZeroMQ frame: a header, then the messages of one turn, each after its length (four bytes, big-endian).
+One frame, not one part per message, because handling a part costs more than handling a typical message.
+
 Invariants: memory is allocated only for bytes that have arrived, not for an announced size; a message is one frame.
 
 Example: after the greeting and READY, the message `b"hi"` is `00 02 68 69`.
@@ -28,6 +32,8 @@ _PIECE_BYTES: Final = 64
 _NOTHING: Final[list[bytes]] = []
 _SHORT_HEADS: Final = [bytes((0, size)) for size in range(_SHORT_BYTES_MAX + 1)]
 _pack_long_head: Final = struct.Struct(">BQ").pack
+
+_pack_size: Final = struct.Struct(">I").pack
 
 
 def read_uint32(data: bytes, at: int) -> int:
@@ -166,3 +172,42 @@ def check_greeting(greeting: bytes) -> None:
     if len(greeting) == GREETING_BYTES and greeting[12:32].rstrip(b"\0") != b"NULL":
         mechanism = greeting[12:32].rstrip(b"\0").decode("ascii", "replace")
         raise PeerFault(f"ZeroMQ with the mechanism {mechanism}: members use TLS or plain text")
+
+
+def packet_parts(head: bytes, bodies: list[bytes]) -> list[bytes]:
+    """Return the parts of the packet with header `head` and messages `bodies`; join them to send it."""
+    parts = [head]
+    for body in bodies:
+        parts.append(_pack_size(len(body)))
+        parts.append(body)
+    return parts
+
+
+def total_bytes(parts: list[bytes]) -> int:
+    """Return the sum of the lengths; compiled, this loop is faster than `sum`."""
+    size = 0
+    for part in parts:
+        size += len(part)
+    return size
+
+
+def pack_packet(head: bytes, bodies: list[bytes]) -> bytes:
+    """Return the packet with header `head` and messages `bodies`."""
+    return b"".join(packet_parts(head, bodies))
+
+
+def unpack_packet(packet: bytes, at: int) -> list[bytes]:
+    """Return the messages in `packet` from offset `at` on.
+
+    Raises:
+        ValueError: the packet ends inside a message.
+    """
+    bodies: list[bytes] = []
+    end = len(packet)
+    while at < end:
+        begin = at + 4
+        at = begin + read_uint32(packet, at) if begin <= end else begin
+        if at > end:
+            raise ValueError("a packet ends inside a message")
+        bodies.append(packet[begin:at])
+    return bodies

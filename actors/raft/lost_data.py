@@ -7,8 +7,8 @@ Both go on and report it, because only the operator knows whose data counts.
 
 from typing import Final
 
-from actors.links.peer_listener import PEER_WARNING_INTERVAL_MS
-from actors.raft.actor_effects import ActorEffects
+from actors.links.peers import PEER_WARNING_INTERVAL_MS
+from actors.raft.effects import ActorEffects
 from actors.runtime.effects import Halt, Log, SendPeer
 from protocol import codec
 from protocol.errors import EntriesLost

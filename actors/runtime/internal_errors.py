@@ -12,7 +12,7 @@ from pathlib import Path
 from traceback import format_exception, walk_tb
 from typing import Final
 
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.effects import Effect, Log
 from protocol.errors import Corruption, DiskFailed
 

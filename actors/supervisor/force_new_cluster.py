@@ -3,15 +3,14 @@
 from dataclasses import replace
 from pathlib import Path
 
-from actors.supervisor.data_directory import DataDirectory
-from config.cluster_settings import ClusterConfig
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
-from protocol.node_identity import InitialCluster
+from actors.supervisor.data_dir import DataDirectory
+from config.cluster import ClusterConfig
+from protocol.entries import Entry, EntryKind, HardState
+from protocol.node import InitialCluster
 from protocol.types import Index, MemberId, Term
-from raft.membership.configuration import Configuration, founding_configuration
-from raft.membership.logged_configurations import LoggedConfigurations
-from storage.engine.posix_disk import PosixDisk
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
+from storage.engine.disk import PosixDisk
+from storage.wal.writer import Wal, WalOwner
 
 
 def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: InitialCluster) -> tuple[MemberId, ...]:

@@ -4,7 +4,7 @@ It owns the lock of the data directory and the incarnation numbers. It has no Ze
 store, so that forking is safe.
 Invariants: raft, wal and applier are restarted together, after all three are reaped; the gateway is restarted alone; a
 fatal failure, or too many restarts in a row, ends the node. An actor is killed only if it hangs
-(`actors/supervisor/hang_detection.py`), not because it works or waits for a long time.
+(`actors/supervisor/watchdog.py`), not because it works or waits for a long time.
 """
 
 import os
@@ -18,26 +18,30 @@ from typing import Final
 import structlog
 from setproctitle import setproctitle
 
-from actors.runtime.actor_metrics import ActorMetrics
-from actors.runtime.inquiry import ClusterStarted, Inquiry, inquire
-from actors.runtime.joining_node import JoinedCluster, ask_members
-from actors.runtime.process_entry_points import Role
-from actors.runtime.process_tuning import raise_open_files_limit
-from actors.supervisor.actor_processes import HELPER_REQUESTERS, HELPERS, ActorProcess, ActorProcesses
-from actors.supervisor.child_process import EXIT_FAILED, run_in_child_process
-from actors.supervisor.data_directory import DataDirectory
-from actors.supervisor.hang_detection import PAUSE_S_MIN, STALLED_S_MIN
-from actors.supervisor.refusal import earlier_refusal, remember_refusal
-from actors.supervisor.restart_policy import RESTART_GROUP, RestartPolicy
-from actors.supervisor.supervisor_link import SupervisorGone, SupervisorLink
-from actors.tls.auto_tls import is_self_signed, make_peer_certificate
-from actors.tls.peer_tls import PeerTls
-from config.cluster_settings import ClusterConfig
-from config.node_addresses_and_directories import NodeConfig
+from actors.runtime.actor import ActorMetrics
+from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, ask_members, inquire
+from actors.runtime.main import Role
+from actors.runtime.tuning import raise_open_files_limit
+from actors.supervisor.children import (
+    HELPER_REQUESTERS,
+    HELPERS,
+    RESTART_GROUP,
+    ActorProcess,
+    ActorProcesses,
+    RestartPolicy,
+)
+from actors.supervisor.data_dir import DataDirectory, earlier_refusal, remember_refusal
+from actors.supervisor.link import SupervisorGone, SupervisorLink
+from actors.supervisor.process import EXIT_FAILED, run_in_child_process
+from actors.supervisor.watchdog import PAUSE_S_MIN, STALLED_S_MIN
+from actors.tls.certificates import is_self_signed, make_peer_certificate
+from actors.tls.peers import PeerTls
+from config.cluster import ClusterConfig
+from config.node import NodeConfig
 from protocol.errors import PeerFault, StartRefused
 from protocol.message import Message
-from protocol.messages import actor_lifecycle, gateway_raft
-from protocol.node_identity import InitialCluster
+from protocol.messages import gateway_raft, lifecycle
+from protocol.node import InitialCluster
 from protocol.types import NO_STORE, Incarnation
 from protocol.urls import connect_urls
 
@@ -115,7 +119,7 @@ class Supervisor:
         self._directory.close()
         if self._failure:
             self._log.error("node_failed", reason=self._failure, data_dir=str(self._directory.path))
-        self._send_to_launcher(actor_lifecycle.NodeStopped(node=self._node.name, failure=self._failure))
+        self._send_to_launcher(lifecycle.NodeStopped(node=self._node.name, failure=self._failure))
         return EXIT_FAILED if self._failure else 0
 
     # --- starting ----------------------------------------------------------------------------------
@@ -185,14 +189,12 @@ class Supervisor:
             siblings["gateway"] = gateway.incarnation
             # Announce an actor before it starts, here and below: its peers must know it before its first message.
             for role in RESTART_GROUP:
-                gateway.supervisor_link.send(
-                    actor_lifecycle.ActorStarted(actor=role, incarnation=self._group_incarnation)
-                )
+                gateway.supervisor_link.send(lifecycle.ActorStarted(actor=role, incarnation=self._group_incarnation))
             gateway.stalled = False
         for role in RESTART_GROUP:
             self._children.fork(role, self._group_incarnation, siblings, {})
         if self._gateway_reported_stalled:
-            self._send_to_raft(actor_lifecycle.ActorStalled(actor="gateway", stalled=True))
+            self._send_to_raft(lifecycle.ActorStalled(actor="gateway", stalled=True))
 
     def _start_gateway(self) -> None:
         self._restart_gateway_at = None
@@ -200,10 +202,10 @@ class Supervisor:
         siblings = dict.fromkeys(RESTART_GROUP, self._group_incarnation)
         for child in self._children.running.values():
             if child.role in RESTART_GROUP:
-                child.supervisor_link.send(actor_lifecycle.ActorStarted(actor="gateway", incarnation=incarnation))
+                child.supervisor_link.send(lifecycle.ActorStarted(actor="gateway", incarnation=incarnation))
         if self._gateway_reported_stalled:
             self._gateway_reported_stalled = False
-            self._send_to_raft(actor_lifecycle.ActorStalled(actor="gateway", stalled=False))
+            self._send_to_raft(lifecycle.ActorStalled(actor="gateway", stalled=False))
         self._children.fork("gateway", incarnation, siblings, {})
 
     def _start_helper(self, role: str, arguments: dict[str, object]) -> None:
@@ -213,7 +215,7 @@ class Supervisor:
         requester = HELPER_REQUESTERS.get(role, "raft")
         siblings = {requester: self._group_incarnation}
         incarnation = self._directory.next_incarnation()
-        self._children.send(requester, actor_lifecycle.ActorStarted(actor=role, incarnation=incarnation))
+        self._children.send(requester, lifecycle.ActorStarted(actor=role, incarnation=incarnation))
         self._children.fork(role, incarnation, siblings, arguments)
 
     # --- watching ----------------------------------------------------------------------------------
@@ -261,9 +263,9 @@ class Supervisor:
             self._on_actor_death(child, f"unintelligible: {error}")
             return
         for message in messages:
-            if isinstance(message, actor_lifecycle.ActorHalted):
+            if isinstance(message, lifecycle.ActorHalted):
                 child.halted = message
-            elif isinstance(message, actor_lifecycle.SpawnRequested) and message.helper in HELPERS:
+            elif isinstance(message, lifecycle.SpawnRequested) and message.helper in HELPERS:
                 self._start_helper(message.helper, message.arguments)
             elif isinstance(message, gateway_raft.LeadershipChanged):
                 self._send_to_launcher(message)
@@ -309,7 +311,7 @@ class Supervisor:
             stalled = watchdog.no_progress_s > self._stalled_after_s
             if stalled != child.stalled and child.role != "raft":
                 child.stalled = stalled
-                self._send_to_raft(actor_lifecycle.ActorStalled(actor=child.role, stalled=stalled))
+                self._send_to_raft(lifecycle.ActorStalled(actor=child.role, stalled=stalled))
 
     @property
     def _stalled_after_s(self) -> float:
@@ -329,7 +331,7 @@ class Supervisor:
     def _on_actor_death(self, child: ActorProcess, reason: str) -> None:
         if child.role in HELPERS:
             ended_well = child.halted is not None and not child.halted.failed
-            ended = actor_lifecycle.HelperEnded(helper=child.role, failure="" if ended_well else reason)
+            ended = lifecycle.HelperEnded(helper=child.role, failure="" if ended_well else reason)
             self._children.send(HELPER_REQUESTERS.get(child.role, "raft"), ended)
             return
         if self._stopping:
@@ -355,7 +357,7 @@ class Supervisor:
             self._restart_gateway_at = time.monotonic() + wait
             self._gateway_reported_stalled = child.stalled or wait > self._stalled_after_s
             if self._gateway_reported_stalled and not child.stalled:
-                self._send_to_raft(actor_lifecycle.ActorStalled(actor="gateway", stalled=True))
+                self._send_to_raft(lifecycle.ActorStalled(actor="gateway", stalled=True))
             return
         for other in [other for other in self._children.running.values() if other.role != "gateway"]:
             self._children.kill(other)
@@ -377,7 +379,7 @@ class Supervisor:
             for role in roles:
                 child = self._children.find(role)
                 if child is not None:
-                    child.supervisor_link.send(actor_lifecycle.StopActor())
+                    child.supervisor_link.send(lifecycle.StopActor())
             self._await_end(roles)
         for child in list(self._children.running.values()):
             self._children.kill(child)

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from actd import ActdError, AsyncClient, CallTimedOut
-from actd.streams.client_list import AsyncClientList
-from dashboard.keys.key_text import range_text
+from actd.introspection import AsyncClientList
+from dashboard.keys.text import range_text
 from dashboard.responses import describe
 
 TIMEOUT_S: Final = 5.0

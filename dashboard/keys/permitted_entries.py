@@ -1,7 +1,7 @@
 """What a user may read who may not read all keys: the ranges of its permissions as entries of the tree."""
 
 from actd import AsyncClient
-from dashboard.keys.key_tree import ENTRIES_MAX, Entry, after_prefix
+from dashboard.keys.tree import ENTRIES_MAX, Entry, after_prefix
 
 
 async def permitted_entries(client: AsyncClient, user: str) -> list[Entry]:

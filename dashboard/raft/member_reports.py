@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Iterable
 from typing import Any, Final
 
 from actd import ActdError, AsyncClient
-from actd.streams.raft_trace import AsyncRaftTrace
+from actd.introspection import AsyncRaftTrace
 
 QUEUED_MAX: Final = 1000
 """Reports that wait for the browser; over it, members wait, and their nodes then skip reports."""

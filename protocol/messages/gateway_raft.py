@@ -1,4 +1,8 @@
-"""Messages between gateway and raft: proposals, reads, lease requests, membership and leadership."""
+"""Messages between gateway and raft: proposals, reads, lease requests, membership and leadership.
+
+A batch can be answered at commit, before it is applied. `ProposeBatch.after` requests this, and `ApplyEntries.answered`
+prevents a second response.
+"""
 
 from protocol.message import LocalMessage
 from protocol.messages.membership import MemberChange, MemberView
@@ -6,10 +10,10 @@ from protocol.types import Index, MemberId, Term
 
 
 class ProposeBatch(LocalMessage):
-    """Append `data` (a `protocol.log_entries.command_batch`) to the log, here or at the leader, at most once.
+    """Append `data` (a `protocol.commands`) to the log, here or at the leader, at most once.
 
     With `after`, the gateway already knows the responses, provided that no entry comes between the entry `after` and
-    this batch. Raft then reports the commit (`protocol.messages.early_replies`).
+    this batch. Raft then reports the commit (`BatchCommitted`).
     """
 
     batch_number: int
@@ -20,7 +24,7 @@ class ProposeBatch(LocalMessage):
 class RequestReads(LocalMessage):
     """Confirm leadership, then let the applier serve `data` from a state that has everything committed by now.
 
-    `data` is a `protocol.log_entries.command_batch` of `ReadKind`s whose origin is this gateway.
+    `data` is a `protocol.commands` of `ReadKind`s whose origin is this gateway.
     """
 
     batch_number: int
@@ -30,7 +34,7 @@ class RequestReads(LocalMessage):
 class SendLeaseRequests(LocalMessage):
     """Let the leader's lessor answer `data`, here or at another member, after its leadership is confirmed.
 
-    `data` is a `protocol.log_entries.command_batch` of lease `ReadKind`s.
+    `data` is a `protocol.commands` of lease `ReadKind`s.
     """
 
     batch_number: int
@@ -68,7 +72,7 @@ class TraceRaft(LocalMessage):
 
 
 class RaftTraced(LocalMessage):
-    """State, messages and events of this member's Raft as JSON; `actors.raft.raft_trace` describes them."""
+    """State, messages and events of this member's Raft as JSON; `actors.raft.trace` describes them."""
 
     report: bytes
 
@@ -134,3 +138,23 @@ class LeadershipChanged(LocalMessage):
     term: Term
     leader: MemberId
     members: tuple[MemberView, ...]
+
+
+class BatchCommitted(LocalMessage):
+    """The batch `batch_number` is committed as entry `index`, directly after the entry `ProposeBatch.after`.
+
+    The gateway must answer its commands, because the applier will not.
+    """
+
+    batch_number: int
+    term: Term
+    index: Index
+
+
+class AwaitEntry(LocalMessage):
+    """From gateway to applier: serve the next messages on this link after entry `index`, which is already answered.
+
+    Raft sends that entry to this applier, or has sent it.
+    """
+
+    index: Index

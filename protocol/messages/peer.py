@@ -7,8 +7,8 @@ from typing import Annotated, ClassVar, Final, Literal
 
 from pydantic import AfterValidator
 
+from protocol.entries import Entry, LogPosition
 from protocol.errors import ErrorCode
-from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
 from protocol.types import NO_STORE, ClusterId, Count, Index, StoreId, Term
@@ -139,7 +139,7 @@ class ReadIndexReply(PeerMessage):
 
 
 class ForwardLeaseRequests(PeerMessage):
-    """A follower's gateway sends lease calls to the leader's lessor: a `protocol.log_entries.command_batch` of lease
+    """A follower's gateway sends lease calls to the leader's lessor: a `protocol.commands` of lease
     `ReadKind`s.
 
     The member uses `context` for one batch only, but can send that batch several times.

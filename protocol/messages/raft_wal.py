@@ -2,9 +2,8 @@
 
 from typing import NamedTuple
 
-from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark, LogPosition
+from protocol.entries import Entry, HardState, LogMark, LogPosition, validated_by_position
 from protocol.message import LocalMessage
-from protocol.named_tuples import validated_by_position
 from protocol.types import MemberId
 
 

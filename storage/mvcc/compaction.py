@@ -10,15 +10,14 @@ Results of reads and HashKV do not depend on the progress of the walk.
 
 from typing import Final, NamedTuple
 
+from protocol.commands import Origin
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import Origin
 from protocol.types import Revision
-from storage.cluster_state.hash_kv import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
-from storage.engine.engine_interface import Engine
-from storage.engine.slice_budget import row_cost
-from storage.mvcc.key_writer import LOG_KEY_BYTES
-from storage.mvcc.record_format import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
-from storage.v2.v2_compaction import delete_events
+from storage.engine.engine import Engine, row_cost
+from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
+from storage.mvcc.records import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
+from storage.mvcc.writer import LOG_KEY_BYTES
+from storage.v2.history import delete_events
 
 READER_WAIT_MS_MAX: Final = 300_000
 """How long the walk waits for a read, or for watchers to read events that were not published; then those fail."""

@@ -17,7 +17,7 @@ from typing import Final
 import msgpack
 
 from protocol.errors import Corruption
-from storage.mvcc.record_format import (
+from storage.mvcc.records import (
     COUNTS_END,
     COUNTS_KEY,
     KV,
@@ -29,7 +29,7 @@ from storage.mvcc.record_format import (
     record_key,
     trailer,
 )
-from storage.mvcc.unwritten_changes import Reader
+from storage.mvcc.write_batch import Reader
 
 BLOCK_KEYS_MAX: Final = 1024
 """Larger blocks are split."""

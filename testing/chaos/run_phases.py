@@ -15,21 +15,21 @@ from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.all_keys_watcher import FeedWatcher
-from testing.chaos.clients.recording_client import ChaosClient, repeat
-from testing.chaos.clients.transports_and_timeouts import GrpcTransport, Transport, ZmqTransport, call_once
+from testing.chaos.clients.recording import ChaosClient, repeat
+from testing.chaos.clients.transports import GrpcTransport, Transport, ZmqTransport, call_once
 from testing.chaos.cluster.host_pauses import HostPauseMonitor
 from testing.chaos.cluster.target import ActdTarget, make_target, small_disks
-from testing.chaos.faults.disk_and_clock_faults import ClockJump
-from testing.chaos.faults.fault_interface import Fault, start_stopped_nodes
-from testing.chaos.faults.fault_table import FAULTS
+from testing.chaos.faults.interface import Fault, start_stopped_nodes
+from testing.chaos.faults.machine import ClockJump
+from testing.chaos.faults.table import FAULTS
 from testing.chaos.scenarios import PlannedFault, Settings, plan_faults
 from testing.chaos.verdict.call_records import History, now_us
 from testing.chaos.verdict.node_log_checks import broken_invariants
-from testing.chaos.verdict.run_verdict import Event, RunVerdict, check_history
 from testing.chaos.verdict.store_hashes import store_hashes
+from testing.chaos.verdict.verdict import Event, RunVerdict, check_history
+from testing.chaos.workloads.interface import Workload
 from testing.chaos.workloads.leases import record_clock_jump
-from testing.chaos.workloads.workload_interface import Workload
-from testing.chaos.workloads.workload_table import ACTD_WORKLOADS, WORKLOADS
+from testing.chaos.workloads.table import ACTD_WORKLOADS, WORKLOADS
 from testing.launcher.cluster import Cluster
 from testing.launcher.machine import cluster_slot
 

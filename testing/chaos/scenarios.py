@@ -7,8 +7,8 @@ import random
 from dataclasses import dataclass, field
 from typing import Final
 
-from testing.chaos.faults.fault_table import ACTD_ONLY, CHANGE_MEMBERS, FAULTS
-from testing.chaos.workloads.workload_table import WORKLOADS
+from testing.chaos.faults.table import ACTD_ONLY, CHANGE_MEMBERS, FAULTS
+from testing.chaos.workloads.table import WORKLOADS
 
 
 @dataclass(frozen=True)

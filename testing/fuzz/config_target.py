@@ -9,12 +9,10 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from config.flags.command_line import CommandLineError, HelpRequested
-from config.flags.flag_table import FLAGS
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
-from config.flags.translation.initial_cluster_flags import parse_initial_cluster
-from config.read_cluster_file import load_config
+from config.flags.sources import CommandLineError, HelpRequested, read_settings
+from config.flags.table import FLAGS
+from config.flags.translation import parse_initial_cluster, plan
+from config.loader import load_config
 from protocol.errors import ConfigError
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 

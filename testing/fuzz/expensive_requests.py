@@ -11,17 +11,11 @@ from typing import Final, NamedTuple
 
 from hpack import Encoder
 
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.hpack import encode_fields
 from actors.gateway.services.table import METHODS_BY_NUMBER
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.headers import encode_fields
 from protocol import codec
-from protocol.messages.zmq_client import (
-    CALLS_PER_BATCH_MAX,
-    CLIENT_PROTOCOL_VERSION,
-    CallBatch,
-    ClientHello,
-    OpenStream,
-)
+from protocol.messages.client import CALLS_PER_BATCH_MAX, CLIENT_PROTOCOL_VERSION, CallBatch, ClientHello, OpenStream
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId
 

@@ -41,8 +41,8 @@ def _quiet() -> None:
 
 
 def _blind(arguments: argparse.Namespace) -> int:
-    from testing.fuzz.cpu_and_memory_limits import InputFailed, InputRunner, peak_mib
     from testing.fuzz.random_fuzzer import for_seconds, run_random_inputs
+    from testing.fuzz.runner import InputFailed, InputRunner, peak_mib
     from testing.fuzz.target_table import TARGETS
 
     _quiet()
@@ -62,7 +62,7 @@ def _guided(arguments: argparse.Namespace) -> int:
     atheris: Any = import_module("atheris")
     with atheris.instrument_imports(include=UNDER_TEST):
         targets = import_module("testing.fuzz.target_table")
-    from testing.fuzz.cpu_and_memory_limits import (
+    from testing.fuzz.runner import (
         CPU_S_MAX,
         HANG_S_MAX,
         INPUT_BYTES_MAX,

@@ -10,25 +10,25 @@ from typing import Final
 
 import uvloop
 
-from actors.applier.v2_wait_matching import V2Waits
+from actors.applier.v2_waits import V2Waits
 from actors.gateway.actor import Gateway
-from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.http.asgi_bodies_and_calls import AsgiApp, Event
-from actors.runtime.actor_interface import Source
+from actors.gateway.apis.asgi import AsgiApp, Event
+from actors.gateway.loop import GatewayLoop
+from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import INTERNAL_ERRORS
-from config.cluster_settings import ClusterConfig, LimitsConfig
-from config.node_addresses_and_directories import NodeConfig
+from config.cluster import ClusterConfig, LimitsConfig
+from config.node import NodeConfig
+from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import decode_batch
 from protocol.message import Message
 from protocol.messages import gateway_raft, raft_applier
-from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait
-from protocol.node_identity import NodeIdentity
+from protocol.messages.gateway_applier import BeginV2Wait, EndV2Wait
+from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId
-from storage.mvcc.mvcc_store import MvccStore
+from storage.mvcc.store import MvccStore
 from testing.fuzz.target_interface import CheckFailed
-from testing.simulator.cluster.fake_raft_and_applier import apply_batch, elect_own_node, serve_reads
+from testing.simulator.cluster.fake_backend import apply_batch, elect_own_node, serve_reads
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from testing.fuzz.cpu_and_memory_limits import INPUT_BYTES_MAX
+from testing.fuzz.runner import INPUT_BYTES_MAX
 
 CHANGES_MAX: Final = 6
 NUMBERS: Final = (0, 1, 0x7F, 0x80, 0xFF, 0x7FFF, 0xFFFF, 0x7FFFFFFF, 0xFFFFFFFF, 1 << 63, (1 << 64) - 1)

@@ -11,18 +11,17 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
-from actd.calls import protobuf
-from actd.streams.range_stream_resume import RangeQueue
-from actd.streams.received_queue import ReceiveQueue
-from actd.streams.snapshot_download import SnapshotQueue
-from actd.streams.watch_events_and_resume import WatchQueue
-from actors.gateway.grpc.grpc_headers_and_framing import decompress_message
-from actors.gateway.grpc.method_metrics import GrpcError
-from actors.gateway.http.json_encoding import json_codec
+from actd import protobuf
+from actd._streams import ReceiveQueue
+from actd.range_stream import RangeQueue
+from actd.snapshot import SnapshotQueue
+from actd.watch import WatchQueue
+from actors.gateway.apis.json.codec import json_codec
+from actors.gateway.apis.rpc import GrpcError
 from actors.gateway.services.table import METHODS_BY_NUMBER
+from actors.gateway.transports.grpc.framing import decompress_message
+from protocol.commands import decode_batch, plain_put
 from protocol.errors import ClientError, Corruption
-from protocol.log_entries.command_batch import decode_batch
-from protocol.log_entries.plain_put_parser import plain_put
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.client_port.json_gateway import read_message
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect

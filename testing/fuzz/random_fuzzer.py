@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Iterator
 from random import Random
 
-from testing.fuzz.cpu_and_memory_limits import InputRunner
 from testing.fuzz.mutation import Mutator
+from testing.fuzz.runner import InputRunner
 from testing.fuzz.target_interface import FuzzTarget
 
 

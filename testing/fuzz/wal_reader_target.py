@@ -8,13 +8,13 @@ from functools import cache
 from random import Random
 from typing import Final
 
+from protocol.entries import Entry, HardState
 from protocol.errors import Corruption, StartRefused
-from protocol.log_entries.entry_and_hard_state import Entry, HardState
 from protocol.types import Index, MemberId, Term
-from storage.wal.wal_format import Frame as WalFrame
-from storage.wal.wal_format import pack_frame, pack_head, unpack_frame, unpack_head
-from storage.wal.wal_reader_and_checks import WAL_DIR, LogReader
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from storage.wal.format import Frame as WalFrame
+from storage.wal.format import pack_frame, pack_head, unpack_frame, unpack_head
+from storage.wal.reader import WAL_DIR, LogReader
+from storage.wal.writer import Wal, WalOwner
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 from testing.simulator.storage.power_cut_disk import SimDisk
 

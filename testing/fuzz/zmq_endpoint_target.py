@@ -10,11 +10,11 @@ from typing import Any, Final
 import msgpack
 
 from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
-from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
+from actors.runtime.actor import ActorMetrics
 from protocol import codec
 from protocol.message import Message
-from protocol.messages.zmq_client import (
+from protocol.messages.client import (
     CallBatch,
     CancelCalls,
     ClientHello,

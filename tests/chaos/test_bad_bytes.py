@@ -14,10 +14,10 @@ from forged_packets import STRANGER, forged
 from loads import Load
 
 from actd.errors import RequestRefused
-from actors.links.packets import pack_packet
-from config.read_cluster_file import load_config
+from actors.links.zmtp import pack_packet
+from config.loader import load_config
 from protocol import codec
-from protocol.log_entries.entry_and_hard_state import LogPosition
+from protocol.entries import LogPosition
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, MemberId, StoreId, Term

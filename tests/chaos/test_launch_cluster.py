@@ -25,8 +25,8 @@ from clusters import (
     wait_until,
 )
 
-from actors.supervisor.data_directory import sockets_directory
-from storage.mvcc.record_format import STATE_KEY, unpack_state
+from actors.supervisor.data_dir import sockets_directory
+from storage.mvcc.records import STATE_KEY, unpack_state
 from tools.inspect.show_store import open_read_only
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

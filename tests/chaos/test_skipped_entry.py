@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 FAULTY = """
 import sys
 sys.path.insert(0, ".")
-from storage.mvcc.mvcc_store import MvccStore
+from storage.mvcc.store import MvccStore
 from tools.launch import app
 
 applied = MvccStore._txn

@@ -13,9 +13,9 @@ from typing import Final
 
 import pytest
 
-from config.cluster_settings import StorageConfig
-from storage.engine.engine_interface import Engine
-from storage.engine.rocksdb_engine import RocksEngine
+from config.cluster import StorageConfig
+from storage.engine.engine import Engine
+from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
 
 MEMTABLE_BYTES: Final = 64 << 10

@@ -11,7 +11,7 @@ import struct
 import sys
 import time
 
-from actors.gateway.http2 import frames as wire
+from actors.gateway.transports.http2 import frames as wire
 
 PING_INTERVAL_S = 0.003
 

@@ -15,7 +15,7 @@ from clusters import free_ports, wait_until
 from etcd_server import CTL_ENVIRONMENT, ETCD, need_etcd
 from flag_nodes import FlagNode
 
-from actors.tls.x509_builder import issue
+from actors.tls.x509 import issue
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 WAIT_S = 30.0

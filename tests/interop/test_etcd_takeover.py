@@ -19,18 +19,18 @@ from etcd_server import need_etcd, running_etcd, serves
 from etcd_versions import INSTALLED, VERSIONS, etcd_version
 from flag_nodes import ACTD, FlagNode, etcdctl, single_node
 
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
+from config.flags.sources import read_settings
+from config.flags.translation import plan
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
 from protocol.types import Index, Term
-from storage.cluster_state.hash_kv import hash_slices
-from storage.engine.engine_interface import Engine
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.record_format import STATE_KEY, unpack_state
-from storage.snapshots.bbolt_file import BoltFile
-from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.snapshots.snapshot_file_contents import StoreBuilder, etcd_buckets
+from storage.bbolt import BoltFile
+from storage.engine.engine import Engine
+from storage.engine.rocksdb import RocksEngine
+from storage.hash import hash_slices
+from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_file import StoreBuilder, etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from tools.takeover.new_directory import needs_takeover, take_over
@@ -47,8 +47,8 @@ WRITES = 200
 TAKE_OVER = """
 import sys
 from pathlib import Path
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
+from config.flags.translation import plan
+from config.flags.sources import read_settings
 from tools.takeover.new_directory import take_over
 config = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
 print(flush=True)

@@ -15,11 +15,11 @@ import grpc
 import pytest
 from clusters import Cluster, running, wait_until
 
-from actors.gateway.grpc.grpc_headers_and_framing import frame_message
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.hpack import encode_fields
+from actors.gateway.transports.grpc.framing import frame_message
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.headers import encode_fields
 from protocol import codec
-from protocol.messages.zmq_client import CLIENT_PROTOCOL_VERSION, CallBatch, ClientHello, UseToken
+from protocol.messages.client import CLIENT_PROTOCOL_VERSION, CallBatch, ClientHello, UseToken
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId
 

@@ -12,7 +12,7 @@ import pytest
 sys.path.append(str(Path(__file__).parents[1] / "unit" / "gateway"))
 from echo_gateway import echo_gateway
 
-from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.transports.http2.limits import Http2Limits
 
 PACKAGE = "github.com/summerwind/h2spec/cmd/h2spec"
 PINNED = Path(__file__).parent / "h2spec"

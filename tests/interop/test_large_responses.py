@@ -15,7 +15,7 @@ from grpc_endpoint import GrpcEndpoint, answer_of
 from websocket_client import WebSocket
 
 from actd.errors import RequestRefused
-from actd.streams.watch_events_and_resume import WatchQueue
+from actd.watch import WatchQueue
 from protocol.protobuf import rpc_pb2 as rpc
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

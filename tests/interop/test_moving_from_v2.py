@@ -12,15 +12,15 @@ from etcd_server import need_etcd, running_etcd
 from etcd_versions import VERSIONS, etcd_version
 from typer.testing import CliRunner
 
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
-from protocol.v2.v2_path_rules import is_v2_path
-from storage.engine.engine_interface import Engine
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.record_format import KV, KV_END
-from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.v2.v2_node_lookup import find_node
-from storage.v2.v2_record_format import DIRECTORY, EVENT
+from config.flags.sources import read_settings
+from config.flags.translation import plan
+from protocol.v2 import is_v2_path
+from storage.engine.engine import Engine
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import KV, KV_END
+from storage.snapshot_dirs import STORE_DIR
+from storage.v2.nodes import find_node
+from storage.v2.records import DIRECTORY, EVENT
 from testing.chaos.random_requests.v2_requests import random_v2_request
 from tools.import_v2 import Node, V2Server, app
 from tools.takeover.etcd_directory import find_etcd_data, read_member

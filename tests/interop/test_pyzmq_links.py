@@ -14,7 +14,7 @@ from loads import Load
 from test_etcdctl import Etcdctl
 
 from actd import Client
-from config.read_cluster_file import load_config
+from config.loader import load_config
 from testing.launcher.process import Process
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

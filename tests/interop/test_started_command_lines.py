@@ -19,7 +19,7 @@ from etcd_server import need_etcd
 from flag_nodes import ACTD, FlagNode, etcdctl, http_get
 from namespaces import SEPARATE_MACHINE, Namespace
 
-from actors.tls.x509_builder import issue, make_ca, write_pair
+from actors.tls.x509 import issue, make_ca, write_pair
 
 sys.path.append(str(Path(__file__).parents[1] / "unit" / "config"))
 from command_lines import SHELL_WITH_PEER_TLS

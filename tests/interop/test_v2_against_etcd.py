@@ -16,7 +16,7 @@ import pytest
 from clusters import Cluster, running
 from etcd_server import need_etcd, running_etcd
 
-from storage.v2.v2_index import INDEXES_PER_REVISION
+from storage.v2.records import INDEXES_PER_REVISION
 from testing.chaos.random_requests.v2_requests import V2HttpRequest, comparable_json, random_v2_request, random_v2_wait
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

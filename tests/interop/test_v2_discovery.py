@@ -12,8 +12,8 @@ from clusters import START_S, free_ports, wait_until
 from etcd_server import need_etcd, running_etcd
 from flag_nodes import ACTD, FlagNode, etcdctl, single_node
 
-from config.discovery.initial_members import find_initial_members
-from config.flags.precedence import read_settings
+from config.discovery import find_initial_members
+from config.flags.sources import read_settings
 from protocol.errors import ConfigError
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -2,15 +2,15 @@
 
 import pytest
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
+from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.errors import ErrorCode
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.messages.peer import AppendEntries, TimeoutNow
 from protocol.types import Index, MemberId, Millis, StoreId, Term
-from raft.membership import configuration_changes
-from raft.membership.configuration import Configuration, MemberRecord
-from raft.role_transition_table import Role
-from testing.simulator.raft_core.core_cluster import CoreCluster
+from raft import membership
+from raft.configuration import Configuration, MemberRecord
+from raft.roles import Role
+from testing.simulator.raft_core.cluster import CoreCluster
 
 N1, N2, N3, N4, N5 = (MemberId(number) for number in range(1, 6))
 
@@ -27,7 +27,7 @@ def change(
     cluster: CoreCluster, number: int, voters: list[int], learners: list[int], *, auto_leave: bool = True
 ) -> ErrorCode:
     """Request this membership at member `number`, and end its turn."""
-    code = configuration_changes.change_members(
+    code = membership.change_members(
         cluster.core(number),
         tuple(MemberId(each) for each in voters),
         tuple(MemberId(each) for each in learners),
@@ -185,7 +185,7 @@ def test_joint_configuration_without_auto_leave_stays() -> None:
     cluster.advance(1000)
     assert cluster.core(1).configuration.joint
     assert change(cluster, 1, [1, 2, 3], []) is ErrorCode.UNHEALTHY
-    assert configuration_changes.leave_joint(cluster.core(1)) is ErrorCode.OK
+    assert membership.leave_joint(cluster.core(1)) is ErrorCode.OK
     cluster[1].turn()
     cluster.advance(300)
     assert not cluster.core(4).configuration.joint
@@ -303,15 +303,15 @@ def test_store_of_member_is_bound_once() -> None:
     """The leader logs the first data directory that a member uses, once (docs/decisions/0014-members.md)."""
     cluster = CoreCluster()
     leader = cluster.elect(1)
-    assert configuration_changes.should_bind_store(leader.core, N2)
-    configuration_changes.bind_store(leader.core, N2, StoreId(77))
+    assert membership.should_bind_store(leader.core, N2)
+    membership.bind_store(leader.core, N2, StoreId(77))
     leader.turn()
-    assert not configuration_changes.should_bind_store(leader.core, N3), "one change at a time"
+    assert not membership.should_bind_store(leader.core, N3), "one change at a time"
     cluster.settle()
 
     assert cluster.core(3).configuration.members[N2].store == 77
-    assert not configuration_changes.should_bind_store(leader.core, N2)
-    assert configuration_changes.should_bind_store(leader.core, N3)
+    assert not membership.should_bind_store(leader.core, N2)
+    assert membership.should_bind_store(leader.core, N3)
 
 
 def test_configuration_survives_log_cut_and_restart() -> None:

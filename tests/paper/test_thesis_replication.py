@@ -2,9 +2,9 @@
 
 import pytest
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
+from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
 from protocol.errors import PeerFault
-from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, LogPosition
 from protocol.messages.peer import (
     AppendEntries,
     AppendEntriesReply,
@@ -14,9 +14,9 @@ from protocol.messages.peer import (
     RequestReadIndex,
 )
 from protocol.types import Index, MemberId, Millis, Term
-from raft.follower_progress import ProgressState
-from raft.role_transition_table import Role
-from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
+from raft.progress import ProgressState
+from raft.roles import Role
+from testing.simulator.raft_core.cluster import CoreCluster, CoreMember
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
 

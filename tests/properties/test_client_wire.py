@@ -8,8 +8,7 @@ from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actd import calls, txn
-from actd.calls import protobuf
+from actd import calls, protobuf, txn
 from protocol.protobuf import rpc_pb2 as rpc
 
 blobs = st.binary(max_size=300)

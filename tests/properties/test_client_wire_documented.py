@@ -8,18 +8,19 @@ import pytest
 import zmq
 from zmq_node import TIMEOUT_S, SingleNode
 
-from actors.gateway.zmq import zmq_clients, zmq_endpoint
-from config.cluster_settings import LimitsConfig
+from actors.gateway.transports.zmq import client as zmq_client
+from actors.gateway.transports.zmq import endpoint
+from config.cluster import LimitsConfig
 from protocol import codec
 from protocol.message import REGISTRY, Message
-from protocol.messages import zmq_client
-from protocol.messages.zmq_client import CallBatch, ClientHello, ReplyBatch
+from protocol.messages import client as messages_client
+from protocol.messages.client import CallBatch, ClientHello, ReplyBatch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId
 
 ROOT = Path(__file__).parent.parent.parent
 PAGE = (ROOT / "docs" / "protocol.md").read_text()
-KINDS = [kind for kind, cls in REGISTRY.items() if cls.__module__ == "protocol.messages.zmq_client"]
+KINDS = [kind for kind, cls in REGISTRY.items() if cls.__module__ == "protocol.messages.client"]
 
 PUT = rpc.PutRequest(key=b"k", value=b"v").SerializeToString()
 STORED = rpc.PutResponse(header=rpc.ResponseHeader(cluster_id=1, member_id=2, revision=2, raft_term=3))
@@ -54,7 +55,7 @@ def test_table_has_every_message_with_its_fields(kind: str) -> None:
 
 def test_table_has_every_reason_of_refusals() -> None:
     """The table has no other reasons."""
-    source = (ROOT / "actors/gateway/zmq/zmq_endpoint.py").read_text()
+    source = (ROOT / "actors/gateway/transports/zmq/endpoint.py").read_text()
     used = set(re.findall(r"_refuse\(\s*(?:\w+\.)?routing_id, \"(\w+)\"", source))
     assert used == set(re.findall(r"^\| `(\w+)` \| ", PAGE, re.MULTILINE))
 
@@ -63,18 +64,18 @@ def test_limits_in_the_text_equal_the_constants() -> None:
     """The page has the same numbers as the code."""
     mib = 1 << 20
     for words, actual in (
-        ("at most 8 MiB", zmq_client.CLIENT_MESSAGE_BYTES_MAX / mib == 8),
-        ("more than 1,000 items", zmq_client.CALLS_PER_BATCH_MAX == 1000),
-        ("no more than 8,000 in all", zmq_client.CALLS_PER_BATCH_MAX * codec.ITEMS_PER_ARRAY_MAX == 8000),
-        ("at most 6 MiB.", zmq_clients.REPLY_FRAME_BYTES_MAX / mib == 4 and mib * 2 > zmq_clients.PIECE_BYTES_MAX),
-        ("response over 4 MiB", zmq_clients.REPLY_FRAME_BYTES_MAX / mib == 4),
+        ("at most 8 MiB", messages_client.CLIENT_MESSAGE_BYTES_MAX / mib == 8),
+        ("more than 1,000 items", messages_client.CALLS_PER_BATCH_MAX == 1000),
+        ("no more than 8,000 in all", messages_client.CALLS_PER_BATCH_MAX * codec.ITEMS_PER_ARRAY_MAX == 8000),
+        ("at most 6 MiB.", zmq_client.REPLY_FRAME_BYTES_MAX / mib == 4 and mib * 2 > zmq_client.PIECE_BYTES_MAX),
+        ("response over 4 MiB", zmq_client.REPLY_FRAME_BYTES_MAX / mib == 4),
         ("2 GiB in all", round(LimitsConfig().max_response_bytes / mib) == 2048),
-        ("no pieces for a minute", zmq_clients.STALLED_CLIENT_S == 60),
-        ("at most 64 MiB together", zmq_clients.CALL_BYTES_OPEN_MAX / mib == 64),
-        ("10,000 clients are connected", zmq_endpoint.CLIENTS_MAX == 10_000),
-        ("1 MiB more", mib == zmq_client.TAKEN_STEP_BYTES),
-        ("silent for ten minutes", zmq_clients.IDLE_CLIENT_S == 600),
-        ("heartbeats every 10 s", zmq_endpoint.HEARTBEAT_MS == 10_000),
+        ("no pieces for a minute", zmq_client.STALLED_CLIENT_S == 60),
+        ("at most 64 MiB together", zmq_client.CALL_BYTES_OPEN_MAX / mib == 64),
+        ("10,000 clients are connected", endpoint.CLIENTS_MAX == 10_000),
+        ("1 MiB more", mib == messages_client.TAKEN_STEP_BYTES),
+        ("silent for ten minutes", zmq_client.IDLE_CLIENT_S == 600),
+        ("heartbeats every 10 s", endpoint.HEARTBEAT_MS == 10_000),
     ):
         assert actual, words
         assert words in " ".join(PAGE.split()), words

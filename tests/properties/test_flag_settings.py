@@ -3,11 +3,10 @@
 from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
-from config.flags import go_value_parsers
-from config.flags.command_line import CommandLineError, HelpRequested
-from config.flags.flag_table import FLAGS
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
+from config.flags import values
+from config.flags.sources import CommandLineError, HelpRequested, read_settings
+from config.flags.table import FLAGS
+from config.flags.translation import plan
 from protocol.errors import ConfigError
 
 NAMES = st.sampled_from(sorted(FLAGS))
@@ -64,7 +63,7 @@ def test_any_file_gives_a_plan_or_an_error(text: str) -> None:
 def test_duration_equals_amount_times_unit(amount: int, unit: str) -> None:
     """The value is exact if it fits into an integer; several parts are added."""
     factor = {"ns": 1, "us": 10**3, "ms": 10**6, "s": 10**9}[unit]
-    assume(amount * factor <= go_value_parsers.INT64_MAX // 2)
+    assume(amount * factor <= values.INT64_MAX // 2)
     tolerance = (amount * factor) >> 50
-    assert abs(go_value_parsers.nanoseconds(f"{amount}{unit}") - amount * factor) <= tolerance
-    assert go_value_parsers.nanoseconds(f"{amount % 1000}{unit}1h") == amount % 1000 * factor + 3600 * 10**9
+    assert abs(values.nanoseconds(f"{amount}{unit}") - amount * factor) <= tolerance
+    assert values.nanoseconds(f"{amount % 1000}{unit}1h") == amount % 1000 * factor + 3600 * 10**9

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 from typer.testing import CliRunner
 
-from testing.fuzz import cpu_and_memory_limits
-from testing.fuzz.cpu_and_memory_limits import INPUT_BYTES_MAX, InputFailed, InputRunner
+from testing.fuzz import runner as fuzz_runner
 from testing.fuzz.mutation import Mutator
 from testing.fuzz.random_fuzzer import run_random_inputs
+from testing.fuzz.runner import INPUT_BYTES_MAX, InputFailed, InputRunner
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget
 from testing.fuzz.target_table import TARGETS
 from tools import fuzz as command
@@ -61,11 +61,11 @@ def test_failing_input_is_stored_with_its_replay_command(tmp_path: Path) -> None
 def test_slow_and_large_inputs_fail(tmp_path: Path) -> None:
     """CPU time and memory are limited."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cpu_and_memory_limits, "CPU_S_MAX", -1.0)
+        patch.setattr(fuzz_runner, "CPU_S_MAX", -1.0)
         with pytest.raises(InputFailed, match=r"0\.0 s for 3 bytes"):
             InputRunner(BUGGY, tmp_path).run(b"abc")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cpu_and_memory_limits, "MEMORY_MIB_MAX", -1)
+        patch.setattr(fuzz_runner, "MEMORY_MIB_MAX", -1)
         runner = InputRunner(BUGGY, tmp_path)
         with pytest.raises(InputFailed, match="grown by 0 MiB, the limit is -1 MiB"):
             run_random_inputs(BUGGY, runner, Random(1), true_times(100))

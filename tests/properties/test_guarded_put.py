@@ -11,7 +11,7 @@ from actors.gateway.services.table import METHODS
 from protocol.errors import ClientError
 from protocol.protobuf.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from protocol.varint import varint
-from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
+from storage.mvcc.guarded_put import guarded_put
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 from lease_model import LeaseModel
 
-from actors.applier.lease_expiry_and_checkpoints import Lessor
+from actors.applier.lessor import Lessor
 
 
 @pytest.mark.slow

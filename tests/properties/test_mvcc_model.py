@@ -17,10 +17,10 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from config.cluster_settings import StorageConfig
+from config.cluster import StorageConfig
+from protocol.commands import ReadKind
+from protocol.entries import GrantedLease, RemainingTtl
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import ReadKind
-from protocol.log_entries.lease_upkeep import GrantedLease, RemainingTtl
 from protocol.protobuf.rpc_pb2 import (
     CompactionRequest,
     Compare,
@@ -34,11 +34,11 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import Index, LeaseId, Term
-from storage.cluster_state.lease_store import leases_from
-from storage.engine.engine_interface import Engine
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.reads.read_dispatch import ReadJob, advance_read
+from storage.engine.disk import PosixDisk
+from storage.engine.engine import Engine
+from storage.engine.rocksdb import RocksEngine
+from storage.leases import leases_from
+from storage.mvcc.reads import ReadJob, advance_read
 from testing.simulator.checks.store_model import KvModel
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.store_driver import Answer, Request, StoreDriver

@@ -4,9 +4,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, LogPosition
+from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
 from protocol.types import Index, Term
-from raft.log.raft_log import Log
+from raft.log import Log
 
 
 class LogMachine(RuleBasedStateMachine):

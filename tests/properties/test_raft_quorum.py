@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from protocol.types import Index, MemberId
-from raft.quorum_arithmetic import VoteResult, committed_index, majority, vote_result
+from raft.quorum import VoteResult, committed_index, majority, vote_result
 
 MEMBERS = st.integers(1, 7).map(MemberId)
 VOTERS = st.lists(MEMBERS, min_size=1, max_size=7, unique=True)

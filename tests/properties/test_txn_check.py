@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 from kv_requests import check_txn
 
 from actors.gateway.services.kv.validation import (
+    KeyRange,
     TxnCheckResult,
     check_delete,
     check_put,
     check_range,
     txn_steps,
 )
-from actors.gateway.validation.written_key_sets import KeyRange
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.expensive_requests import compares, deep_txn, empty_txn, put_and_delete_in_turn, put_or_delete, txn_of

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import Compare, PutRequest, RequestOp, TxnRequest
-from storage.mvcc.txns.txn_compares import SCAN_COST, Compares
+from storage.mvcc.compare import SCAN_COST, Compares
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

@@ -10,13 +10,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from test_mvcc_model import grants, keys, leases, requests
 
-from protocol.log_entries.lease_upkeep import GrantedLease
+from protocol.entries import GrantedLease
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId
-from protocol.v2.v2_command import V2Action, V2Command
-from storage.cluster_state.lease_store import lease_record
-from storage.mvcc.record_format import COUNTS_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
-from storage.mvcc.undo_unfinished_entries import undo_unfinished_entry
+from protocol.v2 import V2Action, V2Command
+from storage.leases import lease_record
+from storage.mvcc.records import COUNTS_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
+from storage.mvcc.undo import undo_unfinished_entry
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import Request, StoreDriver

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from protocol.entries import Entry, HardState
 from protocol.errors import Corruption
-from protocol.log_entries.entry_and_hard_state import Entry, HardState
 from protocol.types import Index, MemberId, Term
-from storage.wal.wal_reader_and_checks import scan_segment
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from storage.wal.reader import scan_segment
+from storage.wal.writer import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 OWNER = WalOwner(1, 2, 3)

@@ -9,11 +9,11 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 
-from actors.applier import event_publisher
-from actors.gateway import open_streams
-from actors.gateway.watch import delivery, delivery_and_catch_up, watch_responses
+from actors.applier import events
+from actors.gateway.core import streams
+from actors.gateway.services.watch import delivery, hub, responses
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest
-from storage.mvcc import watch_event_history
+from storage.mvcc import history
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "unit" / "gateway"))
 from watch_world import WatchClient, WatchWorld
@@ -24,18 +24,18 @@ ends = st.sampled_from([b"", b"", b"\x00", b"aa", b"b", b"c", b"d"])
 values = st.sampled_from([b"1", b"22", b"\xff" * 60])
 
 TIGHT = (
-    (watch_event_history, "HISTORY_ROWS_MAX", 3),
-    (watch_event_history, "HISTORY_BYTES_MAX", 150),
-    (event_publisher, "EVENT_MESSAGE_BYTES", 150),
-    (event_publisher, "TURN_BYTES_MAX", 600),
-    (event_publisher, "TURN_EVENTS_MAX", 8),
-    (event_publisher, "EVENT_CREDIT_BYTES", 400),
-    (delivery_and_catch_up, "CONSUMED_STEP_BYTES", 100),
-    (delivery_and_catch_up, "JOB_WATCHERS_MAX", 3),
-    (delivery_and_catch_up, "COST_PER_TURN", 7),
+    (history, "HISTORY_ROWS_MAX", 3),
+    (history, "HISTORY_BYTES_MAX", 150),
+    (events, "EVENT_MESSAGE_BYTES", 150),
+    (events, "TURN_BYTES_MAX", 600),
+    (events, "TURN_EVENTS_MAX", 8),
+    (events, "EVENT_CREDIT_BYTES", 400),
+    (hub, "CONSUMED_STEP_BYTES", 100),
+    (hub, "JOB_WATCHERS_MAX", 3),
+    (hub, "COST_PER_TURN", 7),
     (delivery, "ENCODED_COST_MAX", 2),
-    (open_streams, "HIGH_WATER_BYTES", 300),
-    (watch_responses, "CHUNK_BYTES", 100),
+    (streams, "HIGH_WATER_BYTES", 300),
+    (responses, "CHUNK_BYTES", 100),
 )
 """Limits that are so low that a few events reach them."""
 

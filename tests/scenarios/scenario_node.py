@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 from scenario_words import effect_line, position_word, text_of
 
-from actors.raft.raft_actor import RaftActor
-from actors.runtime.actor_interface import Source
+from actors.raft.actor import RaftActor
+from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from protocol import codec
-from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
+from protocol.entries import Entry, HardState, LogMark
 from protocol.message import Message
-from protocol.messages import actor_lifecycle, peer, raft_applier, raft_wal, snapshot_transfer
-from protocol.node_identity import NodeIdentity
+from protocol.messages import lifecycle, peer, raft_applier, raft_wal
+from protocol.node import NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
 from raft.core import Raft
 
@@ -119,7 +119,7 @@ class Node:
     def _local(self, to: str, message: Message) -> None:
         if isinstance(message, raft_wal.PersistEntries | raft_wal.CutLog):
             self.writes.append(message)
-        elif to == "applier" and not isinstance(message, raft_applier.OpenStore | snapshot_transfer.DropSnapshot):
+        elif to == "applier" and not isinstance(message, raft_applier.OpenStore | raft_applier.DropSnapshot):
             self.jobs.append(message)
 
     # --- disk ------------------------------------------------------------------------------------
@@ -169,12 +169,12 @@ class Node:
             self.deliver(served, "applier")
         elif isinstance(job, raft_applier.FlushStore):
             self.deliver(raft_applier.StoreFlushed(durable=self.applied_index), "applier")
-        elif isinstance(job, snapshot_transfer.BuildSnapshot):
+        elif isinstance(job, raft_applier.BuildSnapshot):
             self.deliver(
-                snapshot_transfer.SnapshotBuilt(name=job.name, index=self.applied_index, term=self._applied_term()),
+                raft_applier.SnapshotBuilt(name=job.name, index=self.applied_index, term=self._applied_term()),
                 "applier",
             )
-        elif isinstance(job, snapshot_transfer.InstallSnapshot):
+        elif isinstance(job, raft_applier.InstallSnapshot):
             self._install(job)
         return True
 
@@ -182,12 +182,12 @@ class Node:
         term = self.core.log.term_at(self.applied_index)
         return Term(0) if term is None else term
 
-    def _install(self, job: snapshot_transfer.InstallSnapshot) -> None:
+    def _install(self, job: raft_applier.InstallSnapshot) -> None:
         donor = self.world.stages[job.stage]
         self.applied = list(donor)
         self.applied_index = job.index
         self.world.add_line(f"{self.name} applier: store is now the snapshot at {job.index}")
-        self.deliver(snapshot_transfer.SnapshotInstalled(index=job.index, revision=Revision(1)), "applier")
+        self.deliver(raft_applier.SnapshotInstalled(index=job.index, revision=Revision(1)), "applier")
 
     def _spawn(self, effect: SpawnHelper) -> None:
         arguments = effect.arguments
@@ -201,12 +201,12 @@ class Node:
             self.world.send(self.member, MemberId(int(str(arguments["to"]))), offer, "raft")
             return
         sender = self.world.nodes[MemberId(int(str(arguments["sender"])))]
-        staged = snapshot_transfer.SnapshotStaged(
+        staged = raft_applier.SnapshotStaged(
             stage=str(arguments["name"]), index=arguments["index"], term=arguments["term"],
             configuration=arguments["configuration"], sender=sender.member,
         )  # fmt: skip
         self.world.later.append((self, staged))
-        self.world.later.append((self, actor_lifecycle.HelperEnded(helper="snapshot_receiver", failure="")))
-        ended = snapshot_transfer.SnapshotSendEnded(to=self.member, name=str(arguments["name"]), delivered=True)
+        self.world.later.append((self, lifecycle.HelperEnded(helper="snapshot_receiver", failure="")))
+        ended = raft_applier.SnapshotSendEnded(to=self.member, name=str(arguments["name"]), delivered=True)
         self.world.later.append((sender, ended))
-        self.world.later.append((sender, actor_lifecycle.HelperEnded(helper="snapshot_sender", failure="")))
+        self.world.later.append((sender, lifecycle.HelperEnded(helper="snapshot_sender", failure="")))

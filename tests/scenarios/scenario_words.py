@@ -2,13 +2,13 @@
 
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from protocol import codec
+from protocol.commands import Origin, decode_batch, encode_batch
+from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import Origin, decode_batch, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.message import Message
-from protocol.messages import gateway_raft, peer, raft_applier, raft_wal, snapshot_transfer
+from protocol.messages import gateway_raft, peer, raft_applier, raft_wal
 from protocol.types import NO_MEMBER, Incarnation, MemberId
-from raft.membership.configuration import Configuration
+from raft.configuration import Configuration
 
 OMITTED = {"RecoverLog", "OpenStore", "DropSnapshot", "FlushStore", "ClusterDescription"}
 """Messages that are not shown, because they do not concern consensus."""
@@ -120,7 +120,7 @@ def _other_word(message: Message) -> str:
         return f"{kind} t{message.term}{code_word(message.code)}"
     if isinstance(message, raft_applier.ServeReads):
         return f"{kind} {message.data.decode()}"
-    if isinstance(message, snapshot_transfer.InstallSnapshot):
+    if isinstance(message, raft_applier.InstallSnapshot):
         return f"{kind} at {message.term}/{message.index}"
     if isinstance(message, peer.PeerMessage):
         return f"{kind} t{message.term}"

@@ -4,10 +4,10 @@ from typing import NamedTuple
 
 from scenario_node import Node
 
-from config.cluster_settings import RaftConfig
-from protocol.log_entries.entry_and_hard_state import Entry
+from config.cluster import RaftConfig
+from protocol.entries import Entry
 from protocol.message import Message
-from protocol.node_identity import InitialMember
+from protocol.node import InitialMember
 from protocol.types import NO_STORE, MemberId, Millis, StoreId
 
 STEPS_MAX = 5000

@@ -4,12 +4,12 @@ from scenario_words import batch
 from scenario_world import World
 from verbs import verb
 
+from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.messages import actor_lifecycle, gateway_raft, raft_applier
+from protocol.messages import gateway_raft, lifecycle, raft_applier
 from protocol.types import MemberId, StoreId, Term
-from raft.membership import configuration_changes
-from raft.membership.configuration import MemberRecord
+from raft import membership
+from raft.configuration import MemberRecord
 
 
 @verb("propose")
@@ -59,7 +59,7 @@ def transfer(world: World, words: list[str]) -> None:
 @verb("stall")
 def stall(world: World, words: list[str]) -> None:
     """`stall NODE ACTOR`: the supervisor reports an actor as stalled."""
-    world.node(words[0]).deliver(actor_lifecycle.ActorStalled(actor=words[1], stalled=True), "supervisor")
+    world.node(words[0]).deliver(lifecycle.ActorStalled(actor=words[1], stalled=True), "supervisor")
 
 
 @verb("members")
@@ -72,7 +72,7 @@ def members(world: World, words: list[str]) -> None:
         member: MemberRecord(f"n{member}", (f"http://n{member}:2380",), (f"http://n{member}:2379",), StoreId(0))
         for member in (*voters, *learners)
     } | {member: record for member, record in node.core.configuration.members.items() if member in (*voters, *learners)}
-    code = configuration_changes.change_members(node.core, voters, learners, table)
+    code = membership.change_members(node.core, voters, learners, table)
     if code is not ErrorCode.OK:
         world.add_line(f"{node.name} refuses: {code.name}")
     node._end_turn()

@@ -4,7 +4,7 @@ from scenario_node import Node
 from scenario_world import World
 from verbs import verb
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
 from protocol.types import MemberId
 
 

@@ -12,14 +12,14 @@ import pytest
 
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
-from testing.simulator.cluster.size_and_settings import draw_config
-from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
-from testing.simulator.raft_core.core_run import run_core_seed
+from testing.simulator.cluster.settings import draw_config
+from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.raft_core.random_schedule import RandomSchedule
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_phases import run_seed
-from testing.simulator.runs.run_report import Report
-from testing.simulator.runs.watch_run import run_watch_seed
+from testing.simulator.raft_core.run import run_core_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.phases import run_seed
+from testing.simulator.runs.report import Report
+from testing.simulator.runs.watches import run_watch_seed
 
 TICKS = 60
 Make = Callable[[pytest.MonkeyPatch], type[ProductionActorFactory] | None]

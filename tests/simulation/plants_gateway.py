@@ -4,23 +4,23 @@ import pytest
 from plants import PARTITIONS, POWER_CUTS, Nodes, planted
 
 from actors.gateway.actor import Gateway
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
 from actors.gateway.core.batches import Batch
+from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.early_replies import EarlyReplies
 from actors.gateway.core.watermark import Watermark
 from actors.gateway.core.writes import Writes
-from actors.raft.raft_actor import RaftActor
-from actors.runtime.actor_interface import Actor
+from actors.raft.actor import RaftActor
+from actors.runtime.actor import Actor
 from actors.runtime.effects import Effect, Send
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import PutResponse
 from protocol.types import Index, Millis
 from raft.core import Raft
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node_and_supervisor import SimNode
+from testing.simulator.cluster.node import SimNode
 
 
 def _factory_with_gateway(gateway: type[Gateway]) -> type[ProductionActorFactory]:

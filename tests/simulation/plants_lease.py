@@ -10,17 +10,16 @@ from lease_model import LEASES, TTLS_S, LeaseModel
 from lease_world import LeaseWorld
 from plants import planted
 
-from actors.applier.lease_expiry_and_checkpoints import Lessor
-from protocol.log_entries.entry_and_hard_state import Entry
-from protocol.log_entries.lease_upkeep import decode_upkeep
+from actors.applier.lessor import Lessor
+from protocol.entries import Entry, decode_upkeep
 from protocol.types import Millis
-from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.record_format import LeaseRecord
+from storage.mvcc.records import LeaseRecord
+from storage.mvcc.store import MvccStore
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_report import Report
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.runs.leases import run_lease_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.report import Report
 
 STEPS = 150
 

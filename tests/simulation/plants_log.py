@@ -5,26 +5,26 @@ from typing import Any, cast
 import pytest
 from plants import FLUSHES, FREQUENT_LOG_CUTS, POWER_CUTS, Nodes, planted
 
-from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor_interface import Actor
+from actors.applier.actor import ApplierActor
+from actors.runtime.actor import Actor
 from actors.runtime.effects import Effect, Send
-from actors.snapshots.snapshot_receiver import SnapshotReceiver
-from actors.wal.wal_actor import WalActor
-from protocol.log_entries.entry_and_hard_state import HardState
+from actors.snapshot_transfer import SnapshotReceiver
+from actors.wal import WalActor
+from protocol.entries import HardState
 from protocol.messages import raft_wal
-from protocol.messages.actor_lifecycle import SpawnRequested
+from protocol.messages.lifecycle import SpawnRequested
 from protocol.messages.raft_wal import LogRecovered
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.core import Raft
-from raft.log.pending_writes import PendingWrites
-from raft.log.raft_log import Log
-from storage.engine.disk_interface import Disk, DiskFile
-from storage.wal import wal_reader_and_checks
-from storage.wal.wal_format import FRAME_HEAD_BYTES, RawFrame, frame_head
+from raft.log import Log
+from raft.pending_writes import PendingWrites
+from storage.engine.disk import Disk, DiskFile
+from storage.wal import reader
+from storage.wal.format import FRAME_HEAD_BYTES, RawFrame, frame_head
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node_and_supervisor import SimNode
+from testing.simulator.cluster.node import SimNode
 from testing.simulator.storage.memory_engine import SimEngine
 
 SNAPSHOTS = Nodes(
@@ -188,7 +188,7 @@ def accepts_torn_writes(monkeypatch: pytest.MonkeyPatch) -> None:
         start = offset + FRAME_HEAD_BYTES
         return RawFrame(chain, crc, data[start : start + length], start + length + (-length % 8))
 
-    monkeypatch.setattr(wal_reader_and_checks, "read_frame", read_frame)
+    monkeypatch.setattr(reader, "read_frame", read_frame)
 
 
 class _NeverFlushes(ProductionActorFactory):

@@ -9,15 +9,14 @@ from plants import planted
 from actors.gateway.core.calls import Call
 from actors.gateway.services.cluster import ClusterService
 from protocol.types import Index, MemberId
-from raft import leader, quorum_arithmetic
-from raft.client_requests.read_index import ReadIndexQueue, ReleasedRead
+from raft import leader, membership, quorum
 from raft.core import Raft
-from raft.membership import configuration_changes, learner_promotion, membership_rules
-from raft.membership.membership_change_queue import MembershipChangeQueue
+from raft.membership import MembershipChangeQueue
+from raft.read_index import ReadIndexQueue, ReleasedRead
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.runs.membership_run import run_member_seed
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_report import Report
+from testing.simulator.runs.membership import run_member_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.report import Report
 
 
 @dataclass(frozen=True)
@@ -47,8 +46,8 @@ def answers_changes_early(monkeypatch: pytest.MonkeyPatch) -> None:
     def process_waiting_changes(changes: MembershipChangeQueue) -> None:
         while changes.waiting and changes._can_start_change():
             request = changes.waiting.popleft()
-            code = membership_rules.refusal(changes._state, request.change)
-            code = code or configuration_changes.propose_change(changes._state, request.change)
+            code = membership.refusal(changes._state, request.change)
+            code = code or membership.propose_change(changes._state, request.change)
             changes._decide(request, code)
 
     monkeypatch.setattr(MembershipChangeQueue, "process_waiting_changes", process_waiting_changes)
@@ -100,9 +99,7 @@ def counts_learners(monkeypatch: pytest.MonkeyPatch) -> None:
         learners = set(durable) - {*voters, *outgoing}
         halves = [half for half in (voters, outgoing) if half]
         ranked = [sorted((durable.get(member, 0) for member in {*half, *learners}), reverse=True) for half in halves]
-        return Index(
-            min(each[quorum_arithmetic.majority(len(half)) - 1] for each, half in zip(ranked, halves, strict=True))
-        )
+        return Index(min(each[quorum.majority(len(half)) - 1] for each, half in zip(ranked, halves, strict=True)))
 
     monkeypatch.setattr(leader, "committed_index", committed)
 
@@ -114,7 +111,7 @@ def leaves_joint_with_old_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     def committed(
         voters: Collection[MemberId], outgoing: Collection[MemberId], durable: Mapping[MemberId, Index]
     ) -> Index:
-        return quorum_arithmetic.committed_index(outgoing or voters, (), durable)
+        return quorum.committed_index(outgoing or voters, (), durable)
 
     monkeypatch.setattr(leader, "committed_index", committed)
 
@@ -126,4 +123,4 @@ def promotes_any_learner(monkeypatch: pytest.MonkeyPatch) -> None:
     def caught_up(raft: Raft, learner: MemberId) -> bool:
         return raft.leading is not None and learner in raft.leading.progress
 
-    monkeypatch.setattr(learner_promotion, "has_caught_up", caught_up)
+    monkeypatch.setattr(membership, "has_caught_up", caught_up)

@@ -9,31 +9,29 @@ from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, 
 
 from actors.gateway.actor import Gateway
 from actors.raft.lost_data import LostData
-from actors.raft.member_requests_and_joins import MembershipRequests
-from actors.raft.peer_admission import PeerAdmission
-from actors.runtime.actor_interface import Actor
-from config.cluster_settings import RaftConfig
-from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
+from actors.raft.members import MembershipRequests
+from actors.raft.peers import PeerAdmission
+from actors.runtime.actor import Actor
+from config.cluster import RaftConfig
+from protocol.entries import LogMark, LogPosition
 from protocol.messages.peer import AppendEntries, RequestVote
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.types import Index, Millis
-from raft import check_quorum, leader, quorum_arithmetic
-from raft.client_requests.read_index import ReadIndexQueue
+from raft import check_quorum, leader, membership, quorum, snapshot
 from raft.core import Raft
 from raft.election import Elections
 from raft.follower import Follower
 from raft.leader import Replication
-from raft.log import snapshot_install
-from raft.membership import configuration_changes
-from raft.role_transition_table import Role
-from testing.simulator.clients.calls_and_history import Call
+from raft.read_index import ReadIndexQueue
+from raft.roles import Role
+from testing.simulator.clients.history import Call
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node_and_supervisor import SimNode
-from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
-from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_report import Report
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.report import Report
 
 CORE = "core safety"
 """An assertion in a cluster of raft cores."""
@@ -176,7 +174,7 @@ def counts_old_terms(monkeypatch: pytest.MonkeyPatch) -> None:
         durable = {member: progress.matched for member, progress in leading.progress.items()}
         durable[raft.member] = raft.log.durable
         configuration = raft.configuration
-        index = quorum_arithmetic.committed_index(configuration.voters, configuration.outgoing, durable)
+        index = quorum.committed_index(configuration.voters, configuration.outgoing, durable)
         if index > raft.commit:
             raft.commit = index
             leader._reads.own_term_committed()
@@ -231,25 +229,25 @@ def truncates_always(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("a joint commit by the new majority alone", CORES, MAJORITY, 60, first=4)
 def commits_by_the_new_half(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both majorities of a joint configuration must have an entry (thesis 4.3)."""
-    original = quorum_arithmetic.committed_index
+    original = quorum.committed_index
     monkeypatch.setattr(leader, "committed_index", lambda voters, _outgoing, durable: original(voters, (), durable))
 
 
 @planted("membership changes that overlap", CORES_WITH_MANY_CHANGES, {COMPLETE, MAJORITY, CORE}, 200, first=55)
 def overlaps_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Overlapping changes allow two majorities without a common member (thesis 4.1)."""
-    monkeypatch.setattr(configuration_changes, "change_in_flight", lambda _raft: False)
+    monkeypatch.setattr(membership, "change_in_flight", lambda _raft: False)
 
 
 @planted("a snapshot installed without its configuration", CORES, CORE, 20, first=3)
 def installs_without_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Log and store are replaced, but the configuration stays."""
-    original = snapshot_install.install
+    original = snapshot.install
 
     def install(raft: Raft, stage: str, position: LogPosition, _configuration: bytes) -> LogMark | None:
         return original(raft, stage, position, raft.configuration.encode())
 
-    monkeypatch.setattr(snapshot_install, "install", install)
+    monkeypatch.setattr(snapshot, "install", install)
 
 
 # --- reads ------------------------------------------------------------------------------------------

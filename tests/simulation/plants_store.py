@@ -7,26 +7,26 @@ from typing import Any
 import pytest
 from plants import FLUSHES, PARTITIONS, WITHOUT_FAULTS, Nodes, planted
 
-from actors.applier.applier_actor import ApplierActor
+from actors.applier.actor import ApplierActor
 from actors.gateway.actor import Gateway
-from actors.runtime.actor_interface import Actor
+from actors.runtime.actor import Actor
 from actors.runtime.effects import Effect, Send
-from protocol.log_entries.plain_put_parser import plain_put
+from protocol.commands import plain_put
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.raft_applier import ApplyEntries, OpenStore
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.types import Index, Millis
-from storage.cluster_state import batch_deduplication
-from storage.cluster_state.batch_deduplication import AppliedBatches
-from storage.mvcc import apply_commands, mvcc_store
+from storage import dedup
+from storage.dedup import AppliedBatches
+from storage.mvcc import apply, txn
+from storage.mvcc import range as mvcc_range
+from storage.mvcc import store as mvcc_store
 from storage.mvcc.compaction import PendingPhysicalCompaction
-from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads import range_read
-from storage.mvcc.record_format import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
-from storage.mvcc.txns import txn_execution
-from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
+from storage.mvcc.guarded_put import guarded_put
+from storage.mvcc.records import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
+from storage.mvcc.store import MvccStore
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.node_and_supervisor import SimNode
+from testing.simulator.cluster.node import SimNode
 from testing.simulator.storage.memory_engine import SimEngine
 
 REST_MS = 500
@@ -163,7 +163,7 @@ class ProposesTwice(ProductionActorFactory):
 @planted("repeated batches that are applied", PARTITIONS, DIFFERS, 4)
 def applies_repeated_batches(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """Batches are proposed twice, and the applier does not detect the repetition."""
-    monkeypatch.setattr(batch_deduplication.BatchWindow, "admit", lambda _self, _incarnation, _sequence: True)
+    monkeypatch.setattr(dedup.BatchWindow, "admit", lambda _self, _incarnation, _sequence: True)
     return ProposesTwice
 
 
@@ -260,12 +260,12 @@ class _CompactsLate(ProductionActorFactory):
 )
 def checks_txns_by_compaction_progress(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """Members with different compaction progress give different results (etcd#18667)."""
-    original = txn_execution._check_ranges
+    original = txn._check_ranges
 
     def check_ranges(path: Any, store: Any) -> None:
         original(path, SimpleNamespace(revision=store.revision, compacted=getattr(store, "finished", store.compacted)))
 
-    monkeypatch.setattr(txn_execution, "_check_ranges", check_ranges)
+    monkeypatch.setattr(txn, "_check_ranges", check_ranges)
     return _CompactsLate
 
 
@@ -276,8 +276,8 @@ def reads_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
     def check_revision(wanted: int, current: int, compacted: int) -> None:
         original(min(wanted, current), current, compacted)
 
-    original = range_read.check_revision
-    monkeypatch.setattr(range_read, "check_revision", check_revision)
+    original = mvcc_range.check_revision
+    monkeypatch.setattr(mvcc_range, "check_revision", check_revision)
 
 
 SKIPPED_FAST_PATHS = Nodes("nodes that skip fast paths", conditions={"skipped_fast_paths": 0.5})
@@ -298,10 +298,10 @@ def _with_other_bytes(parse: Callable[[bytes], tuple[Any, ...] | None]) -> Calla
 @planted("a plain put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS, 5)
 def plain_put_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     """No response shows it, so only a member that has skipped the fast path can."""
-    monkeypatch.setattr(apply_commands, "plain_put", _with_other_bytes(plain_put))
+    monkeypatch.setattr(apply, "plain_put", _with_other_bytes(plain_put))
 
 
 @planted("a guarded put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS, 5)
 def guarded_put_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     """No response shows it, so only a member that has skipped the fast path can."""
-    monkeypatch.setattr(apply_commands, "guarded_put", _with_other_bytes(guarded_put))
+    monkeypatch.setattr(apply, "guarded_put", _with_other_bytes(guarded_put))

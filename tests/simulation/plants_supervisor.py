@@ -3,8 +3,8 @@
 import pytest
 from plants import Nodes, planted
 
-from actors.raft.fitness_to_lead import NodeHealth
-from actors.supervisor.hang_detection import Watchdog
+from actors.raft.actor import NodeHealth
+from actors.supervisor.watchdog import Watchdog
 from protocol.types import Millis
 from raft.core import Raft
 

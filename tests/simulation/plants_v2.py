@@ -5,18 +5,18 @@ from dataclasses import dataclass
 import pytest
 from plants import TICKS, planted
 
-from actors.applier import v2_wait_matching
-from actors.applier.v2_wait_matching import V2Waits
+from actors.applier import v2_waits
+from actors.applier.v2_waits import V2Waits
 from protocol.message import Message
-from protocol.messages.v2_waits import BeginV2Wait
-from protocol.v2.v2_command import V2Command
-from storage.mvcc.mvcc_store import MvccStore
-from storage.v2 import v2_reads
-from testing.simulator.clients import v2_clients
+from protocol.messages.gateway_applier import BeginV2Wait
+from protocol.v2 import V2Command
+from storage.mvcc.store import MvccStore
+from storage.v2 import reads
+from testing.simulator.clients import v2
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_report import Report
-from testing.simulator.runs.v2_run import run_v2_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.report import Report
+from testing.simulator.runs.v2 import run_v2_seed
 
 
 @dataclass(frozen=True)
@@ -36,8 +36,8 @@ V2_CLIENTS = V2Clients()
 
 def tighten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cut reads and waits into slices of a few rows."""
-    monkeypatch.setattr(v2_reads, "SLICE_ROWS", 1)
-    monkeypatch.setattr(v2_wait_matching, "SLICE_ROWS", 2)
+    monkeypatch.setattr(reads, "SLICE_ROWS", 1)
+    monkeypatch.setattr(v2_waits, "SLICE_ROWS", 2)
 
 
 @planted("a v2 wait that ignores events before its request", V2_CLIENTS, "v2 waits miss nothing", 4)
@@ -62,4 +62,4 @@ def makes_directory_below_file(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("v2 reads with `quorum=true` that are served locally", V2_CLIENTS, "linearizable reads are fresh", 12)
 def reads_v2_locally(monkeypatch: pytest.MonkeyPatch) -> None:
     """They can miss the last writes of v3 clients."""
-    monkeypatch.setitem(v2_clients.METHODS, "v2_read", v2_clients.METHODS["v2_read_local"])
+    monkeypatch.setitem(v2.METHODS, "v2_read", v2.METHODS["v2_read_local"])

@@ -5,22 +5,22 @@ from typing import Any
 import pytest
 from plants import WATCHERS, planted
 
-from actors.applier import event_publisher
-from actors.applier.event_publisher import EventPublisher
-from actors.gateway import open_streams
-from actors.gateway.watch import delivery, watch_responses
-from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
-from protocol.messages import event_subscription
-from storage.mvcc import watch_event_history
+from actors.applier import events as applier_events
+from actors.applier.events import EventPublisher
+from actors.gateway.core import streams
+from actors.gateway.services.watch import delivery, responses
+from actors.gateway.services.watch.hub import Watcher, WatchHub
+from protocol.messages import gateway_applier
+from storage.mvcc import history
 
 RELIABLE = {"watch reliable", "watch resumable", "watch bookmarkable"}
 
 
 def tighten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set limits that a few events reach: few events are published, streams are full, slices are short."""
-    monkeypatch.setattr(event_publisher, "TURN_EVENTS_MAX", 1)
-    monkeypatch.setattr(open_streams, "HIGH_WATER_BYTES", 500)
-    monkeypatch.setattr(watch_event_history, "HISTORY_ROWS_MAX", 5)
+    monkeypatch.setattr(applier_events, "TURN_EVENTS_MAX", 1)
+    monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 500)
+    monkeypatch.setattr(history, "HISTORY_ROWS_MAX", 5)
 
 
 @planted("an event lost on its way to watchers", WATCHERS, RELIABLE | {"watch atomic"}, 4)
@@ -29,7 +29,7 @@ def loses_events(monkeypatch: pytest.MonkeyPatch) -> None:
     publications = [0]
     original = WatchHub.on_applied
 
-    def on_applied(hub: WatchHub, message: event_subscription.EventsApplied) -> None:
+    def on_applied(hub: WatchHub, message: gateway_applier.EventsApplied) -> None:
         publications[0] += bool(message.records)
         if message.records and publications[0] % 5 == 0:
             message = message.model_copy(update={"records": message.records[1:], "previous": message.previous[1:]})
@@ -71,9 +71,9 @@ def resumes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("the events of one revision split over two responses", WATCHERS, "watch atomic", 16)
 def splits_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each event is sent in its own response."""
-    original = watch_responses.split_events
+    original = responses.split_events
 
-    def split_events(events: Any, variant: int, through: int) -> list[watch_responses.Chunk]:
+    def split_events(events: Any, variant: int, through: int) -> list[responses.Chunk]:
         return [chunk for event in events for chunk in original([event], variant, through)]
 
     monkeypatch.setattr(delivery, "split_events", split_events)
@@ -93,7 +93,7 @@ def mixes_up_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def applied(
         feed: EventPublisher, after: int, through: int, records: Any, previous: Any
-    ) -> event_subscription.EventsApplied:
+    ) -> gateway_applier.EventsApplied:
         return original(feed, after, through, records, list(reversed(previous)))
 
     monkeypatch.setattr(EventPublisher, "_applied", applied)

@@ -9,27 +9,25 @@ from typing import Any, TypeVar
 
 import pytest
 
-from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor_interface import Actor, Source
+from actors.applier.actor import ApplierActor
+from actors.runtime.actor import Actor, Source
 from actors.runtime.effects import Halt, RunInBackground, Send, SendPeer
-from actors.snapshots.snapshot_receiver import SnapshotReceiver
-from actors.snapshots.snapshot_sender import SnapshotSender
-from actors.wal.wal_actor import WalActor
-from config.cluster_settings import ClusterConfig, StorageConfig
-from config.node_addresses_and_directories import NodeConfig
+from actors.snapshot_transfer import SnapshotReceiver, SnapshotSender
+from actors.wal import WalActor
+from config.cluster import ClusterConfig, StorageConfig
+from config.node import NodeConfig
 from protocol import codec
-from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark, LogPosition
-from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, encode_upkeep
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import Entry, EntryKind, GrantedLease, HardState, LeaseUpkeep, LogMark, LogPosition, encode_upkeep
 from protocol.message import Message
-from protocol.messages import applier_gateway, raft_applier, raft_wal, snapshot_transfer
+from protocol.messages import gateway_applier, raft_applier, raft_wal
 from protocol.messages.peer import OfferSnapshot
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, LeaseId, MemberId, Millis, StoreId, Term
-from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.record_format import COUNTS_KEY
-from testing.simulator.runs.run_failures import PowerCut
+from storage.mvcc.records import COUNTS_KEY
+from storage.mvcc.store import MvccStore
+from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -163,7 +161,7 @@ class Machine:
         body = rpc.RangeRequest(key=key, serializable=True).SerializeToString()
         data = encode_batch(Origin(MemberId(2), Incarnation(1), 1), [101, body])
         self.deliver(self.applier, raft_applier.ServeReads(batch_number=1, data=data))
-        code, answer = self.last(applier_gateway.ReadsServed).results[0]
+        code, answer = self.last(gateway_applier.ReadsServed).results[0]
         assert code == 0, f"the read failed with {code}"
         return answer
 
@@ -175,8 +173,8 @@ def donor_transfer() -> tuple[OfferSnapshot, list[Message]]:
     for index in range(1, DONOR_INDEX + 1):
         donor.persist([put_entry(index)])
         donor.apply([put_entry(index)])
-    donor.deliver(donor.applier, snapshot_transfer.BuildSnapshot(name="given"))
-    built = donor.last(snapshot_transfer.SnapshotBuilt)
+    donor.deliver(donor.applier, raft_applier.BuildSnapshot(name="given"))
+    built = donor.last(raft_applier.SnapshotBuilt)
     assert built.index == DONOR_INDEX
     arguments = {"to": 2, "name": "given", "index": built.index, "term": built.term, "configuration": b"configuration"}
     sender = SnapshotSender(IDENTITY, donor.faulty_disk, arguments)
@@ -239,15 +237,15 @@ def install(machine: Machine) -> None:
     machine.perform(receiver, list(receiver.start(Millis(0))))
     for chunk in CHUNKS:
         machine.perform(receiver, list(receiver.handle(chunk, Source("raft"), Millis(0))))
-    staged = machine.last(snapshot_transfer.SnapshotStaged)
+    staged = machine.last(raft_applier.SnapshotStaged)
     mark = LogMark(staged.index, staged.term, staged.configuration, staged.stage)
     machine.deliver(machine.wal, raft_wal.CutLog(ticket=2, mark=mark))
     machine.last(raft_wal.LogCut)
     machine.entries = {}
     machine.deliver(
-        machine.applier, snapshot_transfer.InstallSnapshot(stage=staged.stage, index=staged.index, term=staged.term)
+        machine.applier, raft_applier.InstallSnapshot(stage=staged.stage, index=staged.index, term=staged.term)
     )
-    assert machine.last(snapshot_transfer.SnapshotInstalled).index == DONOR_INDEX
+    assert machine.last(raft_applier.SnapshotInstalled).index == DONOR_INDEX
     machine.applied = DONOR_INDEX
 
 
@@ -354,7 +352,7 @@ def apply_all(machine: Machine) -> dict[bytes, bytes]:
 @pytest.mark.sources
 def test_power_cut_within_long_entry_is_atomic(monkeypatch: pytest.MonkeyPatch) -> None:
     """Deletions are written one by one here. After a cut between two, the store has the whole entry or nothing."""
-    monkeypatch.setattr("actors.applier.open_and_replace_store.MvccStore", partial(MvccStore, pending_bytes_max=0))
+    monkeypatch.setattr("actors.applier.actor.MvccStore", partial(MvccStore, pending_bytes_max=0))
     machine = Machine(SimDisk(random.Random(1)), BusyEngine)
     machine.boot(None)
     wanted = apply_all(machine)

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import pytest
 
-from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
+from protocol.entries import Entry, HardState, LogMark
 from protocol.types import Index, MemberId, Term
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
-from testing.simulator.runs.run_failures import PowerCut
+from storage.wal.writer import Wal, WalOwner
+from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk
 

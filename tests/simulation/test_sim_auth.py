@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 
-from storage.auth.permission_checks import PermissionChecks
-from testing.simulator.runs.auth_run import run_auth_seed
-from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_options import Options
+from storage.auth.permissions import PermissionChecks
+from testing.simulator.runs.auth import run_auth_seed
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.runs.options import Options
 
 SEEDS = (8, 16, 17)
 SHORT = Options(nodes=3, ticks=60)

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, cast
 
 import pytest
 
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark
+from protocol.entries import Entry, EntryKind, HardState, LogMark
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
@@ -14,7 +14,7 @@ from protocol.messages.raft_wal import CutLog, EntriesPersisted, LogRecovered, P
 from protocol.types import Index, MemberId, Revision, Term
 from testing.simulator.checks.raft_safety_rules import Checkers
 from testing.simulator.checks.revision_rules import SameState, ShownRevisions
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process

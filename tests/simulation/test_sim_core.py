@@ -5,11 +5,11 @@ from collections import Counter
 import pytest
 
 from protocol.types import MemberId
+from raft import membership
 from raft.core import Raft
-from raft.membership import membership_rules
-from raft.membership.membership_change_queue import MembershipChangeQueue
-from testing.simulator.raft_core.core_run import run_core_seed
+from raft.membership import MembershipChangeQueue
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
+from testing.simulator.raft_core.run import run_core_seed
 
 SEEDS_PER_TEST = 10
 
@@ -90,11 +90,11 @@ def test_missing_automatic_promotion_is_detected(monkeypatch: pytest.MonkeyPatch
 
 def test_replacement_that_needs_all_members_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A replacement must need only a quorum of running members."""
-    original = membership_rules._connected
+    original = membership._connected
 
     def require_all_members(raft: Raft, members: list[MemberId]) -> int:
         connected = original(raft, members)
         return connected if connected == len(members) else 0
 
-    monkeypatch.setattr(membership_rules, "_connected", require_all_members)
+    monkeypatch.setattr(membership, "_connected", require_all_members)
     assert _first_seed_that_fails(24, 80) is not None

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from testing.simulator.raft_core.core_run import run_core_seed
-from testing.simulator.runs.membership_run import run_member_seed
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.raft_core.run import run_core_seed
+from testing.simulator.runs.membership import run_member_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.phases import run_seed
 
 ROOT = Path(__file__).parents[2]
 PRINT_DIGESTS = """

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from actors.applier.applier_actor import ApplierActor
+from actors.applier.actor import ApplierActor
 from actors.gateway.core.writes import Writes
 from actors.runtime.effects import Effect
-from protocol.messages.early_replies import BatchCommitted
+from protocol.messages.gateway_raft import BatchCommitted
 from protocol.messages.raft_applier import ApplyEntries
-from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.phases import run_seed
 
 SEEDS = range(1, 9)
 

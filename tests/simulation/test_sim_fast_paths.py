@@ -7,15 +7,14 @@ import pytest
 from plants import Nodes
 
 from raft import lazy_followers
-from storage.mvcc import apply_commands
-from storage.mvcc.reads import read_dispatch
+from storage.mvcc import apply, reads
 from testing.simulator.cluster import actor_process
 from testing.simulator.faults.fast_paths import skip_fast_paths
 
 FAST_PATHS: Final = (
-    (apply_commands, "plain_put"),
-    (apply_commands, "guarded_put"),
-    (read_dispatch, "plain_key"),
+    (apply, "plain_put"),
+    (apply, "guarded_put"),
+    (reads, "plain_key"),
     (lazy_followers, "can_delay_append"),
 )
 """Functions whose result is true if their fast path is taken."""

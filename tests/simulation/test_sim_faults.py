@@ -6,23 +6,23 @@ from dataclasses import replace
 
 import pytest
 
+from protocol.entries import Entry, EntryKind, HardState
 from protocol.errors import Corruption
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
 from protocol.types import Index, MemberId, Millis, Term
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from storage.wal.writer import Wal, WalOwner
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.size_and_settings import (
+from testing.simulator.cluster.settings import (
     SETTING_VALUES,
     describe_config,
     draw_config,
     draw_extreme_settings,
     plain_config,
 )
-from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_kinds_and_rates import FAULT_KINDS, FAULT_RATES, NO_FAULTS, draw_fault_plan
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_phases import run_seed
-from testing.simulator.runs.run_report import Report
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import FAULT_KINDS, FAULT_RATES, NO_FAULTS, draw_fault_plan
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.phases import run_seed
+from testing.simulator.runs.report import Report
 from testing.simulator.storage.bit_rot import flip_log_bit
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import DiskFull, SimDisk

@@ -2,22 +2,22 @@
 
 import pytest
 
-from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor_interface import Source
+from actors.applier.actor import ApplierActor
+from actors.runtime.actor import Source
 from actors.runtime.effects import Send
+from protocol.commands import Origin, ReadKind, encode_batch
+from protocol.entries import EntryKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import EntryKind
-from protocol.messages.applier_gateway import ReadsServed
+from protocol.messages.gateway_applier import ReadsServed
 from protocol.messages.raft_applier import ServeReads
 from protocol.protobuf.rpc_pb2 import CORRUPT, RangeRequest
 from protocol.types import Incarnation
-from storage.mvcc.record_format import KV, KV_END, LOG, LOG_END
+from storage.mvcc.records import KV, KV_END, LOG, LOG_END
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
-from testing.simulator.cluster.size_and_settings import plain_config
-from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
+from testing.simulator.cluster.settings import plain_config
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import FaultPlan
 
 CONFIG = plain_config(3)
 CONFIG = CONFIG.model_copy(update={"storage": CONFIG.storage.model_copy(update={"hash_check_interval_ms": 1000})})

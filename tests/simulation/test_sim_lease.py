@@ -6,24 +6,24 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from config.cluster_settings import ClusterConfig
+from config.cluster import ClusterConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.mvcc_pb2 import KeyValue
-from storage.cluster_state.lease_store import leases_from
+from storage.leases import leases_from
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes
 from testing.simulator.checks.log_replay import Replay
-from testing.simulator.clients.calls_and_history import Call, SimClient
+from testing.simulator.clients.history import Call, SimClient
 from testing.simulator.clients.kv_workload import Request
-from testing.simulator.clients.lease_clients import FENCED_KEY
+from testing.simulator.clients.leases import FENCED_KEY
 from testing.simulator.clients.method_table import RESPONSES
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.node_and_supervisor import SimNode
-from testing.simulator.cluster.size_and_settings import draw_config
-from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_kinds_and_rates import NO_FAULTS
-from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_options import Options
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.settings import draw_config
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import NO_FAULTS
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.runs.leases import run_lease_seed
+from testing.simulator.runs.options import Options
 from testing.simulator.storage.store_driver import attached_keys
 
 SHORT = Options(nodes=3)

@@ -7,9 +7,9 @@ from protocol.errors import ErrorCode
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse
 from testing.simulator.checks.linearizability import STEPS_WITHOUT_LOG_MAX, check_linearizable
 from testing.simulator.checks.log_replay import Outcome, Replay
-from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.kv_workload import Request
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 
 class _MadeUpHistory:

@@ -6,21 +6,21 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
+from protocol.entries import Entry, EntryKind, HardState
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
 from protocol.messages.raft_applier import ApplyEntries, StoreOpened
 from protocol.messages.raft_wal import EntriesPersisted, PersistEntries
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Revision, StoreId, Term
-from raft.membership.configuration import Configuration, MemberRecord
+from raft.configuration import Configuration, MemberRecord
 from testing.simulator.checks.member_lists import check_members
 from testing.simulator.checks.raft_safety_rules import Checkers
 from testing.simulator.checks.tracked_configurations import PlacedConfiguration
-from testing.simulator.clients.calls_and_history import History
+from testing.simulator.clients.history import History
 from testing.simulator.clients.kv_workload import Request
 from testing.simulator.clients.membership_administrator import make_request
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from testing.simulator.runs.membership_run import run_member_seed
-from testing.simulator.runs.run_report import Report
+from testing.simulator.runs.membership import run_member_seed
+from testing.simulator.runs.report import Report
 
 SEEDS_PER_TEST = 5
 RANDOM_SEEDS_FROM = int(os.environ["ACTD_RANDOM_SEEDS_FROM"])

@@ -9,21 +9,21 @@ from dataclasses import replace
 
 import pytest
 
-from actors.runtime.actor_interface import Actor
-from actors.wal.wal_actor import WalActor
-from protocol.node_identity import NodeIdentity
+from actors.runtime.actor import Actor
+from actors.wal import WalActor
+from protocol.node import NodeIdentity
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.node_and_supervisor import SimNode
-from testing.simulator.cluster.size_and_settings import draw_config
-from testing.simulator.runs.auth_run import run_auth_seed
-from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.membership_run import run_member_seed
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.settings import draw_config
+from testing.simulator.runs.auth import run_auth_seed
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.runs.leases import run_lease_seed
+from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.minimize import RUNS_MAX, minimize, pinned
-from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_phases import run_seed
-from testing.simulator.runs.run_report import Report
-from testing.simulator.runs.watch_run import run_watch_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.phases import run_seed
+from testing.simulator.runs.report import Report
+from testing.simulator.runs.watches import run_watch_seed
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 

@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from actors.links.peer_links import PEER_QUEUE_MESSAGES_MAX
+from actors.links.peers import PEER_QUEUE_MESSAGES_MAX
 from protocol.errors import DiskFailed
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults, PeerNetwork
-from testing.simulator.runs.run_digest import Trace
-from testing.simulator.runs.run_failures import PowerCut
+from testing.simulator.runs.failures import PowerCut
+from testing.simulator.runs.trace import Trace
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk
 

@@ -5,8 +5,8 @@ import json
 from typing import Any
 
 from testing.simulator.runs.dashboard_recording import Recording
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.phases import run_seed
 
 OPTIONS = Options(nodes=3, ticks=40, clients=2, faults=frozenset({"crash", "loss"}))
 

@@ -2,15 +2,15 @@
 
 import pytest
 
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import Entry, EntryKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.protobuf.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse
 from protocol.types import Incarnation, Index, MemberId, Term
 from testing.simulator.checks.log_replay import check_history
-from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.kv_workload import Request
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 GATEWAY = ("n1", 1)
 OTHER_GATEWAY = ("n2", 1)

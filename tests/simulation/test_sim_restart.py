@@ -2,17 +2,17 @@
 
 import pytest
 
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from protocol.protobuf.rpc_pb2 import RangeRequest, RangeResponse
-from testing.simulator.clients.calls_and_history import Call, SimClient
+from testing.simulator.clients.history import Call, SimClient
 from testing.simulator.clients.kv_workload import Request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
-from testing.simulator.cluster.node_and_supervisor import SimNode
-from testing.simulator.cluster.size_and_settings import draw_config
-from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_kinds_and_rates import FaultPlan
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.settings import draw_config
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import FaultPlan
 
 SECOND_US = 1_000_000
 ASK_EVERY_US = 500

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.runs.phases import run_seed
 
 SEEDS_PER_TEST = 4
 RANDOM_SEEDS_FROM = int(os.environ["ACTD_RANDOM_SEEDS_FROM"])

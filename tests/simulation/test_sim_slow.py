@@ -3,15 +3,15 @@
 import pytest
 
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.node_and_supervisor import RESTART_GROUP
-from testing.simulator.cluster.size_and_settings import plain_config
+from testing.simulator.cluster.node import RESTART_GROUP
+from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.watchdog import WATCHDOG_ELECTION_TIMEOUTS, StallReason
-from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_injector import ACTORS, ENDLESS_US
-from testing.simulator.faults.fault_kinds_and_rates import NO_FAULTS
-from testing.simulator.runs.lease_run import run_lease_seed
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_phases import run_seed
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.injector import ACTORS, ENDLESS_US
+from testing.simulator.faults.plan import NO_FAULTS
+from testing.simulator.runs.leases import run_lease_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.phases import run_seed
 
 SECOND_US = 1_000_000
 ELECTION_TIMEOUT_US = SECOND_US

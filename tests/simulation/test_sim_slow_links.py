@@ -6,20 +6,20 @@ from typing import Any, Final
 
 import pytest
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
 from protocol.message import Message
-from protocol.messages.snapshot_transfer import SnapshotBuilt
+from protocol.messages.raft_applier import SnapshotBuilt
 from protocol.protobuf.rpc_pb2 import PutRequest
-from storage.snapshots.snapshot_directories import snapshot_path
-from testing.simulator.clients.calls_and_history import SimClient
+from storage.snapshot_dirs import snapshot_path
+from testing.simulator.clients.history import SimClient
 from testing.simulator.clients.kv_workload import write_request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import Process
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
-from testing.simulator.cluster.node_and_supervisor import SimNode
-from testing.simulator.cluster.size_and_settings import plain_config
-from testing.simulator.cluster.world_and_virtual_time import World
-from testing.simulator.faults.fault_kinds_and_rates import NO_FAULTS
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.settings import plain_config
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import NO_FAULTS
 
 SECOND_US: Final = 1_000_000
 MBIT: Final = 125_000

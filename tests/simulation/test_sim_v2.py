@@ -3,14 +3,14 @@
 import pytest
 from plants_v2 import tighten
 
-from protocol.v2.v2_command import V2Action
-from storage.v2.v2_dispatch import V2Response
-from storage.v2.v2_json import Event, event_json
-from storage.v2.v2_node_lookup import Node
+from protocol.v2 import V2Action
+from storage.v2.apply import V2Response
+from storage.v2.json import Event, event_json
+from storage.v2.nodes import Node
 from testing.simulator.checks.v2_replay import V2Replay, V2WaitRecord, check_waits
-from testing.simulator.runs.run_failures import SimulationFailed
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.v2_run import run_v2_seed
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.v2 import run_v2_seed
 
 SHORT = Options(nodes=3, ticks=60)
 

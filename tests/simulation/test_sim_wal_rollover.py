@@ -2,10 +2,10 @@
 
 import random
 
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState, LogMark
+from protocol.entries import Entry, EntryKind, HardState, LogMark
 from protocol.types import NO_MEMBER, Index, MemberId, Term
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
-from testing.simulator.runs.run_failures import PowerCut
+from storage.wal.writer import Wal, WalOwner
+from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk
 

@@ -8,8 +8,8 @@ from plants_watch import tighten
 from protocol.protobuf.mvcc_pb2 import Event, KeyValue
 from protocol.protobuf.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
 from testing.checker.watches import Changes, WatchRecord, watch_faults
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.watch_run import events_of, run_watch_seed
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.watches import events_of, run_watch_seed
 
 SHORT = Options(nodes=3, ticks=60)
 

@@ -10,7 +10,7 @@ from clusters import ROOT
 from run_pages import namespaces
 from workshop_pages import File, ReadersValues, Step, steps_of
 
-from config.read_cluster_file import load_config
+from config.loader import load_config
 
 PAGES = sorted((ROOT / "docs" / "workshop").glob("[01]*.md"))
 QUICK = {"introduction", "how-it-works", "connecting", "data", "http-api"}

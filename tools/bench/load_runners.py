@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from actors.supervisor.child_process import die_with_parent
+from actors.supervisor.process import die_with_parent
 from protocol.protobuf import rpc_pb2 as rpc
 from tools.bench.clients import grpc_load
 from tools.bench.clients.grpc_load import BenchFailed

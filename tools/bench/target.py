@@ -13,7 +13,7 @@ from typing import Final
 import psutil
 import typer
 
-from actors.tls.x509_builder import issue, write_pair
+from actors.tls.x509 import issue, write_pair
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.launcher.cluster import ROOT, ActdCluster, Cluster, EtcdCluster
 from testing.launcher.machine import free_ports

@@ -18,7 +18,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from storage.v2.v2_index import INDEXES_PER_REVISION
+from storage.v2.records import INDEXES_PER_REVISION
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.target import Actd, Etcd, Target, cpu_seconds
 from tools.command import Command

@@ -18,8 +18,8 @@ from rich.table import Table
 
 from testing.chaos.run_phases import run
 from testing.chaos.scenarios import SCENARIOS, Settings
-from testing.chaos.verdict.report_and_plot import HISTORY, PLOT, summary, write
-from testing.chaos.verdict.run_verdict import RunVerdict
+from testing.chaos.verdict.report import HISTORY, PLOT, summary, write
+from testing.chaos.verdict.verdict import RunVerdict
 from testing.launcher.process import ClusterFailed
 from tools.command import Command
 

@@ -16,9 +16,9 @@ from typing import Annotated
 
 import typer
 
-from actors.runtime.log_format_and_output import configure_logs
-from actors.supervisor.ports_in_use import check_ports
-from config.read_cluster_file import load_config
+from actors.runtime.logs import configure_logs
+from actors.supervisor.ports import check_ports
+from config.loader import load_config
 from testing.chaos.cluster.actors_with_faults import faulty_roles
 from tools.command import Command
 from tools.launch import Launcher, preload

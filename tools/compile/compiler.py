@@ -29,62 +29,38 @@ from tools.command import Command
 from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKAGES, ROOT, hold, place, unused
 
 COMPILED_MODULES: Final = {
-    "actors/applier": (
-        "applier_actor event_publisher keep_alive_and_ttl_requests "
-        "lease_expiry_and_checkpoints hash_check_steps read_queue reports_to_raft_and_gateways"
-    ),
-    "actors/gateway": "actor gateway_loop open_streams",
-    "actors/gateway/auth": "identity_from_credentials",
+    "actors": ("wal"),
+    "actors/applier": ("actor events lessor maintenance reads"),
+    "actors/gateway": ("actor loop"),
+    "actors/gateway/apis": ("rpc"),
     "actors/gateway/core": (
-        "batches calls dispatcher early_replies late_answers methods quota reads router scheduler watermark writes"
+        "authorization batches calls dispatcher early_replies late_answers methods quota reads router scheduler "
+        "sharing streams watermark writes"
     ),
-    "actors/gateway/grpc": "grpc_connection grpc_headers_and_framing method_metrics",
-    "actors/gateway/http2": "connection frames header_validation hpack size_and_flood_limits",
-    "actors/gateway/listener": "http2_buffers_and_stalls",
-    "actors/gateway/services": "lease",
-    "actors/gateway/services/kv": "methods validation",
-    "actors/gateway/sharing": "holder limit queue",
-    "actors/gateway/validation": "require_leader",
-    "actors/gateway/watch": (
-        "delivery delivery_and_catch_up periodic_progress_notifications watch_responses watch_service"
-    ),
-    "actors/gateway/zmq": "zmq_clients zmq_endpoint",
-    "actors/links": (
-        "local_links packets peer_links peer_listener pull_socket push_socket send_window socket_poller zmtp"
-    ),
-    "actors/raft": (
-        "actor_effects member_requests_and_joins fitness_to_lead raft_actor raft_trace snapshot_scheduling "
-        "forwarded_batch_checks log_replay peer_addresses stop_after_removal"
-    ),
-    "actors/runtime": (
-        "actor_interface actor_loop actor_metrics base_actor_loop dispatch effects internal_errors memory_trimming"
-    ),
-    "actors/supervisor": "progress_counters",
-    "actors/wal": "wal_actor",
-    "protocol": "codec msgpack_packer unchecked_messages varint",
-    "protocol/log_entries": "command_batch plain_put_parser",
-    "protocol/v2": "v2_command v2_path_rules",
+    "actors/gateway/services": ("lease"),
+    "actors/gateway/services/kv": ("methods validation"),
+    "actors/gateway/services/watch": ("delivery hub responses service"),
+    "actors/gateway/transports/grpc": ("connection framing"),
+    "actors/gateway/transports/http2": ("connection frames headers limits"),
+    "actors/gateway/transports/listener": ("http2"),
+    "actors/gateway/transports/zmq": ("client endpoint"),
+    "actors/links": ("local peers poller pull push zmtp"),
+    "actors/raft": ("actor effects members peers snapshots trace"),
+    "actors/runtime": ("actor dispatch effects internal_errors loop tuning"),
+    "actors/supervisor": ("link"),
+    "protocol": ("codec commands packer unchecked v2 varint"),
     "raft": (
-        "check_quorum core election follower follower_progress forwarding invariants lazy_followers leader "
-        "leader_state leadership_transfer member_state peer_message_checks quorum_arithmetic role_transition_table"
+        "check_quorum configuration core election follower forwarding invariants lazy_followers leader lease_requests"
+        " log membership pending_writes progress proposals quorum read_index roles snapshot state transfer"
     ),
-    "raft/client_requests": "forwarded_lease_requests proposals_and_forwarding read_index",
-    "raft/log": "log_cuts raft_log pending_writes snapshot_install",
-    "raft/membership": (
-        "configuration configuration_changes learner_promotion logged_configurations membership_change_queue "
-        "membership_rules"
-    ),
-    "storage": "key_range_index",
-    "storage/cluster_state": "alarms_and_refusals batch_deduplication lease_store",
-    "storage/engine": "disk_interface duration_metrics engine_interface posix_disk rocksdb_engine slice_budget",
+    "storage": ("alarms dedup key_ranges leases"),
+    "storage/engine": ("disk engine rocksdb"),
     "storage/mvcc": (
-        "apply_commands early_put_replies watch_event_history key_count key_writer mvcc_store postponed "
-        "puts_and_deletions record_format response_encoding unwritten_changes"
+        "apply compare encoding guarded_put history key_count postponed range reads records store txn write_batch "
+        "writer"
     ),
-    "storage/mvcc/txns": "compares_in_one_pass kubernetes_guarded_put txn_execution txn_compares",
-    "storage/mvcc/reads": "lease_list_response range_read range_stream_page read_dispatch",
-    "storage/v2": "v2_dispatch v2_index v2_json v2_reads v2_node_lookup v2_record_format v2_writes",
-    "storage/wal": "wal_format wal_writer_and_repair",
+    "storage/v2": ("apply json nodes reads records writes"),
+    "storage/wal": ("format writer"),
 }
 """The modules on the path of puts, ranges, keep-alives and watch events, and of v2 requests in the store.
 

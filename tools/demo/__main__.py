@@ -15,8 +15,8 @@ from typing import Annotated
 import typer
 
 from actd import ActdError, Client
-from config.cluster_settings import ClusterConfig
-from config.read_cluster_file import load_config
+from config.cluster import ClusterConfig
+from config.loader import load_config
 from tools.command import Command
 
 TIMEOUT_S = 30.0

@@ -8,8 +8,8 @@ import mmap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from actors.links.connection_interface import Connect, Connection
-from actors.runtime.process_entry_points import ProcessContext, Role
+from actors.links.sockets import Connect, Connection
+from actors.runtime.main import ProcessContext, Role
 
 
 class LinkSwitches:

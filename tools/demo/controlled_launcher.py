@@ -23,12 +23,11 @@ from typing import Annotated, Final
 
 import typer
 
-from actors.runtime.log_format_and_output import configure_logs
-from actors.supervisor.ports_in_use import check_ports
-from config.cluster_settings import ClusterConfig
-from config.dashboard_settings import DashboardConfig
-from config.node_addresses_and_directories import NodeConfig
-from config.read_cluster_file import load_config
+from actors.runtime.logs import configure_logs
+from actors.supervisor.ports import check_ports
+from config.cluster import ClusterConfig, DashboardConfig
+from config.loader import load_config
+from config.node import NodeConfig
 from protocol.errors import ConfigError
 from tools.command import Command
 from tools.demo.breakable_links import LinkSwitches, with_breakable_links

@@ -20,9 +20,9 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from actors.gateway.http.metrics_table import DESCRIPTIONS
-from config.cluster_settings import ClusterConfig
-from config.flags.flag_table import GROUPS
+from actors.gateway.apis.pages.metrics import DESCRIPTIONS
+from config.cluster import ClusterConfig
+from config.flags.table import GROUPS
 from protocol.message import REGISTRY, Message
 from tools.command import Command
 

@@ -1,4 +1,4 @@
-"""Writes `actors/gateway/http/openapi.json`, the OpenAPI description of the JSON gateway.
+"""Writes `actors/gateway/apis/pages/openapi.json`, the OpenAPI description of the JSON gateway.
 
 `python -m tools.generate.openapi`. With `--check` it writes nothing and exits with status 1 if the file is out of date.
 """
@@ -11,12 +11,12 @@ import typer
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.descriptor_pool import Default
 
-from actors.gateway.http.json_paths import API_PREFIX
+from actors.gateway.apis.json.paths import API_PREFIX
 from actors.gateway.services.table import JSON_PATHS
-from protocol.etcd_version import ETCD_VERSION
+from protocol.node import ETCD_VERSION
 from tools.command import Command
 
-TARGET: Final = Path(__file__).parents[2] / "actors" / "gateway" / "http" / "openapi.json"
+TARGET: Final = Path(__file__).parents[2] / "actors/gateway/apis/pages/openapi.json"
 _SCALARS: Final[dict[int, dict[str, Any]]] = {
     FieldDescriptor.TYPE_INT64: {"type": "string", "format": "int64"},
     FieldDescriptor.TYPE_UINT64: {"type": "string", "format": "uint64"},

@@ -11,13 +11,13 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from config.cluster_settings import StorageConfig
+from config.cluster import StorageConfig
 from protocol.errors import ActdError, StartRefused
 from protocol.protobuf.mvcc_pb2 import KeyValue
-from storage.cluster_state.batch_deduplication import BatchWindow
-from storage.engine.engine_interface import Engine
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.record_format import (
+from storage.dedup import BatchWindow
+from storage.engine.engine import Engine
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import (
     ATTACHMENT,
     COUNTS_END,
     COUNTS_KEY,

@@ -13,9 +13,9 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from protocol.log_entries.entry_and_hard_state import entry_kind_name
-from storage.wal.wal_format import Frame
-from storage.wal.wal_reader_and_checks import WAL_DIR, LogReader, SegmentScan, scan_segment
+from protocol.entries import entry_kind_name
+from storage.wal.format import Frame
+from storage.wal.reader import WAL_DIR, LogReader, SegmentScan, scan_segment
 
 READ_ATTEMPTS_MAX = 10
 

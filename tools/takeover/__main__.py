@@ -13,8 +13,8 @@ from typing import Annotated
 
 import typer
 
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
+from config.flags.sources import read_settings
+from config.flags.translation import plan
 from protocol.errors import StartRefused
 from protocol.types import MemberId
 from tools.command import Command

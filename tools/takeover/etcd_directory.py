@@ -13,17 +13,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from actors.supervisor.data_directory import IDENTITY_FILE
+from actors.supervisor.data_dir import IDENTITY_FILE
+from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption, StartRefused
-from protocol.log_entries.entry_and_hard_state import LOG_START, LogPosition
 from protocol.protobuf.etcd_log_pb2 import MemberSnapshot
 from protocol.types import Index, MemberId, Term
-from storage.etcd_log.etcd_members import EtcdMembers, read_snapshot
-from storage.etcd_log.etcd_wal import EtcdLog, LogFile
-from storage.etcd_log.store_from_etcd import consistent_index
-from storage.snapshots.bbolt_file import BoltFile
-from storage.wal.wal_format import begins_segment
-from storage.wal.wal_reader_and_checks import WAL_DIR
+from storage.bbolt import BoltFile
+from storage.etcd.members import EtcdMembers, read_snapshot
+from storage.etcd.takeover import consistent_index
+from storage.etcd.wal import EtcdLog, LogFile
+from storage.wal.format import begins_segment
+from storage.wal.reader import WAL_DIR
 
 LOG_DIR: Final = Path("member", "wal")
 SNAPSHOT_DIR: Final = Path("member", "snap")

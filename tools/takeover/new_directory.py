@@ -17,24 +17,22 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
+from actors.gateway.services.auth.passwords import BcryptPasswords
 from actors.gateway.services.lease import lease_ttl_s_min
-from actors.runtime.joining_node import JoinedCluster
-from actors.supervisor.data_directory import IDENTITY_FILE, DataDirectory
-from actors.supervisor.member_path import NESTED_DIR
-from config.cluster_settings import ClusterConfig
+from actors.runtime.bootstrap import JoinedCluster
+from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR, DataDirectory
+from config.cluster import ClusterConfig
+from protocol.entries import LogMark, LogPosition
 from protocol.errors import StartRefused
-from protocol.log_entries.entry_and_hard_state import LogMark, LogPosition
-from protocol.node_identity import InitialCluster
+from protocol.node import InitialCluster
 from protocol.types import MemberId, Term
-from raft.membership.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.etcd_log.store_from_etcd import AppliedRules, build_store
-from storage.etcd_log.v2_takeover import V2Takeover
-from storage.snapshots.bbolt_file import BoltFile
-from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.wal.wal_reader_and_checks import WAL_DIR
+from raft.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
+from storage.bbolt import BoltFile
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.etcd.takeover import AppliedRules, V2Takeover, build_store
+from storage.snapshot_dirs import STORE_DIR
+from storage.wal.reader import WAL_DIR
 from tools.restore import check_digest, has_digest, write_directory, write_restored
 from tools.takeover.etcd_directory import (
     DATABASE,

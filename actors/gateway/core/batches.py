@@ -9,12 +9,12 @@ from typing import Final
 
 from actors.gateway.core.calls import Call, Calls
 from actors.gateway.core.scheduler import Timer, TurnHook
-from actors.gateway.sharing.queue import FairQueue
+from actors.gateway.core.sharing import FairQueue
+from protocol.caller import encode_with_identity
+from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, Origin, encode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import encode_with_identity
-from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, Origin, encode_batch
 from protocol.messages.gateway_raft import BatchRefused
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.types import Incarnation, Index, Millis
 
 BATCH_STALL_MS: Final = 50

@@ -11,15 +11,15 @@ an exception in a step fails only its call.
 from collections.abc import Callable, Generator
 from typing import Final, Protocol
 
-from actors.gateway.auth.credentials_from_headers import Credentials
+from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.methods import Method
 from actors.gateway.core.scheduler import Scheduler, Timer
-from actors.gateway.sharing.limit import SharedLimit
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.gateway.core.sharing import SharedLimit
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
-from config.cluster_settings import ClusterConfig
+from config.cluster import ClusterConfig
+from protocol.caller import NO_IDENTITY
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.caller_identity import NO_IDENTITY
 from protocol.types import Incarnation, Millis
 from storage.spool import Body, whole
 

@@ -17,12 +17,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.core.interface import CoreInterface
+from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.methods import Method, StreamMethod
-from actors.gateway.open_streams import Pieces, StreamHead
-from actors.gateway.sharing.holder import Holder
-from actors.gateway.sharing.queue import FairQueue
+from actors.gateway.core.sharing import FairQueue, Holder
+from actors.gateway.core.spools import ClientSpools
+from actors.gateway.core.streams import Pieces, StreamHead, StreamTable
+from actors.runtime.actor import Actor
 from actors.runtime.connection_errors import Abortable, report_error
 from protocol.errors import ErrorCode
 from protocol.types import Millis
@@ -32,12 +32,31 @@ SLICE_MS_MAX: Final = 10
 """Longest work between two looks at other sockets; clients send pings and take a late answer for a failure."""
 ANSWERS_PER_SLICE: Final = 256
 """Callbacks that run between two looks at the clock."""
-
 OnAnswer = Callable[[int, Body], None]
 """Receives the `ErrorCode` and, if that is OK, the whole response."""
 OnStream = Callable[[list[Pieces], ErrorCode | None], int]
 """Receives messages of a stream, each in pieces, and its status if it has ended; returns the connection's unsent bytes
 for this stream."""
+
+
+class CoreInterface(Actor, Protocol):
+    """See `actors.gateway.core.router.Core`."""
+
+    answers: list[tuple[int, int, Body]]
+    streams: StreamTable
+    spools: ClientSpools
+
+    def submit(
+        self,
+        call_id: int,
+        method: Method,
+        body: bytes,
+        now: Millis,
+        deadline: Millis | None,
+        credentials: Credentials = NO_CREDENTIALS,
+    ) -> None: ...
+
+    def cancel(self, call_id: int) -> None: ...
 
 
 class Flushable(Abortable, Protocol):

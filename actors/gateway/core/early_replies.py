@@ -8,14 +8,13 @@ Invariant: an early reply equals the applier's response, byte for byte.
 
 from typing import Final
 
-from actors.gateway.auth.identity_from_credentials import Authorization
+from actors.gateway.core.authorization import Authorization
 from actors.gateway.core.batches import Batch
 from actors.gateway.core.watermark import Watermark
-from protocol.messages.early_replies import BatchCommitted
-from protocol.node_identity import NodeIdentity
+from protocol.messages.gateway_raft import BatchCommitted
+from protocol.node import NodeIdentity
 from protocol.types import Index, Revision
-from storage.mvcc.early_put_replies import can_reply_early, early_put_results
-from storage.mvcc.response_encoding import header_prefix
+from storage.mvcc.encoding import can_reply_early, early_put_results, header_prefix
 
 EARLY_REPLY_BYTES_MAX: Final = 64 * 1024
 EARLY_REPLY_COMMANDS_MAX: Final = 128

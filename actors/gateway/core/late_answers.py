@@ -12,12 +12,11 @@ from typing import Final
 from actors.gateway.core.batches import Batch
 from actors.gateway.core.calls import Call, Calls
 from actors.gateway.core.scheduler import TurnHook
+from actors.gateway.core.sharing import FairQueue, Holder, Path
+from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.watermark import Watermark
-from actors.gateway.sharing.holder import Holder, Path
-from actors.gateway.sharing.queue import FairQueue
-from actors.gateway.sharing.spools import ClientSpools
 from protocol.errors import ClientError, ErrorCode
-from protocol.messages.applier_gateway import CallAnswered, DropCalls, ResumeCall, Ticket
+from protocol.messages.gateway_applier import CallAnswered, DropCalls, ResumeCall, Ticket
 from protocol.types import Incarnation
 from storage.spool import Body, whole
 

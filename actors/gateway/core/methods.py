@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.commands import CommandKind, ReadKind
 
 
 class RequiredAccess(Enum):

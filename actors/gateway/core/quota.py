@@ -8,7 +8,7 @@ from typing import Final
 
 from actors.gateway.core.calls import Call, Calls, OnAnswer
 from protocol.errors import ErrorCode
-from protocol.messages.applier_gateway import StoreProgressed
+from protocol.messages.gateway_applier import StoreProgressed
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import MemberId
 

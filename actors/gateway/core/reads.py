@@ -10,10 +10,10 @@ from actors.gateway.core.batches import Batch, Batcher, BatchNumbers, survivors
 from actors.gateway.core.calls import Calls
 from actors.gateway.core.late_answers import LateAnswers
 from actors.gateway.core.watermark import Watermark
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.actor import ActorMetrics
+from protocol.commands import ReadKind
 from protocol.errors import ErrorCode, InvariantViolation
-from protocol.log_entries.command_batch import ReadKind
-from protocol.messages.applier_gateway import ReadsServed
+from protocol.messages.gateway_applier import ReadsServed
 from protocol.messages.gateway_raft import RequestReads, ServingClientsChanged
 from protocol.messages.raft_applier import ServeReads
 from protocol.types import Incarnation, Millis

@@ -10,10 +10,10 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
-from actors.gateway.auth.identity_from_credentials import Authorization, Tokens
+from actors.gateway.core.authorization import Authorization, Tokens
 from actors.gateway.core.batches import BatchNumbers
 from actors.gateway.core.calls import Call, Calls, OnAnswer, Steps
+from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.early_replies import EarlyReplies
 from actors.gateway.core.late_answers import LateAnswers
 from actors.gateway.core.methods import (
@@ -30,29 +30,26 @@ from actors.gateway.core.methods import (
 from actors.gateway.core.quota import Quota
 from actors.gateway.core.reads import Reads
 from actors.gateway.core.scheduler import Scheduler, earlier
+from actors.gateway.core.spools import ClientSpools
+from actors.gateway.core.streams import StreamTable
 from actors.gateway.core.watermark import Watermark
 from actors.gateway.core.writes import Writes
-from actors.gateway.open_streams import StreamTable
-from actors.gateway.sharing.spools import ClientSpools
-from actors.runtime.actor_interface import Source
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt
-from config.cluster_settings import ClusterConfig
+from config.cluster import ClusterConfig
+from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.message import Message
-from protocol.messages.actor_lifecycle import ActorStarted, StopActor
-from protocol.messages.applier_gateway import CallAnswered, CommandsApplied, ReadsServed, StoreProgressed
-from protocol.messages.authentication import AuthChanged
-from protocol.messages.early_replies import BatchCommitted
-from protocol.messages.gateway_raft import LeadershipChanged, ProposalRefused, ReadsRefused
+from protocol.messages.gateway_applier import AuthChanged, CallAnswered, CommandsApplied, ReadsServed, StoreProgressed
+from protocol.messages.gateway_raft import BatchCommitted, LeadershipChanged, ProposalRefused, ReadsRefused
+from protocol.messages.lifecycle import ActorStarted, StopActor
 from protocol.messages.membership import MemberView
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, MemberId, Millis, Revision, Term
-from storage.engine.disk_interface import Disk
-from storage.mvcc.response_encoding import header_bytes
+from storage.engine.disk import Disk
+from storage.mvcc.encoding import header_bytes
 from storage.spool import Body
 
 BARRIER: Final = linearizable(ReadKind.BARRIER)

@@ -15,7 +15,7 @@ Every answer of the applier has its store's index. `advance` notes it, and `chec
 from actors.runtime.effects import Effect, Send
 from protocol.errors import InvariantViolation
 from protocol.message import LocalMessage
-from protocol.messages.early_replies import AwaitEntry
+from protocol.messages.gateway_raft import AwaitEntry
 from protocol.types import Index, Revision
 
 

@@ -13,11 +13,10 @@ from actors.gateway.core.late_answers import LateAnswers
 from actors.gateway.core.quota import Quota
 from actors.gateway.core.scheduler import Timer, TurnHook
 from actors.gateway.core.watermark import Watermark
+from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind
-from protocol.messages.applier_gateway import CommandsApplied
-from protocol.messages.early_replies import BatchCommitted
-from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
+from protocol.messages.gateway_applier import CommandsApplied
+from protocol.messages.gateway_raft import BatchCommitted, ProposalRefused, ProposeBatch
 from protocol.types import Index
 
 

@@ -1,1 +1,1 @@
-"""Services that need several messages or steps: leases, locks, elections, members and streamed ranges."""
+"""One module or folder for each of etcd's services. Each registers its methods, messages and timers with the core."""

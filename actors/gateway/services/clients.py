@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.router import Core
-from actors.gateway.open_streams import Stream
+from actors.gateway.core.streams import Stream
 from actors.gateway.services.server_stream import ServerStream, root_only
-from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
+from actors.gateway.services.watch.hub import Watcher, WatchHub
 from protocol.types import Millis
 
 T = TypeVar("T")

@@ -16,7 +16,6 @@ from actors.gateway.core.methods import Method, RequiredAccess, parsed
 from actors.gateway.core.router import BARRIER, Core
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
 from protocol.message import LocalMessage
-from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.gateway_raft import (
     ChangeMembers,
     LeadershipTransferEnded,
@@ -24,8 +23,9 @@ from protocol.messages.gateway_raft import (
     MembersAnswered,
     TransferLeadership,
 )
+from protocol.messages.lifecycle import ActorStarted
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
-from protocol.node_identity import member_id_of
+from protocol.node import member_id_of
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import MemberId
 from protocol.urls import parse_peer_urls

@@ -20,7 +20,7 @@ from actors.gateway.services.lock import (
     read_key,
     session_lease,
 )
-from actors.gateway.watch.watch_responses import NO_DELETE
+from actors.gateway.services.watch.responses import NO_DELETE
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import mvcc_pb2 as mvcc

@@ -18,9 +18,9 @@ from google.protobuf.message import DecodeError, Message
 from actors.gateway.core.calls import Call
 from actors.gateway.core.methods import Method, StreamMethod
 from actors.gateway.core.router import Core
-from actors.gateway.open_streams import Pieces, Stream, StreamHead
-from actors.gateway.watch.delivery_and_catch_up import Watcher, WatchHub
-from actors.gateway.watch.watch_responses import Chunk
+from actors.gateway.core.streams import Pieces, Stream, StreamHead
+from actors.gateway.services.watch.hub import Watcher, WatchHub
+from actors.gateway.services.watch.responses import Chunk
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis

@@ -8,7 +8,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from actors.gateway.core.methods import StreamMethod
-from actors.gateway.open_streams import Stream, StreamHandler
+from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.server_stream import ServerStream
 from protocol.errors import ErrorCode
 from protocol.protobuf import health_pb2 as health

@@ -14,15 +14,15 @@ from actors.gateway.core.batches import Batch, Batcher
 from actors.gateway.core.calls import Call, Steps
 from actors.gateway.core.methods import STORE, Method, StreamMethod, command, linearizable, parsed
 from actors.gateway.core.router import Core
-from actors.gateway.open_streams import Stream
-from config.cluster_settings import RaftConfig
+from actors.gateway.core.streams import Stream
+from config.cluster import RaftConfig
+from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.gateway_raft import LeaseRequestsAnswered, LeaseRequestsRefused, SendLeaseRequests
+from protocol.messages.lifecycle import ActorStarted
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
-from storage.cluster_state.lease_store import LEASE_TTL_S_MAX
+from storage.leases import LEASE_TTL_S_MAX
 from storage.spool import whole
 
 KEEP_ALIVES_OPEN_MAX: Final = 10_000

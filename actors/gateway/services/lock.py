@@ -12,7 +12,7 @@ from actors.gateway.core.methods import STORE, Method, parsed
 from actors.gateway.services.flows import CallEnded, Flow, Flows, Respond, Steps, WaitForEvents, ask
 from actors.gateway.services.kv.methods import DELETE, RANGE, TXN
 from actors.gateway.services.lease import GRANT, REVOKE
-from actors.gateway.watch.watch_responses import NO_PUT
+from actors.gateway.services.watch.responses import NO_PUT
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import mvcc_pb2 as mvcc

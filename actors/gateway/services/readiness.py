@@ -4,13 +4,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS
+from actors.gateway.core.credentials import NO_CREDENTIALS
 from actors.gateway.core.methods import AtLearner, RequiredAccess, internal
 from actors.gateway.core.router import Core
 from actors.gateway.core.scheduler import TurnHook
 from actors.gateway.services.cluster import ClusterService
 from protocol.errors import ErrorCode
-from protocol.messages.actor_lifecycle import ActorStarted
+from protocol.messages.lifecycle import ActorStarted
 
 _CATCH_UP: Final = internal("catch up", None, RequiredAccess.NOTHING, AtLearner.ALWAYS)
 

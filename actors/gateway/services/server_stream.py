@@ -5,9 +5,9 @@ from typing import Final
 
 from actors.gateway.core.methods import AtLearner, internal, serializable
 from actors.gateway.core.router import Core
-from actors.gateway.open_streams import Opener, Stream, StreamHandler
+from actors.gateway.core.streams import Opener, Stream, StreamHandler
+from protocol.commands import ReadKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import ReadKind
 from protocol.types import Millis
 
 _PERMIT_ROOT: Final = internal("permit root", serializable(ReadKind.PERMIT_ROOT), at_learner=AtLearner.ALWAYS)

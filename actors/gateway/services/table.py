@@ -7,7 +7,7 @@ from actors.gateway.services import clients, cluster, election, health, lease, l
 from actors.gateway.services.auth import service as auth
 from actors.gateway.services.kv import methods as kv
 from actors.gateway.services.maintenance import service as maintenance
-from actors.gateway.watch import watch_service as watch
+from actors.gateway.services.watch import service as watch
 
 _ALL: Final[list[Method | StreamMethod]] = [
     method

@@ -1,6 +1,6 @@
 """The RPC `actd.Raft.Trace`: streams what Raft does at this member, as JSON.
 
-`actors.raft.raft_trace` describes the reports. Raft makes them only while there is a stream. A client that reads too
+`actors.raft.trace` describes the reports. Raft makes them only while there is a stream. A client that reads too
 slowly misses reports.
 """
 
@@ -8,11 +8,11 @@ from typing import Final
 
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.router import Core
-from actors.gateway.open_streams import Stream, StreamHandler
+from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.server_stream import ServerStream, root_only
 from protocol.errors import ErrorCode
-from protocol.messages.actor_lifecycle import ActorStarted
 from protocol.messages.gateway_raft import RaftTraced, TraceRaft
+from protocol.messages.lifecycle import ActorStarted
 from protocol.types import Millis
 
 RAFT_TRACE: Final = StreamMethod(170, "actd.Raft", "Trace")

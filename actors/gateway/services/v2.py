@@ -12,15 +12,15 @@ import msgpack
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.router import Core
 from actors.gateway.core.scheduler import Timer
-from actors.gateway.open_streams import Stream, StreamHandler
+from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.server_stream import ServerStream
+from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind
-from protocol.messages.actor_lifecycle import ActorStarted
-from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
+from protocol.messages.gateway_applier import BeginV2Wait, EndV2Wait, V2WaitAnswered
+from protocol.messages.lifecycle import ActorStarted
 from protocol.types import Millis
-from protocol.v2.v2_command import V2Action, V2Command, encode_v2_command
-from storage.v2.v2_dispatch import unpack_v2_response
+from protocol.v2 import V2Action, V2Command, encode_v2_command
+from storage.v2.apply import unpack_v2_response
 
 V2_WAIT: Final = StreamMethod(None, "v2", "Wait")
 CHECK_INTERVAL_MS: Final = 10_000

@@ -1,4 +1,4 @@
-/** The state of a cluster, built from the records that `actors/raft/raft_trace.py` describes. */
+/** The state of a cluster, built from the records that `actors/raft/trace.py` describes. */
 
 const SPANS_MAX = 5000;
 

@@ -8,7 +8,7 @@ const SAME_CLOCK_MS = 50;
 const NEW_CLOCK_MS = 5000;
 const SILENT_MS = 1500;
 const EVENTS_MAX = 5000;
-/** As in `actors/raft/raft_trace.py`: with this many new entries in a report, a member reports less often. */
+/** As in `actors/raft/trace.py`: with this many new entries in a report, a member reports less often. */
 const BUSY_ENTRIES_MIN = 10;
 /** The time that the animation of an election needs. */
 const ELECTION_MS = 5000;

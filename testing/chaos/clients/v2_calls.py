@@ -15,9 +15,9 @@ from google.protobuf.message import Message
 from protocol.errors import WIRE_ERRORS
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.v2.v2_index import INDEXES_PER_REVISION
+from storage.v2.records import INDEXES_PER_REVISION
 from testing.chaos.clients.requests import delete, get, if_revision, if_value, put, txn
-from testing.chaos.clients.transports_and_timeouts import CALL_TIMEOUT_S, CallFailed
+from testing.chaos.clients.transports import CALL_TIMEOUT_S, CallFailed
 from testing.chaos.verdict.call_records import Outcome
 
 _FORM: Final = {"Content-Type": "application/x-www-form-urlencoded"}

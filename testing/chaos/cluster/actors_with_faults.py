@@ -1,6 +1,6 @@
 """The actors of a node with fault injection: the production actors with a faulty disk and clock.
 
-Replaced are the system calls of `storage.engine.posix_disk`, the actors' clock, and the read of `FAILING_KEY`.
+Replaced are the system calls of `storage.engine.disk`, the actors' clock, and the read of `FAILING_KEY`.
 Production cannot enable any of this: only `tools.chaos.node` passes these roles to the launcher.
 """
 
@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from actors.gateway.gateway_process import run_gateway
-from actors.runtime.process_entry_points import ROLES, ProcessContext, Role
+from actors.gateway.main import run_gateway
+from actors.runtime.main import ROLES, ProcessContext, Role
 from protocol.types import Millis
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.record_format import KV
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import KV
 from testing.chaos.cluster.fault_switches import FaultSwitches
 from testing.injected_error import InjectedError
 

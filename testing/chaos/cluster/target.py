@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing import small_limits
-from testing.chaos.clients.transports_and_timeouts import call_once
+from testing.chaos.clients.transports import call_once
 from testing.chaos.cluster.fault_switches import FaultSwitches
 from testing.launcher.cluster import ActdCluster, Cluster, EtcdCluster, Sections
 from testing.launcher.process import ClusterFailed, Process

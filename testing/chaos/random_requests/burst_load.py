@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.v2.v2_command import V2Read
+from protocol.v2 import V2Read
 from testing.bursts import PREFIX, PREFIX_END, REQUEST_BYTES_MAX, Burst, Bursts
 from testing.chaos.cluster.target import make_target, status_of
 from testing.chaos.random_requests.requests_to_all_rpcs import NO_MEMBER, Step

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from actors.gateway.apis.json.paths import API_PREFIX
 from actors.gateway.core.methods import Method, StreamMethod
-from actors.gateway.http.json_paths import API_PREFIX
 from actors.gateway.services.table import JSON_PATHS, METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from protocol.protobuf import election_pb2, health_pb2, lock_pb2, rpc_pb2
 

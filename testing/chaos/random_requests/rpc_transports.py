@@ -16,8 +16,8 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from actd import Client
+from actd._session import Session
 from actd.calls import Call
-from actd.connection.connection_state import Session
 from actd.errors import ActdError
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.protobuf import rpc_pb2 as rpc
@@ -175,7 +175,7 @@ class RawZmqTransport:
 
 
 class _Stream:
-    """A stream that does not reconnect; see `actd.connection.open_streams_and_reopening.StreamHandler`."""
+    """A stream that does not reconnect; see `actd._session.StreamHandler`."""
 
     requires_leader = True
 

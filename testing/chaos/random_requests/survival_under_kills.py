@@ -20,8 +20,8 @@ from google.protobuf.message import Message
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.cluster.host_pauses import HostPauseMonitor
 from testing.chaos.cluster.target import make_target
-from testing.chaos.faults.fault_interface import start_stopped_nodes
-from testing.chaos.faults.process_faults import KillNodes
+from testing.chaos.faults.interface import start_stopped_nodes
+from testing.chaos.faults.processes import KillNodes
 from testing.chaos.random_requests.requests_to_all_rpcs import (
     ROOT,
     RequestGenerator,

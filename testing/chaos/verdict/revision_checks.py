@@ -12,7 +12,7 @@ from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.clients.requests import KINDS, RangeRead, Write, attempted_keys, ranges_of, writes_of
 from testing.chaos.verdict.call_records import Record
-from testing.chaos.workloads.workload_interface import first_faults
+from testing.chaos.workloads.interface import first_faults
 
 NAME: Final = "revisions"
 KINDS_WITHOUT_KV_STATE: Final = (

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.transports_and_timeouts import call_once
+from testing.chaos.clients.transports import call_once
 from testing.launcher.cluster import Cluster
 
 Hashes = dict[str, tuple[int, int] | None]

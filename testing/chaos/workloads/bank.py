@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.recording_client import ChaosClient, repeat
+from testing.chaos.clients.recording import ChaosClient, repeat
 from testing.chaos.clients.requests import if_revision, put, scan, txn
 from testing.chaos.verdict.call_records import Record
-from testing.chaos.workloads.workload_interface import first_faults
+from testing.chaos.workloads.interface import first_faults
 
 PREFIX: Final = "bank/"
 ACCOUNTS: Final = 6

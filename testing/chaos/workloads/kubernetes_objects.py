@@ -7,10 +7,10 @@ from typing import Final
 from google.protobuf.message import Message
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.recording_client import ChaosClient
+from testing.chaos.clients.recording import ChaosClient
 from testing.chaos.clients.requests import delete, get, if_revision, put, scan, txn, writes_of
 from testing.chaos.verdict.call_records import Record
-from testing.chaos.workloads.workload_interface import first_faults
+from testing.chaos.workloads.interface import first_faults
 
 PREFIX: Final = "registry/pods/"
 OBJECTS: Final = 12

@@ -18,11 +18,11 @@ from typing import Final
 from actd.calls import prefix_end
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.recording_client import ChaosClient
+from testing.chaos.clients.recording import ChaosClient
 from testing.chaos.clients.requests import delete, get, scan
-from testing.chaos.clients.transports_and_timeouts import CallFailed
+from testing.chaos.clients.transports import CallFailed
 from testing.chaos.verdict.call_records import History, Record
-from testing.chaos.workloads.workload_interface import first_faults
+from testing.chaos.workloads.interface import first_faults
 
 PREFIX: Final = "leases/"
 HELD_MAX: Final = 3

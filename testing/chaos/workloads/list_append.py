@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.recording_client import ChaosClient
+from testing.chaos.clients.recording import ChaosClient
 from testing.chaos.clients.requests import get, if_revision, put, ranges_of, txn, writes_of
 from testing.chaos.verdict.call_records import Record
-from testing.chaos.workloads.workload_interface import first_faults
+from testing.chaos.workloads.interface import first_faults
 
 PREFIX: Final = "append/"
 LISTS: Final = 3

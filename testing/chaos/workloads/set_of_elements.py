@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.recording_client import ChaosClient
+from testing.chaos.clients.recording import ChaosClient
 from testing.chaos.clients.requests import put, scan
 from testing.chaos.verdict.call_records import Record
-from testing.chaos.workloads.workload_interface import first_faults
+from testing.chaos.workloads.interface import first_faults
 
 PREFIX: Final = "set/"
 ELEMENTS_MAX: Final = 80

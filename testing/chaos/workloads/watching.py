@@ -11,12 +11,12 @@ from typing import Final
 from actd.calls import prefix_end
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.chaos.clients.recording_client import ChaosClient
+from testing.chaos.clients.recording import ChaosClient
 from testing.chaos.clients.requests import attempted_keys, delete, get, put, txn, writes_of
-from testing.chaos.clients.transports_and_timeouts import CallFailed
+from testing.chaos.clients.transports import CallFailed
 from testing.chaos.clients.watch_streams import WatchStream
 from testing.chaos.verdict.call_records import Record
-from testing.chaos.workloads.workload_interface import first_faults
+from testing.chaos.workloads.interface import first_faults
 from testing.checker.watches import Changes, Place, WatchRecord, describe, place_of, watch_faults
 
 PREFIX: Final = "watch/"

@@ -8,15 +8,15 @@ import asyncio
 from functools import cache
 from typing import Any, Final
 
-from actors.gateway.grpc.method_metrics import GrpcServerState
-from actors.gateway.http.asgi_bodies_and_calls import Receive, Send, body_pieces, send_body, send_head
-from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts, with_clean_paths
-from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
-from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
-from actors.gateway.http1.http1_buffers_and_stalls import Http1Socket
+from actors.gateway.apis.app import with_allowed_origins_and_hosts, with_clean_paths
+from actors.gateway.apis.asgi import Receive, Send, body_pieces, send_body, send_head
+from actors.gateway.apis.rpc import GrpcServerState
+from actors.gateway.apis.v2.calls import V2Calls
+from actors.gateway.apis.v2.keys import V2KeysApi
+from actors.gateway.core.sharing import Holder
 from actors.gateway.services.health import HealthService
-from actors.gateway.sharing.holder import Holder
-from config.cluster_settings import LimitsConfig
+from actors.gateway.transports.http1.socket import Http1Socket
+from config.cluster import LimitsConfig
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
 from testing.fuzz.target_interface import FuzzTarget, expect
 

@@ -9,17 +9,16 @@ from typing import Final
 
 from hpack import Encoder
 
-from actors.gateway.grpc.grpc_connection import GrpcConnection
-from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.connection import Http2Connection
-from actors.gateway.http2.header_validation import RequestHead
-from actors.gateway.http2.hpack import encode_fields
-from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.apis.rpc import GrpcServerState, all_methods
+from actors.gateway.core.sharing import Holder
 from actors.gateway.services.health import HealthService
 from actors.gateway.services.table import METHODS, STREAM_METHODS
-from actors.gateway.sharing.holder import Holder
-from config.cluster_settings import LimitsConfig
+from actors.gateway.transports.grpc.connection import GrpcConnection
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.connection import Http2Connection
+from actors.gateway.transports.http2.headers import RequestHead, encode_fields
+from actors.gateway.transports.http2.limits import Http2Limits
+from config.cluster import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.lone_gateway import LoneGateway
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect

@@ -10,16 +10,16 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec, message_steps
-from actors.gateway.http.json_gateway import JsonGateway
-from actors.gateway.http.json_paths import json_routes
+from actors.gateway.apis.json.api import JsonGateway
+from actors.gateway.apis.json.codec import JsonError, JsonSplitter, json_codec, message_steps
+from actors.gateway.apis.json.paths import json_routes
+from actors.gateway.apis.rpc import GrpcServerState, all_methods
+from actors.gateway.core.sharing import NODE
 from actors.gateway.services.health import HealthService
-from actors.gateway.sharing.holder import NODE
-from config.cluster_settings import LimitsConfig
+from config.cluster import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.fuzz.cpu_and_memory_limits import INPUT_BYTES_MAX
 from testing.fuzz.lone_gateway import LoneGateway
+from testing.fuzz.runner import INPUT_BYTES_MAX
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 
 _ROUTES: Final = json_routes(all_methods())

@@ -10,17 +10,17 @@ from functools import cache
 from typing import Any, Final
 from urllib.parse import unquote
 
-from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.asgi_bodies_and_calls import AsgiApp
-from actors.gateway.http.v2.v2_auth_pages import serve_auth
-from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
-from actors.gateway.http.v2.v2_keys_asgi_and_waits import V2KeysApi
-from actors.gateway.http.v2.v2_keys_parameters import V2_KEYS
-from actors.gateway.http.v2.v2_member_pages import serve_members
-from actors.gateway.http.v2.v2_page_helpers import V2Page
+from actors.gateway.apis.asgi import AsgiApp
+from actors.gateway.apis.rpc import GrpcServerState, all_methods
+from actors.gateway.apis.v2.auth import serve_auth
+from actors.gateway.apis.v2.calls import V2Calls
+from actors.gateway.apis.v2.keys import V2KeysApi
+from actors.gateway.apis.v2.page import V2Page
+from actors.gateway.apis.v2.parameters import V2_KEYS
+from actors.gateway.apis.v2.routes import serve_members
+from actors.gateway.core.sharing import NODE
 from actors.gateway.services.health import HealthService
-from actors.gateway.sharing.holder import NODE
-from config.cluster_settings import LimitsConfig
+from config.cluster import LimitsConfig
 from protocol.types import MemberId
 from testing.fuzz.lone_gateway import CLUSTER, LoneGateway
 from testing.fuzz.target_interface import FuzzTarget, expect

@@ -5,10 +5,10 @@ It shares no code with `storage`: it uses dicts, sets and comparisons.
 
 from typing import Final
 
+from protocol.caller import decode_token_assignment, decode_with_identity
+from protocol.commands import CommandKind, decode_batch
+from protocol.entries import Entry, EntryKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import decode_token_assignment, decode_with_identity
-from protocol.log_entries.command_batch import CommandKind, decode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
 
 _E: Final = ErrorCode

@@ -1,7 +1,7 @@
 """The rows of a store that must be equal on all members at the end of a simulation."""
 
-from storage.engine.engine_interface import Engine
-from storage.mvcc.record_format import COUNTS_KEY, STATE_KEY, pack_state, unpack_state
+from storage.engine.engine import Engine
+from storage.mvcc.records import COUNTS_KEY, STATE_KEY, pack_state, unpack_state
 
 
 def compared_rows(engine: Engine) -> list[tuple[bytes, bytes]]:

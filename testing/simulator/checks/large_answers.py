@@ -6,15 +6,15 @@ from typing import Final
 
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.mvcc.reads.range_read import SORTED_BYTES_MAX
+from storage.mvcc.range import SORTED_BYTES_MAX
 from storage.spool import whole
-from storage.v2.v2_dispatch import unpack_v2_response
-from storage.v2.v2_index import INDEXES_PER_REVISION
+from storage.v2.apply import unpack_v2_response
+from storage.v2.records import INDEXES_PER_REVISION
 from testing.bursts import PREFIX
 from testing.simulator.checks.log_replay import MinPositions, Replay, describe_call
 from testing.simulator.checks.store_model import KvModel
-from testing.simulator.clients.calls_and_history import Call, History
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.clients.history import Call, History
+from testing.simulator.runs.failures import SimulationFailed
 
 ESTIMATE_FACTOR: Final = 2
 """A member may refuse a response that is this much smaller than its limit: it estimates, and v2 answers in JSON."""

@@ -9,20 +9,20 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.log_entries.entry_and_hard_state import EntryKind
+from protocol.entries import EntryKind
 from protocol.message import Message
 from protocol.messages.raft_applier import ApplyEntries
 from protocol.messages.raft_wal import PersistEntries
 from testing.simulator.checks.log_replay import Replay
-from testing.simulator.clients.calls_and_history import Call, History
-from testing.simulator.clients.lease_clients import FENCED_KEY
+from testing.simulator.clients.history import Call, History
+from testing.simulator.clients.leases import FENCED_KEY
 from testing.simulator.clients.method_table import RESPONSES
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.node_and_supervisor import SimNode
-    from testing.simulator.cluster.world_and_virtual_time import World
+    from testing.simulator.cluster.node import SimNode
+    from testing.simulator.cluster.world import World
 
 CLOCK_RESOLUTION_US: Final = 2_000
 """Machines count milliseconds."""

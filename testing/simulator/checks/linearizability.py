@@ -12,9 +12,9 @@ from testing.checker import history_file as record
 from testing.checker.linearization_search import SearchOutcome, SearchVerdict, find_linearization
 from testing.checker.search_items import problem_of
 from testing.simulator.checks.log_replay import Replay
-from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.method_table import RESPONSES
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 STEPS_WITHOUT_LOG_MAX: Final = 2_000
 """Maximum number of search steps before the outcomes from the log are used."""

@@ -9,10 +9,9 @@ from typing import Any, Final
 
 from google.protobuf.message import Message as ProtoMessage
 
+from protocol.commands import Command, CommandKind, decode_batch
+from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
-from protocol.log_entries.command_batch import Command, CommandKind, decode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
-from protocol.log_entries.lease_upkeep import decode_upkeep
 from protocol.protobuf.rpc_pb2 import (
     AlarmMember,
     AlarmRequest,
@@ -25,9 +24,9 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from testing.simulator.checks.store_model import KvModel
-from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.method_table import RESPONSES, UNLOGGED_METHODS
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 _REQUESTS: Final[dict[int, type[Any]]] = {
     CommandKind.PUT: PutRequest,

@@ -9,20 +9,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from protocol.entries import EntryKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.message import Message
 from protocol.messages.membership import MemberView
 from protocol.messages.raft_wal import PersistEntries
 from testing.simulator.checks.tracked_configurations import PlacedConfiguration
-from testing.simulator.clients.calls_and_history import Call, History
+from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.membership_administrator import may_have_been_applied
 from testing.simulator.clients.method_table import RESPONSES
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.world_and_virtual_time import World
+    from testing.simulator.cluster.world import World
 
 CHANGES: Final = ("member_add", "member_remove", "member_update", "member_promote")
 

@@ -6,19 +6,19 @@ a joint one. The rules do the same.
 
 from typing import Final
 
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
+from protocol.entries import Entry, EntryKind
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
 from protocol.messages.raft_applier import ApplyEntries
 from protocol.messages.raft_wal import PersistEntries
 from protocol.types import MemberId
-from raft.membership.configuration import Configuration
-from raft.membership.learner_promotion import PROMOTION_LAG_ENTRIES_MAX
-from raft.quorum_arithmetic import VoteResult, vote_result
+from raft.configuration import Configuration
+from raft.membership import PROMOTION_LAG_ENTRIES_MAX
+from raft.quorum import VoteResult, vote_result
 from testing.simulator.checks.checked_process import CheckedProcess
 from testing.simulator.checks.tracked_configurations import Configurations, PlacedConfiguration
 from testing.simulator.checks.tracked_logs import NodeLogs
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 NOT_YET: Final = 1 << 62
 

@@ -8,17 +8,16 @@ actors reports the same messages.
 from collections.abc import Callable
 from typing import Any
 
-from actors.runtime.actor_interface import Actor
-from actors.wal.wal_actor import WalActor
-from protocol.log_entries.entry_and_hard_state import Entry
+from actors.runtime.actor import Actor
+from actors.wal import WalActor
+from protocol.entries import Entry
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.messages.peer import RequestVoteReply
-from protocol.messages.raft_applier import ApplyEntries, StoreOpened
+from protocol.messages.raft_applier import ApplyEntries, SnapshotInstalled, StoreOpened
 from protocol.messages.raft_wal import CutLog, EntriesPersisted, LogCut, LogRecovered, PersistEntries
-from protocol.messages.snapshot_transfer import SnapshotInstalled
 from protocol.types import NO_MEMBER, NO_STORE, MemberId
-from raft.membership.configuration import Configuration
+from raft.configuration import Configuration
 from testing.simulator.checks.checked_process import CheckedProcess
 from testing.simulator.checks.membership_safety_rules import (
     CommittedByMajority,
@@ -28,7 +27,7 @@ from testing.simulator.checks.membership_safety_rules import (
 )
 from testing.simulator.checks.tracked_configurations import Configurations
 from testing.simulator.checks.tracked_logs import LogImage, NodeLogs, image_of, same
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 
 class ElectionSafety:

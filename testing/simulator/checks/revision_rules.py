@@ -4,7 +4,7 @@ A rule raises `SimulationFailed` at the event that breaks it.
 """
 
 from testing.simulator.checks.checked_process import CheckedProcess
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 
 class SameState:

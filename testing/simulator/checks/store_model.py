@@ -27,7 +27,7 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from storage.cluster_state.lease_store import LEASE_TTL_S_MAX
+from storage.leases import LEASE_TTL_S_MAX
 
 Live = dict[bytes, KeyValue]
 

@@ -5,13 +5,13 @@ Invariant: the configurations follow all writes in the order in which the WAL ac
 
 from dataclasses import dataclass
 
+from protocol.entries import Entry, EntryKind, LogMark
 from protocol.errors import Corruption
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
 from protocol.messages.raft_wal import CutLog, LogRecovered, PersistEntries
 from protocol.types import MemberId
-from raft.membership.configuration import Configuration
+from raft.configuration import Configuration
 from testing.simulator.checks.checked_process import CheckedProcess
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 
 @dataclass(frozen=True, slots=True)

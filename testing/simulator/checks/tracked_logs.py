@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from protocol.log_entries.entry_and_hard_state import Entry, HardState
+from protocol.entries import Entry, HardState
 from protocol.messages.raft_wal import CutLog, LogRecovered, PersistEntries
 from protocol.types import NO_MEMBER
 

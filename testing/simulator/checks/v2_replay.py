@@ -12,27 +12,25 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final
 
+from protocol.commands import Command, CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import Entry, EntryKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import Command, CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import ClusterId, Incarnation, MemberId
-from protocol.v2.v2_command import V2Action, V2Command, V2Read
-from protocol.v2.v2_path_rules import is_root, parent_of
-from storage.mvcc.apply_commands import Result
-from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
-from storage.mvcc.reads.status_response import StatusFields
-from storage.mvcc.record_format import PUT, key_value_bytes, log_key, record_key, trailer
+from protocol.v2 import V2Action, V2Command, V2Read, is_root, parent_of
+from storage.mvcc.apply import Result
+from storage.mvcc.reads import ReadJob, begin_read
+from storage.mvcc.records import PUT, key_value_bytes, log_key, record_key, trailer
+from storage.mvcc.status import StatusFields
+from storage.mvcc.store import MvccStore
 from storage.spool import whole
-from storage.v2.v2_dispatch import V2Response, unpack_v2_response
-from storage.v2.v2_history import concerns, read_events
-from storage.v2.v2_index import INDEXES_PER_REVISION, index_of
-from storage.v2.v2_json import Event, event_json
-from storage.v2.v2_record_format import DIRECTORY, EVENT, directory_key, event_key, unpack_event
+from storage.v2.apply import V2Response, unpack_v2_response
+from storage.v2.history import concerns, read_events
+from storage.v2.json import Event, event_json
+from storage.v2.records import DIRECTORY, EVENT, INDEXES_PER_REVISION, directory_key, event_key, index_of, unpack_event
 from testing.simulator.checks.log_replay import MinPositions, Replay, describe_call
-from testing.simulator.clients.calls_and_history import Call
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.clients.history import Call
+from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import finish_read, finish_results

@@ -5,14 +5,14 @@ from typing import Final
 from google.protobuf.message import Message as ProtoMessage
 
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.v2.v2_command import V2Read, encode_v2_read
-from storage.v2.v2_dispatch import unpack_v2_response
-from storage.v2.v2_index import INDEXES_PER_REVISION
+from protocol.v2 import V2Read, encode_v2_read
+from storage.v2.apply import unpack_v2_response
+from storage.v2.records import INDEXES_PER_REVISION
 from testing.bursts import Bursts
-from testing.simulator.clients.calls_and_history import Call, SimClient
+from testing.simulator.clients.history import Call, SimClient
 from testing.simulator.clients.kv_workload import Request, write_request
-from testing.simulator.cluster.node_and_supervisor import SimNode
-from testing.simulator.cluster.world_and_virtual_time import World
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
 
 FIRST_CLIENT: Final = 10_000
 ROUNDS: Final = 4

@@ -19,7 +19,7 @@ from protocol.protobuf.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from testing.simulator.cluster.size_and_settings import REQUEST_BYTES_MAX
+from testing.simulator.cluster.settings import REQUEST_BYTES_MAX
 
 READ_BACK_SHARE: Final = 0.3
 """Share of the clients that read back what they have written."""

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, Final
 from google.protobuf.message import Message as ProtoMessage
 
 from protocol.errors import WIRE_ERRORS, ErrorCode
-from protocol.node_identity import InitialMember
+from protocol.node import InitialMember
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER
-from raft.membership.membership_change_queue import GIVE_UP_ELECTION_TIMEOUTS
-from testing.simulator.clients.calls_and_history import Call, History, SimClient
+from raft.membership import GIVE_UP_ELECTION_TIMEOUTS
+from testing.simulator.clients.history import Call, History, SimClient
 from testing.simulator.clients.kv_workload import ObservedState, Request, Workload
 from testing.simulator.clients.method_table import RESPONSES
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node_and_supervisor import SimNode
-    from testing.simulator.cluster.world_and_virtual_time import World
+    from testing.simulator.cluster.node import SimNode
+    from testing.simulator.cluster.world import World
 
 FIRST_CALL_ID: Final = 1 << 42
 """Higher than the ids of all other histories."""

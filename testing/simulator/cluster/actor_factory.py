@@ -6,20 +6,19 @@ Only this module calls the constructors of production actors. Tests of the check
 import random
 from typing import TYPE_CHECKING, Any, Protocol
 
-from actors.applier.applier_actor import ApplierActor
+from actors.applier.actor import ApplierActor
 from actors.gateway.actor import Gateway
-from actors.raft.raft_actor import RaftActor
-from actors.runtime.actor_interface import Actor
-from actors.snapshots.snapshot_exporter import SnapshotExporter
-from actors.snapshots.snapshot_receiver import SnapshotReceiver
-from actors.snapshots.snapshot_sender import SnapshotSender
-from actors.wal.wal_actor import WalActor
-from config.cluster_settings import ClusterConfig
+from actors.raft.actor import RaftActor
+from actors.runtime.actor import Actor
+from actors.snapshot_export import SnapshotExporter
+from actors.snapshot_transfer import SnapshotReceiver, SnapshotSender
+from actors.wal import WalActor
+from config.cluster import ClusterConfig
 from protocol.errors import ErrorCode
-from protocol.messages.actor_lifecycle import SpawnRequested
-from protocol.node_identity import NodeIdentity
+from protocol.messages.lifecycle import SpawnRequested
+from protocol.node import NodeIdentity
 from protocol.types import Millis
-from storage.cluster_state.hash_kv import hash_slices
+from storage.hash import hash_slices
 from storage.spool import SpoolUnreadable, part_of
 from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.clients.method_table import GATEWAY_METHODS
@@ -27,8 +26,8 @@ from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 if TYPE_CHECKING:
-    from testing.simulator.clients.calls_and_history import Call
-    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.clients.history import Call
+    from testing.simulator.cluster.node import SimNode
 
 
 class ActorFactory(Protocol):

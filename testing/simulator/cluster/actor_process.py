@@ -1,6 +1,6 @@
 """One simulated actor process: the actor loop in virtual time.
 
-Does what `actors.runtime.actor_loop` does with real sockets: a turn handles all messages in the mailbox, wakes the
+Does what `actors.runtime.loop` does with real sockets: a turn handles all messages in the mailbox, wakes the
 actor if its deadline has passed, ends the turn, and performs the effects when the turn's time is over. Invariants:
 every message is encoded when it is sent and decoded when it is handled; a local link keeps the order of its messages;
 messages in the mailbox of a dead actor are lost, and so are the last ones that it sent.
@@ -10,22 +10,22 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from actors.links.peer_links import Addresses, merge_addresses
-from actors.runtime.actor_interface import Actor, Source
+from actors.links.peers import Addresses, merge_addresses
+from actors.runtime.actor import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
 from protocol.codec import MESSAGE_BYTES_MAX, decode, encode
 from protocol.errors import DiskFailed, PeerFault
 from protocol.message import Message
-from protocol.messages.actor_lifecycle import ActorStarted
+from protocol.messages.lifecycle import ActorStarted
 from protocol.messages.peer import PEER_KINDS
 from protocol.types import NO_MEMBER, Incarnation, MemberId
 from testing.simulator.cluster.network import held_up_us, local_delay_us
 from testing.simulator.faults.fast_paths import skip_fast_paths
-from testing.simulator.runs.run_failures import PowerCut, SimulationFailed
+from testing.simulator.runs.failures import PowerCut, SimulationFailed
 
 if TYPE_CHECKING:
-    from testing.simulator.clients.calls_and_history import Call
-    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.clients.history import Call
+    from testing.simulator.cluster.node import SimNode
 
 HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter")
 """Short-lived actors for snapshots."""

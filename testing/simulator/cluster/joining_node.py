@@ -1,6 +1,6 @@
 """A simulated machine that joins a cluster: it asks its contacts until one replies with its identity.
 
-Does what `actors.runtime.joining_node` does with sockets; the production code parses the replies. Invariants: the
+Does what `actors.runtime.bootstrap` does with sockets; the production code parses the replies. Invariants: the
 request's header names no member; the identity is on disk before the actors start; after a refusal or a time-out the
 machine ends and is started again.
 """
@@ -8,23 +8,24 @@ machine ends and is started again.
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from actors.links.packets import pack_packet
-from actors.runtime.inquiry import Inquiry, Reach
-from actors.runtime.joining_node import (
+from actors.links.zmtp import pack_packet
+from actors.runtime.bootstrap import (
     ANONYMOUS_HEADER,
     JOIN_RETRY_INTERVAL_MS,
     JOIN_TIMEOUT_S,
+    Inquiry,
     JoinedCluster,
+    Reach,
     parse_join_reply,
 )
 from protocol.codec import encode
 from protocol.errors import StartRefused
 from protocol.messages.peer import JOINER, JoinRequest
-from protocol.node_identity import InitialCluster
-from testing.simulator.runs.run_failures import SimulationFailed
+from protocol.node import InitialCluster
+from testing.simulator.runs.failures import SimulationFailed
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.cluster.node import SimNode
 
 ASK_INTERVAL_US: Final = JOIN_RETRY_INTERVAL_MS * 1000
 JOIN_TIMEOUT_US: Final = int(JOIN_TIMEOUT_S * 1_000_000)

@@ -9,8 +9,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from actors.links.peer_links import BULK_QUEUE_MESSAGES_MAX, PEER_QUEUE_MESSAGES_MAX
-from actors.links.send_window import QUEUE_S
+from actors.links.peers import BULK_QUEUE_MESSAGES_MAX, PEER_QUEUE_MESSAGES_MAX
+from actors.links.push import QUEUE_S
 
 DELAY_US_MEANS: Final = (100, 300, 2000, 20_000)
 """A seed chooses the mean delay between nodes from these."""

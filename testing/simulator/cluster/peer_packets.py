@@ -8,12 +8,12 @@ relayed to helpers. Also injects flipped bits in snapshot chunks and frames that
 import random
 from typing import TYPE_CHECKING, Any, Final
 
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import SendPeer
 from protocol.codec import decode, encode
+from protocol.entries import LogPosition
 from protocol.errors import PeerFault
-from protocol.log_entries.entry_and_hard_state import LogPosition
-from protocol.messages.actor_lifecycle import StopActor
+from protocol.messages.lifecycle import StopActor
 from protocol.messages.peer import HELPER_KINDS, JOINING_NODE_KINDS, Heartbeat, PeerRefused, SnapshotChunk
 from protocol.messages.raft_wal import EntriesPersisted
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
@@ -21,8 +21,8 @@ from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, S
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node_and_supervisor import SimNode
-    from testing.simulator.cluster.world_and_virtual_time import World
+    from testing.simulator.cluster.node import SimNode
+    from testing.simulator.cluster.world import World
 
 REFUSAL_INTERVAL_US: Final = 5_000_000
 """Minimum interval between two refusals to one member, so that many wrong frames cause few answers."""

@@ -8,17 +8,17 @@ actors are killed; otherwise the run fails.
 from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from actors.runtime.actor_interface import Source
-from actors.supervisor.hang_detection import Activity
-from actors.supervisor.hang_detection import Watchdog as ProductionWatchdog
-from actors.supervisor.progress_counters import Progress
+from actors.runtime.actor import Source
+from actors.supervisor.link import Progress
+from actors.supervisor.watchdog import Activity
+from actors.supervisor.watchdog import Watchdog as ProductionWatchdog
 from protocol.codec import encode
-from protocol.messages.actor_lifecycle import ActorStalled
+from protocol.messages.lifecycle import ActorStalled
 from testing.simulator.cluster.actor_process import MailboxItem, Process
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 if TYPE_CHECKING:
-    from testing.simulator.cluster.node_and_supervisor import SimNode
+    from testing.simulator.cluster.node import SimNode
 
 WATCHDOG_ELECTION_TIMEOUTS: Final = 5
 """Election timeouts without the end of a turn after which the watchdog decides about an actor."""

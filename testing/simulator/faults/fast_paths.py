@@ -8,8 +8,8 @@ compiled modules cannot be patched, and a seed must give the same run with them.
 import random
 from typing import Final
 
-from protocol.log_entries.command_batch import CommandKind, ReadKind, decode_batch, encode_batch
-from protocol.log_entries.entry_and_hard_state import EntryKind
+from protocol.commands import CommandKind, ReadKind, decode_batch, encode_batch
+from protocol.entries import EntryKind
 from protocol.message import Message
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.peer import HeartbeatReply

@@ -7,10 +7,10 @@ from collections import Counter
 from typing import Final
 
 from actors.runtime.effects import Log
-from storage.mvcc.record_format import KV, LOG
-from storage.v2.v2_record_format import DIRECTORY, EVENT
+from storage.mvcc.records import KV, LOG
+from storage.v2.records import DIRECTORY, EVENT
 from testing.injected_error import InjectedError
-from testing.simulator.runs.run_failures import SimulationFailed
+from testing.simulator.runs.failures import SimulationFailed
 
 READING_KINDS: Final = frozenset({"ServeReads", "ServeLeaseRequests", "SubscribeEvents", "ReadEvents", "BeginV2Wait"})
 _TABLES_OF_KEYS: Final = (KV, LOG, DIRECTORY, EVENT)

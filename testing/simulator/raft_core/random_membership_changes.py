@@ -14,9 +14,9 @@ from typing import Final
 from protocol.errors import ErrorCode
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import MemberId
-from raft.membership.configuration import Configuration
-from raft.quorum_arithmetic import majority
-from testing.simulator.raft_core.core_cluster import CoreMember
+from raft.configuration import Configuration
+from raft.quorum import majority
+from testing.simulator.raft_core.cluster import CoreMember
 from testing.simulator.raft_core.random_schedule import RandomSchedule
 
 MEMBERS_AT_ONCE_MAX: Final = 7

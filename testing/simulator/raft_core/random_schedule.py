@@ -7,13 +7,13 @@ snapshots, and changes of voters and learners. Invariant: one seed is one schedu
 import random
 from typing import Final
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.types import MemberId, Millis, StoreId
-from raft.membership import configuration_changes
-from raft.membership.configuration import Configuration, MemberRecord
-from raft.role_transition_table import Role
-from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
+from raft import membership
+from raft.configuration import Configuration, MemberRecord
+from raft.roles import Role
+from testing.simulator.raft_core.cluster import CoreCluster, CoreMember
 
 MEMBERS_MAX: Final = 7
 """Maximum number of members that a schedule ever has."""
@@ -141,10 +141,10 @@ class RandomSchedule:
         leader = self.rng.choice(leaders)
         current = leader.core.configuration
         if current.joint:
-            shape, code = "left", configuration_changes.leave_joint(leader.core)
+            shape, code = "left", membership.leave_joint(leader.core)
         else:
             shape, voters, learners = self._random_membership(current)
-            code = configuration_changes.change_members(
+            code = membership.change_members(
                 leader.core,
                 tuple(voters),
                 tuple(learners),
@@ -228,8 +228,8 @@ class RandomSchedule:
         """Return whether all members have the same state. Leaves a joint configuration without auto-leave."""
         core, members = leader.core, self.cluster.members
         if core.configuration.joint:
-            if not core.configuration.auto_leave and configuration_changes.can_change(core):
-                configuration_changes.leave_joint(core)
+            if not core.configuration.auto_leave and membership.can_change(core):
+                membership.leave_joint(core)
                 leader.turn()
             return False
         configured = [members[each] for each in core.configuration.all_members()]

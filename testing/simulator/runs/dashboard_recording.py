@@ -1,7 +1,7 @@
 """`Recording`: writes what Raft does in a run to a file, for the dashboard's Raft view.
 
 The file has one JSON object per line, in the order of `at`, the virtual time in milliseconds. The first line describes
-the run, the last one its result. The others are the records of `actors.raft.raft_trace`, with these differences:
+the run, the last one its result. The others are the records of `actors.raft.trace`, with these differences:
 
 - each has its `member`; a `state` has only what has changed, and `is_running` if raft has started or ended;
 - a `message` has the times at which it `arrives`: none if it is lost;
@@ -12,18 +12,18 @@ import heapq
 import json
 from typing import IO, TYPE_CHECKING, Final
 
-from actors.raft.raft_actor import RaftActor
-from actors.raft.raft_trace import Record, describe_message, describe_state, id_text
+from actors.raft.actor import RaftActor
+from actors.raft.trace import Record, describe_message, describe_state, id_text
 from actors.runtime.effects import Log, SendPeer
 from protocol import codec
 from protocol.messages.peer import PeerMessage
 from protocol.types import NO_MEMBER
-from testing.simulator.runs.run_report import Report
+from testing.simulator.runs.report import Report
 from testing.simulator.runs.status_lines import RunObserver
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.world_and_virtual_time import World
+    from testing.simulator.cluster.world import World
 
 FORMAT_VERSION: Final = 1
 SHOWN_ACTORS: Final = frozenset({"fault", "supervisor", "disk", "raft", "wal", "applier", "gateway"})

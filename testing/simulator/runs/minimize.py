@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from testing.simulator.runs.run_options import Options
-from testing.simulator.runs.run_report import Report
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.report import Report
 
 RUNS_MAX: Final = 120
 """Maximum number of runs."""

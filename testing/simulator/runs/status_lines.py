@@ -12,7 +12,7 @@ from protocol.message import Message
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.world_and_virtual_time import World
+    from testing.simulator.cluster.world import World
 
 
 class RunObserver:

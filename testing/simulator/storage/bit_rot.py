@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.wal.wal_format import FRAME_HEAD_BYTES, frame_head
-from storage.wal.wal_reader_and_checks import WAL_DIR, scan_segment
+from storage.snapshot_dirs import STORE_DIR
+from storage.wal.format import FRAME_HEAD_BYTES, frame_head
+from storage.wal.reader import WAL_DIR, scan_segment
 from testing.simulator.storage.memory_engine import IMAGE
 from testing.simulator.storage.power_cut_disk import SimDisk
 

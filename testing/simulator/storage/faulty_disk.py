@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 from protocol.errors import DiskFailed
-from storage.engine.disk_interface import Disk, DiskFile
-from testing.simulator.runs.run_failures import PowerCut
+from storage.engine.disk import Disk, DiskFile
+from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.power_cut_disk import DiskFull
 
 SYNC_US_MEANS: Final = (100, 300, 3000)
@@ -77,7 +77,7 @@ class FaultyDisk:
             self.failed = True
             raise DiskFailed("simulated fault: sync failed")
 
-    # --- methods of `storage.engine.disk_interface.Disk` -----------------------------------------
+    # --- methods of `storage.engine.disk.Disk` -----------------------------------------
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
         """Open a file, or create it."""

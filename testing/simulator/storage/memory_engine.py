@@ -13,9 +13,8 @@ import google_crc32c
 import msgpack
 
 from protocol.errors import Corruption
-from storage.engine.disk_interface import Disk
-from storage.engine.duration_metrics import Timings
-from storage.engine.progress_reports import PROGRESS_ROWS, ProgressCallback, no_report
+from storage.engine.disk import Disk
+from storage.engine.engine import PROGRESS_ROWS, ProgressCallback, Timings, no_report
 
 IMAGE = "image"
 _PARTIAL = "image.partial"

@@ -2,7 +2,7 @@
 
 A file's content is durable after its `sync`; before that each write may survive, be lost, or be torn at sector
 boundaries. Name changes are journaled: a crash keeps a prefix of the unsynced ones, and `sync_dir` makes all of them
-durable up to the last one in that directory. Invariant: what `storage.engine.disk_interface` defines as durable
+durable up to the last one in that directory. Invariant: what `storage.engine.disk` defines as durable
 survives every crash.
 """
 
@@ -63,7 +63,7 @@ def _resize(content: bytearray, size: int) -> None:
 
 
 class SimFile:
-    """One open file; see `storage.engine.disk_interface.DiskFile`."""
+    """One open file; see `storage.engine.disk.DiskFile`."""
 
     def __init__(self, disk: "SimDisk", path: str, inode: Inode) -> None:
         self._disk = disk
@@ -110,7 +110,7 @@ class SimFile:
 
 
 class SimDisk:
-    """A directory tree in memory; see `storage.engine.disk_interface.Disk`."""
+    """A directory tree in memory; see `storage.engine.disk.Disk`."""
 
     def __init__(self, rng: random.Random, capacity_bytes: int | None = None) -> None:
         self._rng = rng

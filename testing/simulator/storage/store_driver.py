@@ -6,11 +6,10 @@ Keeps all applied entries, so that they can be applied again after a crash.
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from protocol.caller import Identity, encode_with_identity
+from protocol.commands import CommandKind, Origin, ReadKind, decode_kinds_and_bodies, encode_batch
+from protocol.entries import Entry, EntryKind, GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import Identity, encode_with_identity
-from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, decode_kinds_and_bodies, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
-from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import (
@@ -36,15 +35,12 @@ from protocol.protobuf.rpc_pb2 import (
     TxnResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Revision, Term
-from protocol.v2.v2_command import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
-from storage.engine.engine_interface import Engine
-from storage.mvcc.apply_commands import Result
-from storage.mvcc.early_put_replies import can_reply_early, early_put_results
-from storage.mvcc.key_writer import PENDING_BYTES_MAX
-from storage.mvcc.mvcc_store import BatchResults, MvccStore
-from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, begin_authorized_read, begin_read
-from storage.mvcc.reads.status_response import StatusFields
-from storage.mvcc.record_format import (
+from protocol.v2 import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
+from storage.engine.engine import Engine
+from storage.mvcc.apply import Result
+from storage.mvcc.encoding import can_reply_early, early_put_results, header_prefix
+from storage.mvcc.reads import ReadJob, advance_read, begin_authorized_read, begin_read
+from storage.mvcc.records import (
     ATTACHMENT,
     ATTACHMENT_END,
     KV,
@@ -55,8 +51,10 @@ from storage.mvcc.record_format import (
     key_value_bytes,
     lease_key,
 )
-from storage.mvcc.response_encoding import header_prefix
-from storage.v2.v2_dispatch import V2Response, unpack_v2_response
+from storage.mvcc.status import StatusFields
+from storage.mvcc.store import BatchResults, MvccStore
+from storage.mvcc.writer import PENDING_BYTES_MAX
+from storage.v2.apply import V2Response, unpack_v2_response
 
 CLUSTER: Final = ClusterId(0x5EED)
 MEMBER: Final = MemberId(0xA1)

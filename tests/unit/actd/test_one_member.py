@@ -8,8 +8,8 @@ from clusters import wait_until
 from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import AsyncClient, CallTimedOut, Client
-from actd.streams.raft_trace import AsyncRaftTrace
-from actors.runtime.actor_interface import Source
+from actd.introspection import AsyncRaftTrace
+from actors.runtime.actor import Source
 from protocol.messages.gateway_raft import RaftTraced
 
 

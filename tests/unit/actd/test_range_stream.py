@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 
 from actd import AsyncClient, CallTimedOut, Client, RequestRefused, calls
-from actd.streams.range_stream_resume import RANGE_STREAM_METHOD
+from actd.range_stream import RANGE_STREAM_METHOD
 from protocol.errors import WIRE_ERRORS, ErrorCode
-from protocol.messages.zmq_client import OpenStream, StreamEnded, StreamMessages, StreamTaken
+from protocol.messages.client import OpenStream, StreamEnded, StreamMessages, StreamTaken
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.mvcc.reads import range_stream_page
+from storage.mvcc import range as mvcc_range
 
 SMALL_PAGE_BYTES = 200
 
@@ -23,7 +23,7 @@ SMALL_PAGE_BYTES = 200
 def node() -> Iterator[SingleNode]:
     """A node with pages of a few pairs."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(range_stream_page, "PAGE_BYTES", SMALL_PAGE_BYTES)
+        patch.setattr(mvcc_range, "PAGE_BYTES", SMALL_PAGE_BYTES)
         made = SingleNode().start()
         yield made
         made.close()
@@ -207,7 +207,7 @@ def test_unsupported_options_are_refused(reader: Reader, request_fields: dict[st
 def test_range_stream_resumes_after_restart() -> None:
     """No pair is lost or repeated. Without data, the reader gets a timeout."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(range_stream_page, "PAGE_BYTES", SMALL_PAGE_BYTES)
+        patch.setattr(mvcc_range, "PAGE_BYTES", SMALL_PAGE_BYTES)
         node = SingleNode().start()
         try:
             with Client(node.endpoint, timeout_s=TIMEOUT_S) as client:

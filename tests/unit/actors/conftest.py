@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from zmq_sockets import Context
 
-from actors.links.socket_poller import SocketPoller
+from actors.links.poller import SocketPoller
 
 
 @pytest.fixture

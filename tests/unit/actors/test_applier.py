@@ -7,41 +7,32 @@ from typing import Any
 
 import pytest
 
-from actors.applier.applier_actor import ApplierActor
-from actors.applier.reports_to_raft_and_gateways import REPORT_DELAY_MS, REPORT_ENTRIES
-from actors.runtime.actor_interface import Source
+from actors.applier.actor import REPORT_DELAY_MS, REPORT_ENTRIES, ApplierActor
+from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
-from config.cluster_settings import ClusterConfig, LimitsConfig, StorageConfig
-from config.node_addresses_and_directories import NodeConfig
+from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
+from config.node import NodeConfig
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import Entry, EntryKind, LogMark
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
 from protocol.message import Message
-from protocol.messages.actor_lifecycle import ActorStarted, StopActor
-from protocol.messages.applier_gateway import (
-    CallAnswered,
-    CommandsApplied,
-    ReadsServed,
-    StoreProgressed,
-)
-from protocol.messages.authentication import AuthChanged
+from protocol.messages.gateway_applier import AuthChanged, CallAnswered, CommandsApplied, ReadsServed, StoreProgressed
+from protocol.messages.lifecycle import ActorStarted, StopActor
 from protocol.messages.raft_applier import (
     ApplyEntries,
+    BuildSnapshot,
+    DropSnapshot,
     EntriesApplied,
     FlushStore,
+    InstallSnapshot,
     OpenStore,
     ServeReads,
+    SnapshotBuilt,
+    SnapshotInstalled,
     StoreFlushed,
     StoreOpened,
 )
-from protocol.messages.snapshot_transfer import (
-    BuildSnapshot,
-    DropSnapshot,
-    InstallSnapshot,
-    SnapshotBuilt,
-    SnapshotInstalled,
-)
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import (
     AlarmRequest,
     AlarmType,
@@ -56,10 +47,9 @@ from protocol.protobuf.rpc_pb2 import (
     StatusResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from storage.engine.duration_metrics import APPLY, COMMIT, RANGE, RANGE_REFUSED
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.engine.slice_budget import SLICE_ROWS
+from storage.engine.disk import PosixDisk
+from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
+from storage.engine.rocksdb import RocksEngine
 
 MEMBER = MemberId(0xA1)
 OTHER = MemberId(0xB2)
@@ -224,7 +214,7 @@ def test_memory_error_is_raised_and_entry_applied_after_restart(node: Node, monk
 
     entry = node.puts(b"a")
     with monkeypatch.context() as patched:
-        patched.setattr("storage.mvcc.mvcc_store.decode_kinds_and_bodies", fail)
+        patched.setattr("storage.mvcc.store.decode_kinds_and_bodies", fail)
         with pytest.raises(MemoryError):
             node.apply(entry)
     assert sent(node.restart(), StoreOpened) == [StoreOpened(applied=Index(0), revision=1)]

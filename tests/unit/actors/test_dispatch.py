@@ -4,7 +4,7 @@ import pytest
 
 from actors.runtime.dispatch import Handlers
 from protocol.errors import InvariantViolation
-from protocol.messages.actor_lifecycle import MetricsRequested, StopActor
+from protocol.messages.lifecycle import MetricsRequested, StopActor
 
 
 def test_message_reaches_the_handler_of_its_class_and_another_class_is_an_error() -> None:

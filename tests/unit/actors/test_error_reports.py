@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import INTERNAL_ERRORS, LOGGED_EVERY, LOGGED_FIRST, InternalErrors
 from protocol.errors import Corruption, DiskFailed
 from testing.injected_error import InjectedError

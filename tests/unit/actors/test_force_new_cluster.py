@@ -2,14 +2,14 @@
 
 from pathlib import Path
 
-from actors.supervisor.data_directory import DataDirectory
+from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
-from config.cluster_settings import ClusterConfig
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, HardState
+from config.cluster import ClusterConfig
+from protocol.entries import Entry, EntryKind, HardState
 from protocol.types import NO_MEMBER, Index, Term
-from raft.membership.configuration import Configuration
-from storage.engine.posix_disk import PosixDisk
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from raft.configuration import Configuration
+from storage.engine.disk import PosixDisk
+from storage.wal.writer import Wal, WalOwner
 
 NODES = [{"name": f"n{at}", "client": f"127.0.0.1:{at}1", "peer": f"127.0.0.1:{at}2", "zmq": ""} for at in (1, 2, 3)]
 

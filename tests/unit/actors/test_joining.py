@@ -8,16 +8,16 @@ import pytest
 from certificate_files import CertificateFiles
 from clusters import wait_until
 
-from actors.links.packets import pack_packet, unpack_packet
-from actors.links.pull_socket import PullSocket
-from actors.links.push_socket import PushSocket
-from actors.links.socket_poller import SocketPoller
-from actors.runtime.actor_metrics import ActorMetrics
-from actors.runtime.joining_node import JoinedCluster, ask_members
-from actors.supervisor.child_process import run_in_child_process
-from actors.tls.peer_tls import PeerTls
-from actors.tls.x509_builder import issue
-from config.tls_and_curve_settings import PeerTlsConfig
+from actors.links.poller import SocketPoller
+from actors.links.pull import PullSocket
+from actors.links.push import PushSocket
+from actors.links.zmtp import pack_packet, unpack_packet
+from actors.runtime.actor import ActorMetrics
+from actors.runtime.bootstrap import JoinedCluster, ask_members
+from actors.supervisor.process import run_in_child_process
+from actors.tls.peers import PeerTls
+from actors.tls.x509 import issue
+from config.tls import PeerTlsConfig
 from protocol import codec
 from protocol.errors import StartRefused
 from protocol.messages import peer

@@ -3,9 +3,9 @@
 import pytest
 from lease_world import ELECTION_TIMEOUT_MS, LeaseWorld
 
-from actors.applier.lease_expiry_and_checkpoints import ENTRIES_PER_SECOND, HEAP_SLACK, LEASES_PER_SLICE
-from config.cluster_settings import LeasesConfig
-from protocol.log_entries.lease_upkeep import UPKEEP_ITEMS_MAX
+from actors.applier.lessor import ENTRIES_PER_SECOND, HEAP_SLACK, LEASES_PER_SLICE
+from config.cluster import LeasesConfig
+from protocol.entries import UPKEEP_ITEMS_MAX
 from protocol.types import Millis, Term
 
 

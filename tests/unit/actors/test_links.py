@@ -13,15 +13,14 @@ import zmq
 from clusters import free_ports, wait_until
 from zmq_sockets import WAIT_MS, Context, arrives
 
-from actors.links import local_links, pyzmq_sockets
-from actors.links.local_links import PACKET_BYTES_MAX, RELAYED_BYTES_MAX, LinkBroken, LocalLinks, local_address
-from actors.links.packets import pack_packet
-from actors.links.peer_links import PACKET_BYTES, PeerLinks
-from actors.links.peer_listener import PeerListener
-from actors.links.socket_poller import SocketPoller
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.links import local, pyzmq
+from actors.links.local import PACKET_BYTES_MAX, RELAYED_BYTES_MAX, LinkBroken, LocalLinks, local_address
+from actors.links.peers import PACKET_BYTES, PeerLinks, PeerListener
+from actors.links.poller import SocketPoller
+from actors.links.zmtp import pack_packet
+from actors.runtime.actor import ActorMetrics
 from protocol.errors import StartRefused
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
@@ -177,9 +176,9 @@ def test_close_with_drain_sends_all_packets_and_removes_the_socket_file(
     sender: Sender, raft: LocalLinks, node_dir: Path, local_context: Context | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All packets arrive: 1,000, or as many as libzmq does not lose."""
-    monkeypatch.setattr(local_links, "LINGER_ON_STOP_MS", WAIT_MS)  # a busy machine can need more time
-    monkeypatch.setattr(pyzmq_sockets, "LINGER_MS_MAX", WAIT_MS)
-    count = 1000 if local_context is None else pyzmq_sockets.LOCAL_QUEUE_MESSAGES_MAX
+    monkeypatch.setattr(local, "LINGER_ON_STOP_MS", WAIT_MS)  # a busy machine can need more time
+    monkeypatch.setattr(pyzmq, "LINGER_MS_MAX", WAIT_MS)
+    count = 1000 if local_context is None else pyzmq.LOCAL_QUEUE_MESSAGES_MAX
     wal = sender(1)
     assert sorted(path.name for path in (node_dir / "run").iterdir()) == ["raft.1", "wal.1"]
     for number in range(count):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from actors.runtime.log_format_and_output import configure_logs, open_log
+from actors.runtime.logs import configure_logs, open_log
 
 SECRET = "correct horse battery staple"
 
@@ -45,7 +45,7 @@ def test_process_continues_without_stderr(tmp_path: Path, redirection: str) -> N
     """If it is closed, no other file gets its number."""
     program = """if True:
         import sys
-        from actors.runtime.log_format_and_output import ignore_failed_output
+        from actors.runtime.logs import ignore_failed_output
         ignore_failed_output()
         print("lost", file=sys.stderr, flush=True)
         with open(sys.argv[1], "w") as file:

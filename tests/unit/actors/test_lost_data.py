@@ -4,20 +4,19 @@ from collections import defaultdict
 
 import pytest
 from test_peer_admission import bound_driver
-from test_raft_actor import N1, N2, N3, STORES, RaftDriver
+from test_raft import N1, N2, N3, STORES, RaftDriver
 
-from actors.links.packets import pack_packet
+from actors.links.zmtp import pack_packet
+from actors.runtime.bootstrap import ANONYMOUS_HEADER, ClusterStarted, Inquiry, Reach
 from actors.runtime.effects import Halt, Log, SendPeer
-from actors.runtime.inquiry import ClusterStarted, Inquiry, Reach
-from actors.runtime.joining_node import ANONYMOUS_HEADER
 from protocol import codec
+from protocol.entries import Entry, EntryKind, LogMark
 from protocol.errors import StartRefused
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
 from protocol.messages import peer
-from protocol.node_identity import InitialCluster
+from protocol.node import InitialCluster
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from raft.membership.configuration import founding_configuration
+from raft.configuration import founding_configuration
 
 FIVE = InitialCluster(ClusterId(9), RaftDriver(5).initial_members)
 THREE = FIVE._replace(initial_members=FIVE.initial_members[:3])

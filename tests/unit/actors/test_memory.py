@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
-from actors.runtime.memory_trimming import BEATS_BEFORE_FIRST_TRIM, BEATS_BETWEEN_TRIMS, MemoryTrimmer
+from actors.runtime.tuning import BEATS_BEFORE_FIRST_TRIM, BEATS_BETWEEN_TRIMS, MemoryTrimmer
 
 FREE_BLOCKS = """
 import re
-from actors.runtime.memory_trimming import MemoryTrimmer
+from actors.runtime.tuning import MemoryTrimmer
 
 def resident_kib():
     return int(re.search(r"VmRSS:\\s+(\\d+)", open("/proc/self/status").read())[1])

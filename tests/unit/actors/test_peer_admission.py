@@ -8,24 +8,24 @@ from typing import Any
 
 import pytest
 from forged_packets import NAMES, STRANGER, forged
-from test_raft_actor import N1, N2, N3, STORES, RaftDriver
+from test_raft import N1, N2, N3, STORES, RaftDriver
 
-from actors.raft.peer_addresses import ANNOUNCED_ELECTION_TIMEOUTS
+from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
 from actors.runtime.effects import SendPeer, SpawnHelper, UpdatePeers
 from protocol import codec
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
 from protocol.errors import PeerFault
-from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, LogPosition
 from protocol.message import REGISTRY, Message
 from protocol.messages import gateway_raft, peer
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.msgpack_packer import pack
+from protocol.packer import pack
 from protocol.types import NO_STORE, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
+from raft.configuration import Configuration, MemberRecord
 from raft.core import Raft
-from raft.membership.configuration import Configuration, MemberRecord
-from raft.peer_message_checks import TERM_STEP_MAX
-from raft.role_transition_table import Role
+from raft.follower import TERM_STEP_MAX
+from raft.roles import Role
 
 
 def raft_of(driver: RaftDriver) -> Raft:

@@ -17,20 +17,17 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from actors.links.peer_links import PeerLinks
-from actors.links.peer_listener import PeerListener
-from actors.links.socket_poller import SocketPoller
-from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls import peer_handshake_thread
-from actors.tls.certificate_choice import check_tls
-from actors.tls.peer_address_check import names_host
-from actors.tls.peer_tls import PeerTls
-from actors.tls.peer_tls_socket import TlsSocket
-from actors.tls.x509_builder import CertificateAndKey, issue
-from config.node_addresses_and_directories import NodeConfig
-from config.tls_and_curve_settings import PeerTlsConfig, TlsConfig
+from actors.links.peers import PeerLinks, PeerListener
+from actors.links.poller import SocketPoller
+from actors.runtime.actor import ActorMetrics
+from actors.tls import peers
+from actors.tls.certificates import check_tls
+from actors.tls.peers import PeerTls, TlsSocket, names_host
+from actors.tls.x509 import CertificateAndKey, issue
+from config.node import NodeConfig
+from config.tls import PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
 WAIT_S = 20
@@ -265,7 +262,7 @@ def test_members_with_and_without_tls_do_not_connect(
 
 def test_auto_tls_encrypts_without_authentication(sockets: SocketPoller, tmp_path: Path) -> None:
     """Each member accepts the self-signed certificate of the others. The certificate is created once."""
-    from actors.tls.auto_tls import make_peer_certificate
+    from actors.tls.certificates import make_peer_certificate
 
     node = NodeConfig.model_validate(
         {
@@ -300,7 +297,7 @@ def test_silent_strangers_do_not_keep_members_out(
     certificates: Certificates, make_pair: MakePair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Above the limit, the host with most unfinished handshakes loses its oldest one."""
-    monkeypatch.setattr(peer_handshake_thread, "HANDSHAKES_MAX", 5)
+    monkeypatch.setattr(peers, "HANDSHAKES_MAX", 5)
     config = certificates.member()
     pair = make_pair(config, config, ("tcp", "tls"))  # the link of the pair itself never connects
     with contextlib.ExitStack() as stack:

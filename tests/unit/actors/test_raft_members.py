@@ -2,18 +2,18 @@
 
 import random
 
-from test_raft_actor import N2, N3, STORES, RaftDriver
+from test_raft import N2, N3, STORES, RaftDriver
 
-from actors.raft.raft_actor import RaftActor
+from actors.raft.actor import RaftActor
 from actors.runtime.effects import UpdatePeers
+from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.errors import ErrorCode
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.messages import gateway_raft, peer, raft_wal
-from protocol.messages.actor_lifecycle import ActorStarted
+from protocol.messages.lifecycle import ActorStarted
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, StoreId, Term
-from raft.membership.configuration import Configuration, MemberRecord
+from raft.configuration import Configuration, MemberRecord
 
 ADD = MemberChange(ChangeKind.ADD, MemberId(9), ("http://n9:2380",))
 

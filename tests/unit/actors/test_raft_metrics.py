@@ -1,10 +1,10 @@
 """Metrics of raft: active peers and snapshot transfers."""
 
-from actors.raft.raft_metrics import Direction, SnapshotTransferMetrics, measure
-from actors.runtime.actor_metrics import ActorMetrics
-from config.cluster_settings import RaftConfig
+from actors.raft.metrics import Direction, SnapshotTransferMetrics, measure
+from actors.runtime.actor import ActorMetrics
+from config.cluster import RaftConfig
 from protocol.types import MemberId, Millis
-from testing.simulator.raft_core.core_cluster import CoreCluster
+from testing.simulator.raft_core.cluster import CoreCluster
 
 
 def test_silent_follower_is_not_counted_as_active_peer() -> None:

@@ -5,10 +5,10 @@ import json
 from typing import Any
 
 import pytest
-from test_raft_actor import N2, RaftDriver
+from test_raft import N2, RaftDriver
 
-from actors.raft.raft_trace import BUSY_ENTRIES_MIN, BUSY_INTERVAL_MS, EVENTS_KEPT_MAX, REPORT_INTERVAL_MS
-from protocol.messages import actor_lifecycle, gateway_raft, peer
+from actors.raft.trace import BUSY_ENTRIES_MIN, BUSY_INTERVAL_MS, EVENTS_KEPT_MAX, REPORT_INTERVAL_MS
+from protocol.messages import gateway_raft, lifecycle, peer
 from protocol.types import Incarnation, Index, Millis, Term
 
 
@@ -34,7 +34,7 @@ def test_nothing_is_reported_while_nobody_watches(raft: RaftDriver) -> None:
     assert records(raft) == []
     raft.turn(gateway_raft.TraceRaft(enabled=True))
     assert records(raft)
-    raft.turn(actor_lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(9)))
+    raft.turn(lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(9)))
     raft.wait()
     assert records(raft) == []
 

@@ -5,20 +5,20 @@ from typing import Any
 
 import pytest
 
-from actors.applier.read_queue import DISCARDED_READS_MAX, EAGER_JOBS_MAX, ReadQueue
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.applier.reads import DISCARDED_READS_MAX, EAGER_JOBS_MAX, ReadQueue
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol import codec
+from protocol.commands import ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
-from protocol.log_entries.command_batch import ReadKind
-from protocol.messages.applier_gateway import CallAnswered, ReadsServed, ResumeCall, Ticket
+from protocol.messages.gateway_applier import CallAnswered, ReadsServed, ResumeCall, Ticket
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import RESPONSE_BYTES_MAX, Incarnation
-from storage.engine.slice_budget import SLICE_ROWS
+from storage.engine.engine import SLICE_ROWS
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.postponed import ROOM_BYTES
-from storage.mvcc.reads.status_response import StatusFields
+from storage.mvcc.status import StatusFields
 from storage.spool import FREE_BYTES_MIN, IN_MEMORY_BYTES_MAX, SPOOL_DIR, SpoolDirectory, whole
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

@@ -5,25 +5,16 @@ from pathlib import Path
 
 import pytest
 from test_applier import GATEWAY, MEMBER, Node, range_of, sent, stage_snapshot
-from test_raft_actor import N2, N3, RaftDriver
+from test_raft import N2, N3, RaftDriver
 
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import Send
-from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, LogPosition
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import Entry, LogPosition
 from protocol.message import LocalMessage
-from protocol.messages import (
-    actor_lifecycle,
-    applier_gateway,
-    event_subscription,
-    gateway_raft,
-    peer,
-    raft_applier,
-    snapshot_transfer,
-)
-from protocol.messages.early_replies import AwaitEntry, BatchCommitted
-from protocol.messages.event_subscription import SubscribeEvents
-from protocol.messages.maintenance import ExportSnapshot
+from protocol.messages import gateway_applier, gateway_raft, lifecycle, peer, raft_applier
+from protocol.messages.gateway_applier import ExportSnapshot, SubscribeEvents
+from protocol.messages.gateway_raft import AwaitEntry, BatchCommitted
 from protocol.protobuf.rpc_pb2 import RangeResponse
 from protocol.types import Incarnation, Index, Millis, Term
 
@@ -162,7 +153,7 @@ def test_former_leader_reports_the_commit_of_its_batch(driver: RaftDriver) -> No
 def test_new_gateway_receives_no_commit_of_the_previous_gateways_batch(driver: RaftDriver) -> None:
     """Both use the same batch numbers. The applier answers the entry."""
     propose(driver, 7)
-    driver.turn(actor_lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(9)))
+    driver.turn(lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(9)))
     commit(driver)
     assert driver.sent(BatchCommitted) == []
     assert answered(driver) == [(last(driver).index, None)]
@@ -190,7 +181,7 @@ def apply_answered(node: Node, *entries: Entry) -> list[LocalMessage]:
 def test_entry_with_an_early_reply_is_applied_without_answer(node: Node) -> None:
     """The next entry is answered."""
     (answer,) = apply_answered(node, node.puts(b"a", b"b"), node.puts(b"c"))
-    assert isinstance(answer, applier_gateway.CommandsApplied)
+    assert isinstance(answer, gateway_applier.CommandsApplied)
     assert (answer.batch_number, answer.applied, answer.revision) == (3, 3, 5)
 
 
@@ -207,29 +198,29 @@ def test_read_after_an_early_reply_waits_for_its_entry(node: Node) -> None:
     entry = node.puts(b"new")
     effects_before = node.turn(AwaitEntry(index=entry.index), read(b"new", 7), source=GATEWAY_SOURCE)
     effects_before += node.turn(read(b"new", 8), source=GATEWAY_SOURCE)
-    assert sent(effects_before, applier_gateway.ReadsServed) == []
-    served = [each for each in apply_answered(node, entry) if isinstance(each, applier_gateway.ReadsServed)]
+    assert sent(effects_before, gateway_applier.ReadsServed) == []
+    served = [each for each in apply_answered(node, entry) if isinstance(each, gateway_applier.ReadsServed)]
     assert [each.batch_number for each in served] == [7, 8]
     for each in served:
         assert RangeResponse.FromString(each.results[0][1]).count == 1
-    assert len(sent(node.turn(read(b"new", 9), source=GATEWAY_SOURCE), applier_gateway.ReadsServed)) == 1
+    assert len(sent(node.turn(read(b"new", 9), source=GATEWAY_SOURCE), gateway_applier.ReadsServed)) == 1
 
 
 def test_read_waits_only_until_its_entry_is_applied(node: Node) -> None:
     """It does not wait for an applied entry, and an earlier entry is not enough."""
     effects = node.turn(AwaitEntry(index=Index(1)), read(b"a", 7), source=GATEWAY_SOURCE)
-    assert len(sent(effects, applier_gateway.ReadsServed)) == 1
+    assert len(sent(effects, gateway_applier.ReadsServed)) == 1
     first, second = node.puts(b"a"), node.puts(b"a")
     node.turn(AwaitEntry(index=second.index), read(b"a", 8), source=GATEWAY_SOURCE)
-    assert sent(node.apply(first), applier_gateway.ReadsServed) == []
-    assert len(sent(node.apply(second), applier_gateway.ReadsServed)) == 1
+    assert sent(node.apply(first), gateway_applier.ReadsServed) == []
+    assert len(sent(node.apply(second), gateway_applier.ReadsServed)) == 1
 
 
 def test_messages_of_raft_do_not_wait_for_an_awaited_entry(node: Node) -> None:
     """Reads sent by raft are served immediately."""
     entry = node.puts(b"new")
     node.turn(AwaitEntry(index=entry.index), source=GATEWAY_SOURCE)
-    assert len(sent(node.turn(read(b"a", 7)), applier_gateway.ReadsServed)) == 1
+    assert len(sent(node.turn(read(b"a", 7)), gateway_applier.ReadsServed)) == 1
     apply_answered(node, entry)
 
 
@@ -237,13 +228,13 @@ def test_waiting_requests_of_a_dead_gateway_are_dropped_after_an_install(node: N
     """Requests wait until the background job before the install has ended."""
     node.turn(raft_applier.FlushStore())
     index = stage_snapshot(node, tmp_path, "t9")
-    node.turn(snapshot_transfer.InstallSnapshot(stage="t9", index=index, term=Term(2)))
+    node.turn(raft_applier.InstallSnapshot(stage="t9", index=index, term=Term(2)))
     node.turn(read(b"a", 7), SubscribeEvents(incarnation=GATEWAY, session=1, previous=True), source=GATEWAY_SOURCE)
-    node.turn(actor_lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(GATEWAY + 1)))
+    node.turn(lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(GATEWAY + 1)))
     node.turn(read(b"a", 8), source=GATEWAY_SOURCE)
     effects = node.run_background()
-    assert [each.batch_number for each in sent(effects, applier_gateway.ReadsServed)] == [8]
-    assert sent(effects, event_subscription.EventsSubscribed) == []
+    assert [each.batch_number for each in sent(effects, gateway_applier.ReadsServed)] == [8]
+    assert sent(effects, gateway_applier.EventsSubscribed) == []
 
 
 def test_requests_of_a_dead_gateway_that_await_an_entry_are_dropped(node: Node) -> None:
@@ -254,7 +245,7 @@ def test_requests_of_a_dead_gateway_that_await_an_entry_are_dropped(node: Node) 
         ExportSnapshot(incarnation=GATEWAY, export_number=1),
     ]
     node.turn(AwaitEntry(index=entry.index), *old, source=GATEWAY_SOURCE)
-    node.turn(actor_lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(GATEWAY + 1)))
+    node.turn(lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(GATEWAY + 1)))
     assert apply_answered(node, entry) == []
     assert node.background == [], "no snapshot is made"
-    assert len(sent(node.turn(read(b"new", 7), source=GATEWAY_SOURCE), applier_gateway.ReadsServed)) == 1
+    assert len(sent(node.turn(read(b"new", 7), source=GATEWAY_SOURCE), gateway_applier.ReadsServed)) == 1

@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from actors.links.send_window import WINDOW_BYTES_MIN, SendWindow
+from actors.links.push import WINDOW_BYTES_MIN, SendWindow
 
 STEP_S = 0.002
 

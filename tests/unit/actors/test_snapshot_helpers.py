@@ -6,16 +6,22 @@ from typing import Any
 
 import pytest
 
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
-from actors.snapshots.snapshot_receiver import SENDER_TIMEOUT_MS, SnapshotReceiver
-from actors.snapshots.snapshot_sender import CHUNK_BYTES, PROGRESS_TIMEOUT_MS, WINDOW_CHUNKS, SnapshotSender
+from actors.snapshot_transfer import (
+    CHUNK_BYTES,
+    PROGRESS_TIMEOUT_MS,
+    SENDER_TIMEOUT_MS,
+    WINDOW_CHUNKS,
+    SnapshotReceiver,
+    SnapshotSender,
+)
 from protocol import codec
 from protocol.message import Message
-from protocol.messages import peer, snapshot_transfer
-from protocol.node_identity import NodeIdentity
+from protocol.messages import peer, raft_applier
+from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from storage.snapshots.snapshot_directories import partial_path, snapshot_path, stage_path
+from storage.snapshot_dirs import partial_path, snapshot_path, stage_path
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 LEADER, FOLLOWER = MemberId(1), MemberId(2)
@@ -48,7 +54,7 @@ class Transfer:
         self.sender = SnapshotSender(identity(LEADER), self.from_disk, dict(arguments))
         self.sender.start(self.now)
         self.receiver: SnapshotReceiver | None = None
-        self.staged: list[snapshot_transfer.SnapshotStaged] = []
+        self.staged: list[raft_applier.SnapshotStaged] = []
         self.halts: list[Halt] = []
 
     def offered(self) -> peer.OfferSnapshot:
@@ -86,7 +92,7 @@ class Transfer:
 
     def _note(self, effects: list[Effect]) -> list[Message]:
         for effect in effects:
-            if isinstance(effect, Send) and isinstance(effect.message, snapshot_transfer.SnapshotStaged):
+            if isinstance(effect, Send) and isinstance(effect.message, raft_applier.SnapshotStaged):
                 self.staged.append(effect.message)
             elif isinstance(effect, Halt):
                 self.halts.append(effect)
@@ -137,7 +143,7 @@ def test_snapshot_is_staged_despite_lost_duplicated_and_reordered_messages(seed:
         transfer.now = Millis(transfer.now + 600)
         to_receiver += messages_to_peer(transfer.sender.wake(transfer.now))
     assert transfer.staged == [
-        snapshot_transfer.SnapshotStaged(stage="s", index=Index(70), term=Term(4), configuration=b"who", sender=LEADER)
+        raft_applier.SnapshotStaged(stage="s", index=Index(70), term=Term(4), configuration=b"who", sender=LEADER)
     ]
     transfer.to_disk.crash()
     assert transfer.stage() == CONTENT
@@ -199,7 +205,7 @@ def test_full_disk_ends_the_transfer_and_names_the_file() -> None:
     assert answers[-1].state == "refused"  # type: ignore[attr-defined]
     assert transfer.halts[0].reason.startswith("write stage/s.partial/000007.sst: No space left")
     ended = transfer.sender.handle(answers[-1], Source("snapshot_receiver", FOLLOWER), transfer.now)
-    assert Send("raft", snapshot_transfer.SnapshotSendEnded(to=FOLLOWER, name="s", delivered=False)) in ended
+    assert Send("raft", raft_applier.SnapshotSendEnded(to=FOLLOWER, name="s", delivered=False)) in ended
 
 
 def test_sender_and_receiver_end_after_their_timeouts() -> None:
@@ -211,7 +217,7 @@ def test_sender_and_receiver_end_after_their_timeouts() -> None:
     assert receiver.wake(Millis(transfer.now + SENDER_TIMEOUT_MS - 1)) == []
     assert Halt("the sender is silent") in receiver.wake(Millis(transfer.now + SENDER_TIMEOUT_MS))
     ended = transfer.sender.wake(Millis(transfer.now + PROGRESS_TIMEOUT_MS))
-    assert Send("raft", snapshot_transfer.SnapshotSendEnded(to=FOLLOWER, name="s", delivered=False)) in ended
+    assert Send("raft", raft_applier.SnapshotSendEnded(to=FOLLOWER, name="s", delivered=False)) in ended
 
 
 def test_sender_ends_without_failure_when_its_snapshot_is_dropped() -> None:

@@ -15,11 +15,11 @@ import zmq
 from clusters import free_ports, wait_until
 from zmq_sockets import Context
 
-from actors.links import pull_socket as module
-from actors.links.pull_socket import PullSocket
-from actors.links.push_socket import PushSocket
-from actors.links.socket_options import connect
-from actors.links.socket_poller import SocketPoller
+from actors.links import pull as module
+from actors.links.poller import SocketPoller
+from actors.links.pull import PullSocket
+from actors.links.push import PushSocket
+from actors.links.sockets import connect
 from actors.links.zmtp import frame_head, handshake
 
 RETRY_MS = (5, 50)

@@ -18,8 +18,8 @@ import pytest
 from clusters import wait_until
 from tiny_node import SECRET
 
-from actors.supervisor.data_directory import DataDirectory, sockets_directory
-from config.cluster_settings import ClusterConfig
+from actors.supervisor.data_dir import DataDirectory, sockets_directory
+from config.cluster import ClusterConfig
 
 pytestmark = pytest.mark.processes
 RESTART_GROUP = ("wal", "applier", "raft")

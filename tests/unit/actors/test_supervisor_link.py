@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from actors.supervisor.supervisor_link import PACKET_BYTES_MAX, SupervisorGone, SupervisorLink
-from protocol.messages import actor_lifecycle
+from actors.supervisor.link import PACKET_BYTES_MAX, SupervisorGone, SupervisorLink
+from protocol.messages import lifecycle
 from protocol.types import Incarnation
 
 Pair = tuple[SupervisorLink, SupervisorLink]
-STARTED = actor_lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(7))
-HALTED = actor_lifecycle.ActorHalted(actor="wal", reason="disk full", failed=True, fatal=True, recent_events=("a", "b"))
+STARTED = lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(7))
+HALTED = lifecycle.ActorHalted(actor="wal", reason="disk full", failed=True, fatal=True, recent_events=("a", "b"))
 
 
 @pytest.fixture
@@ -26,9 +26,9 @@ def test_messages_arrive_whole_and_in_order(pair: Pair) -> None:
     """Both ends can send."""
     ours, theirs = pair
     assert ours.send(STARTED)
-    assert ours.send(actor_lifecycle.StopActor())
+    assert ours.send(lifecycle.StopActor())
     assert theirs.send(HALTED)
-    assert theirs.receive() == [STARTED, actor_lifecycle.StopActor()]
+    assert theirs.receive() == [STARTED, lifecycle.StopActor()]
     assert ours.receive() == [HALTED]
     assert ours.receive() == []
 
@@ -41,7 +41,7 @@ def test_receive_raises_supervisor_gone_after_the_last_message(pair: Pair) -> No
     assert ours.receive() == [HALTED]
     with pytest.raises(SupervisorGone):
         ours.receive()
-    assert not ours.send(actor_lifecycle.StopActor())
+    assert not ours.send(lifecycle.StopActor())
 
 
 def test_messages_arrive_from_an_end_that_closed_without_reading(pair: Pair) -> None:
@@ -59,7 +59,7 @@ def test_messages_arrive_from_an_end_that_closed_without_reading(pair: Pair) -> 
 def test_message_over_the_packet_limit_is_refused(pair: Pair, size: int) -> None:
     """`send` returns False, and later messages arrive."""
     ours, theirs = pair
-    assert not ours.send(actor_lifecycle.SpawnRequested(helper="snapshot_receiver", arguments={"files": b"x" * size}))
+    assert not ours.send(lifecycle.SpawnRequested(helper="snapshot_receiver", arguments={"files": b"x" * size}))
     assert ours.send(STARTED)
     assert theirs.receive() == [STARTED]
 
@@ -67,9 +67,7 @@ def test_message_over_the_packet_limit_is_refused(pair: Pair, size: int) -> None
 def test_packet_of_the_largest_size_arrives(pair: Pair) -> None:
     """The socket buffer accepts `PACKET_BYTES_MAX`."""
     ours, theirs = pair
-    request = actor_lifecycle.SpawnRequested(
-        helper="snapshot_receiver", arguments={"files": b"x" * (PACKET_BYTES_MAX - 100)}
-    )
+    request = lifecycle.SpawnRequested(helper="snapshot_receiver", arguments={"files": b"x" * (PACKET_BYTES_MAX - 100)})
     assert ours.send(request)
     assert theirs.receive() == [request]
 

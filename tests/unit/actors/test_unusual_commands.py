@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
-from actors.applier.applier_actor import ApplierActor
-from actors.runtime.actor_interface import Source
+from actors.applier.actor import ApplierActor
+from actors.runtime.actor import Source
 from actors.runtime.effects import Halt, RunInBackground, Send
-from config.cluster_settings import ClusterConfig
-from config.node_addresses_and_directories import NodeConfig
-from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogMark
-from protocol.messages.applier_gateway import CommandsApplied, ReadsServed
+from config.cluster import ClusterConfig
+from config.node import NodeConfig
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import Entry, EntryKind, LogMark
+from protocol.messages.gateway_applier import CommandsApplied, ReadsServed
 from protocol.messages.raft_applier import ApplyEntries, OpenStore, OwnLeadershipChanged, ServeReads
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from storage.snapshots.snapshot_file_contents import etcd_buckets
+from storage.snapshot_file import etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 

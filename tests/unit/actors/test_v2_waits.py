@@ -5,16 +5,16 @@ from typing import Any
 
 import pytest
 
-from actors.applier import v2_wait_matching
-from actors.applier.v2_wait_matching import V2Waits
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.applier import v2_waits
+from actors.applier.v2_waits import V2Waits
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
-from protocol.messages.v2_waits import BeginV2Wait, EndV2Wait, V2WaitAnswered
+from protocol.messages.gateway_applier import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.protobuf.rpc_pb2 import PutRequest, RequestOp, TxnRequest
-from protocol.v2.v2_command import V2Action, V2Command
-from storage.v2.v2_dispatch import V2Response, unpack_v2_response
-from storage.v2.v2_history import concerns
-from storage.v2.v2_json import Event
+from protocol.v2 import V2Action, V2Command
+from storage.v2.apply import V2Response, unpack_v2_response
+from storage.v2.history import concerns
+from storage.v2.json import Event
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -54,7 +54,7 @@ class WaitingClients:
 @pytest.fixture(params=[1, 1000])
 def clients(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> WaitingClients:
     """The waits with slices of one row, and with large ones."""
-    monkeypatch.setattr(v2_wait_matching, "SLICE_ROWS", request.param)
+    monkeypatch.setattr(v2_waits, "SLICE_ROWS", request.param)
     return WaitingClients()
 
 
@@ -99,7 +99,7 @@ def test_event_is_compared_with_groups_of_waits(clients: WaitingClients, monkeyp
         clients.begin(number, ("/", "/a", f"/a/{number}")[number % 3])
         clients.begin(1000 + number, "/a", 10_000 + number, recursive=True)
     assert clients.answered() == []
-    monkeypatch.setattr(v2_wait_matching, "concerns", count)
+    monkeypatch.setattr(v2_waits, "concerns", count)
     for _ in range(5):
         clients.driver.put(b"/a/b/c")
         assert clients.answered() == []
@@ -115,7 +115,7 @@ def test_event_over_the_limit_for_messages_ends_the_wait(
     clients: WaitingClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The gateway would end if it got such a message."""
-    monkeypatch.setattr(v2_wait_matching, "EVENT_BYTES_MAX", 1000)
+    monkeypatch.setattr(v2_waits, "EVENT_BYTES_MAX", 1000)
     clients.begin(1, "/a")
     clients.driver.put(b"/a", b"v" * 2000)
     assert clients.answered() == [(1, 0)]

@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from actors.supervisor import hang_detection
-from actors.supervisor.hang_detection import REPORT_INTERVAL_S, Activity, Watchdog, activity_of
-from actors.supervisor.progress_counters import Progress
+from actors.supervisor import watchdog
+from actors.supervisor.link import Progress
+from actors.supervisor.watchdog import REPORT_INTERVAL_S, Activity, Watchdog, activity_of
 
 TIMEOUT_S = 10.0
 STEP_S = 0.5
@@ -21,7 +21,7 @@ class Watched:
         self.watchdog = Watchdog(1, self.progress, TIMEOUT_S)
         self.cpu_s = 100.0
         self._states = ""
-        monkeypatch.setattr(hang_detection, "activity_of", lambda _pid: Activity(self.cpu_s, self._states))
+        monkeypatch.setattr(watchdog, "activity_of", lambda _pid: Activity(self.cpu_s, self._states))
 
     def spend(self, seconds: float, states: str, core_share: float = 0.0) -> str:
         """Advance the time without progress; return how the actor hangs, or an empty string."""

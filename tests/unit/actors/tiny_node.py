@@ -12,17 +12,15 @@ import sys
 import time
 from pathlib import Path
 
-from actors.runtime.actor_interface import Source
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.effects import Effect, Halt, Send, SpawnHelper
-from actors.runtime.log_format_and_output import configure_logs
-from actors.runtime.process_entry_points import ProcessContext, Role, run_actor_loop
-from actors.supervisor.actor_processes import HELPERS
-from actors.supervisor.restart_policy import RESTART_GROUP
+from actors.runtime.logs import configure_logs
+from actors.runtime.main import ProcessContext, Role, run_actor_loop
+from actors.supervisor.children import HELPERS, RESTART_GROUP
 from actors.supervisor.supervisor import Supervisor
-from config.cluster_settings import ClusterConfig
+from config.cluster import ClusterConfig
 from protocol.message import Message
-from protocol.messages import actor_lifecycle, raft_wal
+from protocol.messages import lifecycle, raft_wal
 from protocol.types import Millis
 
 SECRET = "correct horse battery staple"
@@ -104,7 +102,7 @@ class FakeActor:
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
         """Write the message to the journal, and stop if it is `StopActor`."""
         self.note("received", kind=message.kind, source=source.actor, message=message.model_dump())
-        if isinstance(message, actor_lifecycle.StopActor) and self._behaviour != "deaf":
+        if isinstance(message, lifecycle.StopActor) and self._behaviour != "deaf":
             return [Halt("stopped")]
         return []
 

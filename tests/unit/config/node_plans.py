@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 
-from config.flags.given_values import Settings
-from config.flags.node_from_flags import NodePlan, plan
-from config.flags.precedence import read_settings
+from config.flags.sources import read_settings
+from config.flags.translation import NodePlan, plan
+from config.flags.values import Settings
 
 LISTEN = ("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls=http://127.0.0.1:1")
 

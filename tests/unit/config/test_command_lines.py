@@ -8,10 +8,8 @@ import pytest
 from command_lines import FILES, SHELL, SHELL_WITH_PEER_TLS
 from node_plans import planned, settings_of, warned
 
-from config.flags.flag_definition import Flag, FlagSupport, Kind
-from config.flags.flag_table import FLAGS
-from config.flags.node_from_flags import NodePlan
-from config.flags.translation.log_flags import LogRotation
+from config.flags.table import FLAGS, Flag, FlagSupport, Kind
+from config.flags.translation import LogRotation, NodePlan
 from protocol.errors import ConfigError
 
 NOT_ENCRYPTED = "traffic is not encrypted"

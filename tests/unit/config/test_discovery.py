@@ -12,10 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from node_plans import addresses, settings_of
 
-from config.discovery.initial_members import find_initial_members
-from config.discovery.member_registry import Registration, join_registry
-from config.discovery.srv_records import SrvRecord, lookup_srv, name_servers, pack_question, parse_reply
-from config.discovery.v3_registry import V3Registry
+from config.discovery import Registration, V3Registry, find_initial_members, join_registry
+from config.srv import SrvRecord, lookup_srv, name_servers, pack_question, parse_reply
 from protocol.errors import ConfigError
 
 NAME = "_etcd-server._tcp.example.org"

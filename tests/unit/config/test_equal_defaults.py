@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 from pydantic import BaseModel
 
-from config.cluster_settings import ClusterConfig
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
-from config.tls_and_curve_settings import PeerTlsConfig, TlsConfig
+from config.cluster import ClusterConfig
+from config.flags.sources import read_settings
+from config.flags.translation import plan
+from config.tls import PeerTlsConfig, TlsConfig
 
 
 def differences(left: BaseModel, right: BaseModel) -> Iterator[str]:

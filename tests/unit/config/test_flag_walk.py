@@ -9,12 +9,10 @@ from pathlib import Path
 import pytest
 from node_plans import LISTEN, planned, settings_of, warned
 
-from config.flags.command_line import CommandLineError
-from config.flags.flag_definition import Flag, FlagSupport, Kind
-from config.flags.flag_table import FLAGS, GROUPS
-from config.flags.flag_table_deprecated import GATE_FLAGS
-from config.flags.help_and_version import help_text
-from config.flags.translation.feature_gate_flags import FEATURE_GATES
+from config.flags.help import help_text
+from config.flags.sources import CommandLineError
+from config.flags.table import FLAGS, GATE_FLAGS, GROUPS, Flag, FlagSupport, Kind
+from config.flags.translation import FEATURE_GATES
 from protocol.errors import ConfigError
 
 NAMES = frozenset((Path(__file__).parent / "etcd_flags.txt").read_text().split())

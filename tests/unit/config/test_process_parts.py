@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import structlog
 
-from actors.runtime.log_format_and_output import configure_logs
-from actors.supervisor.data_directory import LOCK_FILE
-from actors.supervisor.previous_process import is_locked, wait_for_previous_process
-from actors.supervisor.systemd_notify import READY, Notifier
+from actors.runtime.logs import configure_logs
+from actors.supervisor.data_dir import LOCK_FILE
+from actors.supervisor.ports import is_locked, wait_for_previous_process
+from actors.supervisor.systemd import READY, Notifier
 from protocol.errors import ConfigError
 
 
@@ -23,7 +23,7 @@ def test_function_in_child_process_ends_when_its_parent_is_killed() -> None:
     """A node that is killed while it joins would otherwise keep its lock and its peer port for half a minute."""
     program = """if True:
         import os, signal
-        from actors.supervisor.child_process import run_in_child_process
+        from actors.supervisor.process import run_in_child_process
         run_in_child_process(lambda: (os.kill(os.getppid(), signal.SIGKILL), signal.alarm(90), signal.pause()), bool)
     """
     # `run` returns when both processes have closed the pipe.

@@ -3,10 +3,10 @@
 import pytest
 from node_plans import LISTEN, planned, settings_of, warned
 
-from config.flags import go_value_parsers
-from config.flags.command_line import CommandLineError, HelpRequested
+from config.flags import values
+from config.flags.sources import CommandLineError, HelpRequested
 from protocol.errors import ConfigError
-from protocol.node_identity import cluster_id_of, member_id_of
+from protocol.node import cluster_id_of, member_id_of
 
 
 @pytest.mark.parametrize(
@@ -61,14 +61,14 @@ def test_help_is_recognized_in_any_position() -> None:
 )
 def test_durations_have_gos_format(text: str, nanoseconds: int) -> None:
     """A duration has any number of parts with units."""
-    assert go_value_parsers.nanoseconds(text) == nanoseconds
+    assert values.nanoseconds(text) == nanoseconds
 
 
 @pytest.mark.parametrize("text", ["", "5", "1d", "s", "9" * 400 + "h", "1s 2s", "1e3s", "--1s"])
 def test_invalid_duration_is_refused(text: str) -> None:
     """A number without a unit is invalid."""
     with pytest.raises(ValueError, match=r"parse error|value out of range"):
-        go_value_parsers.nanoseconds(text)
+        values.nanoseconds(text)
 
 
 def test_flag_overrides_variable_with_warning() -> None:

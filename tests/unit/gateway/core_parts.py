@@ -6,22 +6,15 @@ from actors.gateway.actor import Gateway
 from actors.gateway.core.methods import Method
 from actors.gateway.services.auth.service import Authenticator
 from actors.gateway.services.table import METHODS
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import Send
-from config.cluster_settings import (
-    ClusterConfig,
-    CompactionConfig,
-    LimitsConfig,
-    RaftConfig,
-    StorageConfig,
-    WatchConfig,
-)
-from config.node_addresses_and_directories import NodeConfig
-from protocol.log_entries.command_batch import decode_batch
+from config.cluster import ClusterConfig, CompactionConfig, LimitsConfig, RaftConfig, StorageConfig, WatchConfig
+from config.node import NodeConfig
+from protocol.commands import decode_batch
 from protocol.message import LocalMessage
-from protocol.messages import applier_gateway, gateway_raft, membership, raft_applier
-from protocol.messages.authentication import AuthChanged
-from protocol.node_identity import NodeIdentity
+from protocol.messages import gateway_applier, gateway_raft, membership, raft_applier
+from protocol.messages.gateway_applier import AuthChanged
+from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -93,7 +86,7 @@ def lead(gateway: Gateway, term: int, leader: int = ME, now: int = 0) -> None:
 
 def progress(gateway: Gateway, applied: int, logical_bytes: int = 0) -> None:
     """Report the state of the store."""
-    message = applier_gateway.StoreProgressed(
+    message = gateway_applier.StoreProgressed(
         applied=Index(applied), revision=Revision(applied), compacted=Revision(0), logical_bytes=logical_bytes
     )
     tell(gateway, "applier", message)
@@ -145,10 +138,10 @@ def only_turn(
     return message
 
 
-def applied(batch_number: int, *codes: int, index: int = 9) -> applier_gateway.CommandsApplied:
+def applied(batch_number: int, *codes: int, index: int = 9) -> gateway_applier.CommandsApplied:
     """Return the applier's answers to a batch."""
     results = tuple((code, b"" if code else b"response") for code in codes)
-    return applier_gateway.CommandsApplied(
+    return gateway_applier.CommandsApplied(
         incarnation=INCARNATION,
         batch_number=batch_number,
         results=results,
@@ -157,9 +150,9 @@ def applied(batch_number: int, *codes: int, index: int = 9) -> applier_gateway.C
     )
 
 
-def served(batch_number: int, *results: tuple[int, bytes], index: int = 9) -> applier_gateway.ReadsServed:
+def served(batch_number: int, *results: tuple[int, bytes], index: int = 9) -> gateway_applier.ReadsServed:
     """Return the applier's answers to reads."""
-    return applier_gateway.ReadsServed(
+    return gateway_applier.ReadsServed(
         incarnation=INCARNATION,
         batch_number=batch_number,
         results=results,

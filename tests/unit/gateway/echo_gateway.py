@@ -14,34 +14,33 @@ from typing import Any
 
 import uvloop
 
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, Credentials
+from actors.gateway.apis.app import build_app
+from actors.gateway.apis.json.api import JsonGateway
+from actors.gateway.apis.pages.node import NodeView
+from actors.gateway.apis.pages.routes import debug_routes, monitoring_routes
+from actors.gateway.apis.rpc import GrpcServerState, all_methods
+from actors.gateway.apis.v2.calls import V2Calls
+from actors.gateway.apis.v2.routes import v2_routes
+from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.methods import Method
 from actors.gateway.core.scheduler import Scheduler
-from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.asgi_over_http2 import PageQueue
-from actors.gateway.http.cors_and_allowed_hosts import build_app
-from actors.gateway.http.http_pages import debug_routes, monitoring_routes
-from actors.gateway.http.json_gateway import JsonGateway
-from actors.gateway.http.node_metrics_and_debug_vars import NodeView
-from actors.gateway.http.v2.v2_credentials_and_calls import V2Calls
-from actors.gateway.http.v2.v2_routes import v2_routes
-from actors.gateway.http2.size_and_flood_limits import Http2Limits
-from actors.gateway.listener.client_port import UNDETECTED_CONNECTIONS_MAX, ClientPort
-from actors.gateway.open_streams import StreamTable
+from actors.gateway.core.spools import ClientSpools
+from actors.gateway.core.streams import StreamTable
+from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.health import HEALTH_WATCH, HealthService
-from actors.gateway.sharing.spools import ClientSpools
-from actors.runtime.actor_interface import Source
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.gateway.transports.http2.asgi import PageQueue
+from actors.gateway.transports.http2.limits import Http2Limits
+from actors.gateway.transports.listener.port import UNDETECTED_CONNECTIONS_MAX, ClientPort
+from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.effects import Effect, Halt
 from actors.runtime.internal_errors import InternalErrors
-from actors.tls.ssl_contexts import ServerTls
-from config.cluster_settings import HttpConfig, LimitsConfig
-from config.tls_and_curve_settings import TlsConfig
+from actors.tls.contexts import ServerTls
+from config.cluster import HttpConfig, LimitsConfig
+from config.tls import TlsConfig
 from protocol.errors import ErrorCode
 from protocol.message import Message
-from protocol.messages.actor_lifecycle import StopActor
-from protocol.node_identity import NodeIdentity
+from protocol.messages.lifecycle import StopActor
+from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, StoreId
 from storage.spool import SpoolDirectory

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 from hpack import Decoder, Encoder
 
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.connection import Http2Connection
-from actors.gateway.http2.header_validation import RequestHead
-from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.connection import Http2Connection
+from actors.gateway.transports.http2.headers import RequestHead
+from actors.gateway.transports.http2.limits import Http2Limits
 
 POST = [
     (b":method", b"POST"),

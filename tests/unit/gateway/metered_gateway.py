@@ -20,30 +20,30 @@ from clusters import free_ports
 from echo_gateway import all_pages
 
 from actors.gateway.actor import Gateway
+from actors.gateway.apis.pages.node import NodeView
+from actors.gateway.apis.rpc import GrpcServerState, all_methods
 from actors.gateway.core import dispatcher
-from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.grpc.method_metrics import GrpcServerState, all_methods
-from actors.gateway.http.node_metrics_and_debug_vars import NodeView
-from actors.gateway.http2 import frames as wire
-from actors.gateway.listener.client_port import ClientPort
+from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.health import HealthService
-from actors.gateway.zmq import zmq_endpoint
-from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
-from actors.runtime.actor_interface import Source
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.listener.port import ClientPort
+from actors.gateway.transports.zmq import endpoint
+from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
+from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Send
-from config.cluster_settings import ClusterConfig
-from config.node_addresses_and_directories import NodeConfig
+from config.cluster import ClusterConfig
+from config.node import NodeConfig
 from protocol import codec
+from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import ReadKind, decode_batch
 from protocol.message import Message
-from protocol.messages import applier_gateway, event_subscription, gateway_raft, raft_applier
-from protocol.messages.authentication import AuthChanged
-from protocol.messages.zmq_client import ClientHelloReply
-from protocol.node_identity import NodeIdentity
+from protocol.messages import gateway_applier, gateway_raft, raft_applier
+from protocol.messages.client import ClientHelloReply
+from protocol.messages.gateway_applier import AuthChanged
+from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId
 from testing.fuzz.expensive_requests import ExpensiveRequest, hello
-from testing.simulator.cluster.fake_raft_and_applier import elect_own_node
+from testing.simulator.cluster.fake_backend import elect_own_node
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 CALL_S = 2e-7
@@ -70,8 +70,8 @@ class RefusingCore(Gateway):
 
     def _refuse_all(self, message: Message, now: Millis) -> None:
         at = {"applied": Index(1), "revision": Revision(1)}
-        if isinstance(message, event_subscription.SubscribeEvents):
-            followed = event_subscription.EventsSubscribed(
+        if isinstance(message, gateway_applier.SubscribeEvents):
+            followed = gateway_applier.EventsSubscribed(
                 session=message.session, revision=Revision(1), previous=message.previous
             )
             self.handle(followed, Source("applier"), now)
@@ -89,7 +89,7 @@ class RefusingCore(Gateway):
         batch_number, incarnation = message.batch_number, self.identity.incarnation
         if isinstance(message, gateway_raft.ProposeBatch):
             self.handle(
-                applier_gateway.CommandsApplied(
+                gateway_applier.CommandsApplied(
                     incarnation=incarnation, batch_number=batch_number, results=refused, **at
                 ),
                 Source("applier"),
@@ -101,7 +101,7 @@ class RefusingCore(Gateway):
             )
         else:
             results = tuple((code, b"") for code in codes)
-            served = applier_gateway.ReadsServed(
+            served = gateway_applier.ReadsServed(
                 incarnation=incarnation, batch_number=batch_number, results=results, **at
             )
             self.handle(served, Source("applier"), now)
@@ -238,7 +238,7 @@ class Client:
 def metered_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[MeteredGateway]:
     """Run a gateway."""
     made = MeteredGateway()
-    for module in (dispatcher, zmq_endpoint):
+    for module in (dispatcher, endpoint):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1 + made.calls * CALL_S))
     asyncio.set_event_loop(made.loop)
     made.client_port.start()

@@ -6,19 +6,19 @@ from typing import Any
 from google.protobuf.message import Message
 from zmq_node import SingleNodeCore
 
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.table import METHODS, STREAM_METHODS
-from actors.runtime.actor_interface import Source
-from config.cluster_settings import ClusterConfig, LimitsConfig, WatchConfig
-from config.node_addresses_and_directories import NodeConfig
+from actors.runtime.actor import Source
+from config.cluster import ClusterConfig, LimitsConfig, WatchConfig
+from config.node import NodeConfig
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft
-from protocol.node_identity import NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, MemberId, Millis, StoreId, Term
-from storage.mvcc.mvcc_store import MvccStore
+from storage.mvcc.store import MvccStore
 from storage.spool import whole
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

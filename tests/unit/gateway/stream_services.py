@@ -2,8 +2,8 @@
 
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.scheduler import Scheduler
-from actors.gateway.open_streams import Stream, StreamHandler, StreamTable
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.gateway.core.streams import Stream, StreamHandler, StreamTable
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.types import MemberId, Millis

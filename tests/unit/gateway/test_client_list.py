@@ -6,13 +6,12 @@ from collections.abc import Iterator
 from core_parts import make_core, served, tell, turn
 
 from actors.gateway.actor import Gateway
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.clients import LIST_CLIENTS, ROWS_PER_MESSAGE, ClientConnection
-from actors.gateway.watch.watch_service import WATCH
+from actors.gateway.services.watch.service import WATCH
+from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import ReadKind, decode_batch
-from protocol.messages.authentication import AuthChanged
-from protocol.messages.event_subscription import EventsApplied, EventsSubscribed
+from protocol.messages.gateway_applier import AuthChanged, EventsApplied, EventsSubscribed
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, Millis, Revision
 

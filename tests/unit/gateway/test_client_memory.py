@@ -11,17 +11,17 @@ from core_parts import make_core, tell
 from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame
 
-from actors.gateway.grpc.grpc_connection import OPEN_REQUEST_BYTES
-from actors.gateway.http.asgi_bodies_and_calls import not_found
-from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Socket
-from actors.gateway.http1.http1_parser_and_keep_alive import KEEP_ALIVE_MS
-from actors.gateway.http2 import frames as wire
-from actors.gateway.listener.client_memory import ClientMemory
+from actors.gateway.apis.asgi import not_found
+from actors.gateway.core.sharing import Holder
 from actors.gateway.services.v2 import V2_WAIT
-from actors.gateway.sharing.holder import Holder
-from actors.runtime.actor_metrics import ActorMetrics
-from protocol.messages.v2_waits import V2WaitAnswered
-from storage.v2.v2_dispatch import V2Response
+from actors.gateway.transports.grpc.connection import OPEN_REQUEST_BYTES
+from actors.gateway.transports.http1.connection import KEEP_ALIVE_MS
+from actors.gateway.transports.http1.socket import PIECE_BYTES, WRITE_HIGH_BYTES, Http1Socket
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.listener.memory import ClientMemory
+from actors.runtime.actor import ActorMetrics
+from protocol.messages.gateway_applier import V2WaitAnswered
+from storage.v2.apply import V2Response
 
 TIMEOUT_S = 20
 

@@ -11,12 +11,12 @@ from certificate_files import CertificateFiles
 from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Frame, Peer, read_frames
 
-from actors.gateway.grpc.grpc_headers_and_framing import frame_message
-from actors.gateway.http2 import frames as wire
-from actors.gateway.listener import client_port
-from actors.gateway.listener.zmq_descriptor_limit import HELLO_BYTES_MAX, ZmqConnectionLimiter
-from actors.gateway.sharing.holder import Holder
-from config.cluster_settings import LimitsConfig
+from actors.gateway.core.sharing import Holder
+from actors.gateway.transports.grpc.framing import frame_message
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.listener import port as listener_port
+from actors.gateway.transports.zmq.traffic import HELLO_BYTES_MAX, ZmqConnectionLimiter
+from config.cluster import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 
 PUT = "/etcdserverpb.KV/Put"
@@ -30,7 +30,7 @@ Connect = Callable[..., socket.socket]
 @pytest.fixture(name="gateway")
 def small_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoGateway]:
     """A gateway with `CONNECTIONS_MAX` places, whose connections all count as opened in the same second."""
-    monkeypatch.setattr(client_port, "Holder", lambda address, _at_ms, name: Holder(address, 0, name))
+    monkeypatch.setattr(listener_port, "Holder", lambda address, _at_ms, name: Holder(address, 0, name))
     with echo_gateway(LimitsConfig(max_connections=CONNECTIONS_MAX)) as gateway:
         yield gateway
 

@@ -5,19 +5,18 @@ import pytest
 from core_parts import applied, get, lead, make_core, method, only_turn, progress, put, served, tell, turn
 
 from actors.gateway.actor import Gateway
-from actors.gateway.auth.bcrypt_passwords import BcryptPasswords
-from actors.gateway.auth.credentials_from_headers import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
-from actors.gateway.auth.simple_tokens import SimpleTokens
+from actors.gateway.core.credentials import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
 from actors.gateway.core.methods import RequiredAccess
-from actors.gateway.services.auth.service import VERIFY_PASSWORD, Authenticator
-from actors.gateway.services.auth.workers import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX
+from actors.gateway.services.auth.passwords import BcryptPasswords
+from actors.gateway.services.auth.service import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX, VERIFY_PASSWORD, Authenticator
+from actors.gateway.services.auth.tokens import SimpleTokens
 from actors.gateway.services.table import METHODS
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground
+from protocol.caller import Identity, decode_token_assignment, decode_with_identity
+from protocol.commands import CommandKind, ReadKind, decode_batch
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.caller_identity import Identity, decode_token_assignment, decode_with_identity
-from protocol.log_entries.command_batch import CommandKind, ReadKind, decode_batch
-from protocol.messages.authentication import AuthChanged, PasswordHashFinished
+from protocol.messages.gateway_applier import AuthChanged, PasswordHashFinished
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, Millis
 

@@ -22,14 +22,14 @@ from core_parts import (
 from google.protobuf.message import Message
 
 from actors.gateway.actor import Gateway
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.table import STREAM_METHODS
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
-from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, raft_applier
+from protocol.messages import gateway_applier, gateway_raft, lifecycle, raft_applier
 from protocol.messages.membership import ChangeKind
-from protocol.node_identity import member_id_of
+from protocol.node import member_id_of
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, MemberId, Millis, Term
 
@@ -114,9 +114,7 @@ def test_raft_restart_fails_open_membership_change(gateway: Gateway) -> None:
     """The change is not repeated, because the leader may have made it."""
     submit(gateway, 1, "MemberPromote", rpc.MemberPromoteRequest(ID=5))
     assert len(to_raft(gateway)) == 1
-    gateway.handle(
-        actor_lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(8)), Source("supervisor"), Millis(1)
-    )
+    gateway.handle(lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(8)), Source("supervisor"), Millis(1))
     assert gateway.answers == [(1, ErrorCode.TIMEOUT_CONNECTION_LOST, b"")]
     mark_caught_up(gateway)
     lead(gateway, 2)
@@ -159,7 +157,7 @@ def test_learner_serves_serializable_ranges_and_status_only(gateway: Gateway) ->
     assert isinstance(effect, Send)
     assert isinstance(effect.message, raft_applier.ServeReads)
     results = tuple((0, b"") for _ in range(2))
-    reads = applier_gateway.ReadsServed.make(
+    reads = gateway_applier.ReadsServed.make(
         incarnation=INCARNATION, batch_number=effect.message.batch_number, results=results, applied=9, revision=9
     )
     tell(gateway, "applier", reads)

@@ -23,11 +23,11 @@ from core_parts import (
 )
 
 from actors.gateway.actor import Gateway
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import Halt, Send
+from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import decode_batch
-from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft
+from protocol.messages import gateway_applier, gateway_raft, lifecycle
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, Millis, Revision
 
@@ -43,7 +43,7 @@ def gateway() -> Iterator[Gateway]:
 
 def started(gateway: Gateway, actor: str, incarnation: int = 5) -> None:
     """Report that another actor was restarted."""
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor=actor, incarnation=Incarnation(incarnation)))
+    tell(gateway, "supervisor", lifecycle.ActorStarted(actor=actor, incarnation=Incarnation(incarnation)))
 
 
 def compact(physical: bool = True) -> bytes:
@@ -103,7 +103,7 @@ def test_physical_compaction_is_answered_when_it_is_done(gateway: Gateway) -> No
     tell(gateway, "applier", applied(batch_number, 0, ErrorCode.PENDING))
     assert gateway.answers == [(1, 0, b"response")]
     gateway.check_invariants()
-    answered = applier_gateway.CallAnswered(
+    answered = gateway_applier.CallAnswered(
         ticket=(INCARNATION, batch_number, 1), code=0, body=b"compacted", spool=None, applied=9, revision=9
     )
     tell(gateway, "applier", answered)
@@ -230,7 +230,7 @@ def test_stopped_gateway_fails_open_and_new_calls(gateway: Gateway) -> None:
     ask(gateway, 2, "Put", put())
     turn(gateway)
     ask(gateway, 3, "Range", get())
-    (halt,) = gateway.handle(actor_lifecycle.StopActor(), Source("supervisor"), Millis(1))
+    (halt,) = gateway.handle(lifecycle.StopActor(), Source("supervisor"), Millis(1))
     assert isinstance(halt, Halt)
     assert not halt.failed
     ask(gateway, 4, "Put", put())
@@ -265,7 +265,7 @@ def test_older_report_does_not_lower_the_revision(gateway: Gateway) -> None:
     """Clients have already seen the newer one."""
     ask(gateway, 1, "Put", put())
     tell(gateway, "applier", applied(only_turn(gateway).batch_number, 0, index=20))
-    stale = applier_gateway.CommandsApplied(
+    stale = gateway_applier.CommandsApplied(
         incarnation=INCARNATION, batch_number=99, results=(), applied=Index(5), revision=Revision(5)
     )
     tell(gateway, "applier", stale)

@@ -9,10 +9,10 @@ import zmq
 from clusters import wait_until
 from zmq_sockets import Context
 
-from actors.gateway.zmq.curve_authentication import Curve, KnownKeys, check_curve, make_keys
-from actors.runtime.actor_metrics import ActorMetrics
-from config.tls_and_curve_settings import CurveConfig
-from protocol.curve_key_format import KeyFile, key_file_text, read_key_file
+from actors.gateway.transports.zmq.curve import Curve, KnownKeys, check_curve, make_keys
+from actors.runtime.actor import ActorMetrics
+from config.tls import CurveConfig
+from protocol.curve import KeyFile, key_file_text, read_key_file
 from protocol.errors import ConfigError
 
 WAIT_S = 20

@@ -25,9 +25,9 @@ from actors.gateway.core.batches import RETRY_MS
 from actors.gateway.core.early_replies import EARLY_REPLY_BYTES_MAX, EARLY_REPLY_COMMANDS_MAX
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode, InvariantViolation
-from protocol.messages import actor_lifecycle, applier_gateway, gateway_raft, raft_applier
-from protocol.messages.authentication import AuthChanged
-from protocol.messages.early_replies import AwaitEntry, BatchCommitted
+from protocol.messages import gateway_applier, gateway_raft, lifecycle, raft_applier
+from protocol.messages.gateway_applier import AuthChanged
+from protocol.messages.gateway_raft import AwaitEntry, BatchCommitted
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, MemberId, Millis, Revision, Term
 
@@ -136,14 +136,14 @@ def test_repeated_proposal_gets_no_early_reply(gateway: Gateway) -> None:
 def test_no_early_reply_with_an_alarm_or_before_the_first_store_report(gateway: Gateway) -> None:
     """An alarm can refuse the put."""
     alarms = ((int(rpc.NOSPACE), MemberId(OTHER)),)
-    raised = applier_gateway.StoreProgressed(
+    raised = gateway_applier.StoreProgressed(
         applied=Index(8), revision=Revision(8), compacted=Revision(0), logical_bytes=0, alarms=alarms
     )
     tell(gateway, "applier", raised)
     tell(gateway, "applier", applied(propose(gateway, after=0), 0))
     progress(gateway, 9)
     tell(gateway, "raft", committed(propose(gateway, 2, after=9), index=10))
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
+    tell(gateway, "supervisor", lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
     mark_caught_up(gateway)
     propose(gateway, 3, after=0)
 
@@ -176,10 +176,10 @@ def test_restarted_applier_gets_no_await_entry(gateway: Gateway, *, late: bool) 
     batch_number = propose(gateway)
     if not late:
         tell(gateway, "raft", committed(batch_number))
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
+    tell(gateway, "supervisor", lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
     if late:
         tell(gateway, "raft", committed(batch_number))
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(9)))
+    tell(gateway, "supervisor", lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(9)))
     assert gateway.answers == [(1, ErrorCode.TIMEOUT_CONNECTION_LOST, b"") if late else (1, 0, answer(9))]
     mark_caught_up(gateway)
     ask(gateway, 2, "Range", get(serializable=True))
@@ -200,7 +200,7 @@ def test_gateway_fails_if_the_store_contradicts_an_early_reply(gateway: Gateway)
     """The next report of the same entry shows it."""
     tell(gateway, "raft", committed(propose(gateway)))
     progress(gateway, 9)
-    wrong = applier_gateway.StoreProgressed(
+    wrong = gateway_applier.StoreProgressed(
         applied=Index(9), revision=Revision(8), compacted=Revision(0), logical_bytes=0
     )
     with pytest.raises(InvariantViolation, match="clients have seen 9"):

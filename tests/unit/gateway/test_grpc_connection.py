@@ -10,9 +10,9 @@ import pytest
 from echo_gateway import HOLD, EchoGateway, echo_gateway
 from http2_peer import POST, Peer, frame, read_frames
 
-from actors.gateway.grpc.grpc_headers_and_framing import frame_message
-from actors.gateway.http2 import frames as wire
-from config.cluster_settings import LimitsConfig
+from actors.gateway.transports.grpc.framing import frame_message
+from actors.gateway.transports.http2 import frames as wire
+from config.cluster import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import health_pb2 as health
 from protocol.protobuf import rpc_pb2 as rpc

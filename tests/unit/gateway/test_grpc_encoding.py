@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.gateway.grpc.grpc_headers_and_framing import MessageReader, frame_message, percent_encode
-from actors.gateway.grpc.method_metrics import GrpcError, parse_timeout
+from actors.gateway.apis.rpc import GrpcError, parse_timeout
+from actors.gateway.transports.grpc.framing import MessageReader, frame_message, percent_encode
 from protocol.errors import GrpcCode
 
 LIMIT = 1000

@@ -9,7 +9,7 @@ import pytest
 from echo_gateway import EchoGateway, echo_gateway
 from stream_services import END, FAIL, Echo, Flood
 
-from actors.gateway.open_streams import HIGH_WATER_BYTES, Stream, StreamHandler
+from actors.gateway.core.streams import HIGH_WATER_BYTES, Stream, StreamHandler
 from actors.gateway.services.health import HEALTH_WATCH
 from protocol.types import Millis
 

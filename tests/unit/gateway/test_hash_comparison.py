@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.services.maintenance.corruption import HashComparison
-from protocol.log_entries.command_batch import CommandKind, decode_batch
-from protocol.log_entries.hash_check import (
+from protocol.commands import CommandKind, decode_batch
+from protocol.entries import (
     INCONSISTENT_STORE,
     MemberHash,
     decode_hash_check,
@@ -15,8 +15,8 @@ from protocol.log_entries.hash_check import (
     encode_hash_check,
     encode_member_hash,
 )
+from protocol.messages.gateway_applier import HashComputed, MemberHashLogged
 from protocol.messages.gateway_raft import ProposeBatch
-from protocol.messages.maintenance import HashComputed, MemberHashLogged
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId
 

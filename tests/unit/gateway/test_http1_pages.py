@@ -11,9 +11,9 @@ from clusters import wait_until
 from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame, get_http2, plain, read_frames
 
-from actors.gateway.http.asgi_bodies_and_calls import BODY_BYTES_MAX
-from actors.gateway.http2 import frames as wire
-from config.cluster_settings import LimitsConfig
+from actors.gateway.apis.asgi import BODY_BYTES_MAX
+from actors.gateway.transports.http2 import frames as wire
+from config.cluster import LimitsConfig
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER
 

@@ -6,16 +6,11 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.http.asgi_bodies_and_calls import Receive, Send, body_pieces, send_body, send_head
-from actors.gateway.http1.http1_buffers_and_stalls import PIECE_BYTES
-from actors.gateway.http1.http1_messages import encode_failure
-from actors.gateway.http1.http1_parser_and_keep_alive import (
-    BODY_BYTES_HIGH,
-    HEAD_BYTES_MAX,
-    KEEP_ALIVE_MS,
-    Http1Connection,
-)
-from actors.gateway.sharing.holder import Holder
+from actors.gateway.apis.asgi import Receive, Send, body_pieces, send_body, send_head
+from actors.gateway.core.sharing import Holder
+from actors.gateway.transports.http1.connection import BODY_BYTES_HIGH, HEAD_BYTES_MAX, KEEP_ALIVE_MS, Http1Connection
+from actors.gateway.transports.http1.exchange import encode_failure
+from actors.gateway.transports.http1.socket import PIECE_BYTES
 
 HOST = b" HTTP/1.1\r\nhost: a\r\n"
 CHUNKED = b"transfer-encoding: chunked\r\n\r\n"

@@ -4,8 +4,8 @@ from http2_peer import POST, Peer, frame
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.limits import Http2Limits
 
 KINDS = st.integers(0, 10)
 FLAGS = st.sampled_from([0, 1, 4, 5, 8, 9, 0x0C, 0x0D, 0x20, 0x24, 0x25, 0x2D, 0xFF])

@@ -3,9 +3,9 @@
 import pytest
 from http2_peer import POST, Peer, frame
 
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.frames import Http2ErrorCode
-from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.frames import Http2ErrorCode
+from actors.gateway.transports.http2.limits import Http2Limits
 
 END = wire.END_HEADERS | wire.END_STREAM
 

@@ -5,9 +5,8 @@ from hpack import Decoder, Encoder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.gateway.http2.frames import Http2ConnectionError, Http2ErrorCode
-from actors.gateway.http2.header_validation import request_head
-from actors.gateway.http2.hpack import CACHED_BLOCKS_MAX, HeaderDecoder, encode_fields
+from actors.gateway.transports.http2.frames import Http2ConnectionError, Http2ErrorCode
+from actors.gateway.transports.http2.headers import CACHED_BLOCKS_MAX, HeaderDecoder, encode_fields, request_head
 
 GET = ((b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/health"))
 NAMES = st.sampled_from([b"a", b"grpc-timeout", b"x-long-name", b"te", b"user-agent"])

@@ -3,10 +3,10 @@
 import pytest
 from http2_peer import POST, Peer, frame
 
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.frames import Http2ErrorCode
-from actors.gateway.http2.hpack import encode_fields
-from actors.gateway.http2.size_and_flood_limits import Http2Limits, TokenBucket
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.frames import Http2ErrorCode
+from actors.gateway.transports.http2.headers import encode_fields
+from actors.gateway.transports.http2.limits import Http2Limits, TokenBucket
 
 SMALL = Http2Limits(
     control_burst_frames=50,

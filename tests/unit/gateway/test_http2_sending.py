@@ -4,10 +4,10 @@ from http2_peer import Frame, Peer, frame
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.frames import Http2ErrorCode
-from actors.gateway.http2.hpack import encode_fields
-from actors.gateway.http2.size_and_flood_limits import Http2Limits
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.frames import Http2ErrorCode
+from actors.gateway.transports.http2.headers import encode_fields
+from actors.gateway.transports.http2.limits import Http2Limits
 
 OK = encode_fields([(b":status", b"200")])
 DONE = encode_fields([(b"grpc-status", b"0")])

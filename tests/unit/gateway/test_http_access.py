@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 from echo_gateway import echo_gateway
 
-from actors.gateway.http.asgi_bodies_and_calls import HOLDER
-from actors.gateway.http.cors_and_allowed_hosts import build_app, with_allowed_origins_and_hosts
-from actors.gateway.http.json_gateway import JsonGateway
-from actors.gateway.sharing.holder import Holder
-from config.cluster_settings import HttpConfig
+from actors.gateway.apis.app import build_app, with_allowed_origins_and_hosts
+from actors.gateway.apis.asgi import HOLDER
+from actors.gateway.apis.json.api import JsonGateway
+from actors.gateway.core.sharing import Holder
+from config.cluster import HttpConfig
 
 
 async def page(_scope: Any, _receive: Any, send: Any) -> None:

@@ -19,16 +19,16 @@ from echo_gateway import IDENTITY, EchoGateway, running
 from structlog.testing import capture_logs
 from zmq_node import RawZmqClient, SingleNode, SingleNodeCore
 
-from actors.gateway.zmq.zmq_endpoint import ZmqEndpoint
+from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
 from actors.runtime.internal_errors import INTERNAL_ERRORS
-from protocol.messages.zmq_client import CallBatch, ReplyBatch
+from protocol.messages.client import CallBatch, ReplyBatch
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.injected_error import InjectedError
 
 pytestmark = pytest.mark.sources
 WAIT_S = 30.0
-SERVING_FILES = re.compile(r"actors/(tls|gateway/(grpc|http|http1|http2|listener|zmq|validation|services|watch))/")
+SERVING_FILES = re.compile(r"actors/(tls|gateway/(transports|apis|services))/")
 NOT_FOR_A_CLIENT = (
     "SingleNodeCore.end_turn",
     "Core.deadline",

@@ -9,9 +9,9 @@ from google.protobuf import json_format
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.gateway.grpc.method_metrics import all_methods
-from actors.gateway.http.json_encoding import JsonError, JsonSplitter, json_codec
-from actors.gateway.http.json_paths import json_routes
+from actors.gateway.apis.json.codec import JsonError, JsonSplitter, json_codec
+from actors.gateway.apis.json.paths import json_routes
+from actors.gateway.apis.rpc import all_methods
 from actors.gateway.services.table import JSON_PATHS
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc

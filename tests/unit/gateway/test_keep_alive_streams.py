@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 import pytest
 
-from actors.gateway.auth.credentials_from_headers import Credentials
+from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.methods import Method
 from actors.gateway.core.scheduler import Scheduler
-from actors.gateway.open_streams import StreamHead, StreamTable
+from actors.gateway.core.streams import StreamHead, StreamTable
 from actors.gateway.services.lease import KEEP_ALIVE_STREAM, KeepAliveStream
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ErrorCode
 from protocol.types import Millis

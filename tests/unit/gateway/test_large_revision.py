@@ -3,9 +3,9 @@
 import pytest
 from watch_world import WatchWorld
 
-from actors.gateway.open_streams import STREAM_UNSENT_BYTES_MAX
-from actors.gateway.sharing.holder import Holder
-from actors.gateway.watch.large_revision import RESPONSES_MAX
+from actors.gateway.core.sharing import Holder
+from actors.gateway.core.streams import STREAM_UNSENT_BYTES_MAX
+from actors.gateway.services.watch.delivery import RESPONSES_MAX
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.spool import FREE_BYTES_MIN

@@ -3,8 +3,8 @@
 from core_parts import TIMEOUT_MS, ask, lead, make_core, progress, put, turn
 
 from actors.gateway.actor import Gateway
+from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import decode_batch
 from protocol.messages import gateway_raft
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.expensive_requests import put_or_delete, txn_of

@@ -19,16 +19,16 @@ from core_parts import (
 )
 
 from actors.gateway.actor import Gateway
-from actors.gateway.auth.credentials_from_headers import Credentials
 from actors.gateway.core.calls import SWEEP_MS
+from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.late_answers import PLACES_MAX
-from actors.gateway.sharing.holder import Holder
-from actors.gateway.sharing.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
+from actors.gateway.core.sharing import Holder
+from actors.gateway.core.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
 from actors.runtime.effects import Send
+from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import ReadKind, decode_batch
-from protocol.messages import actor_lifecycle, gateway_raft
-from protocol.messages.applier_gateway import CallAnswered, DropCalls, ResumeCall, Ticket
+from protocol.messages import gateway_raft, lifecycle
+from protocol.messages.gateway_applier import CallAnswered, DropCalls, ResumeCall, Ticket
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, Millis, Revision
 from storage.spool import FREE_BYTES_MIN, SPOOL_DIR, SpoolUnreadable, whole
@@ -123,12 +123,12 @@ def test_applier_is_told_about_cancelled_calls_and_unknown_batches(gateway: Gate
 def test_long_read_is_sent_again_after_one_restart_and_answered_after_two(gateway: Gateway) -> None:
     """It may be what ends the applier."""
     late(gateway, [FIRST], ErrorCode.PENDING)
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(8)))
+    tell(gateway, "supervisor", lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(8)))
     (again,) = sent(gateway, gateway_raft.RequestReads)
     reads = decode_batch(again.data).commands
     assert (ReadKind.RANGE, get()) in reads
     tell(gateway, "applier", served(again.batch_number, *[(ErrorCode.PENDING, b"") for _ in range(len(reads))]))
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
+    tell(gateway, "supervisor", lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
     assert gateway.answers == [(1, ErrorCode.LOST_TWICE, b"")]
 
 

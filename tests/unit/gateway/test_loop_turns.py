@@ -12,19 +12,19 @@ from structlog.testing import capture_logs
 from zmq_sockets import arrives
 
 from actors.gateway.core.dispatcher import ANSWERS_PER_SLICE
-from actors.gateway.gateway_loop import GatewayLoop
-from actors.gateway.http2 import frames as wire
-from actors.gateway.http2.connection import BANDWIDTH_PING
+from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.kv.methods import PUT
-from actors.links.local_links import LocalLinks
-from actors.links.socket_poller import SocketPoller
-from actors.runtime.actor_interface import Source
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.connection import BANDWIDTH_PING
+from actors.links.local import LocalLinks
+from actors.links.poller import SocketPoller
+from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, RunInBackground, Send, SendPeer
-from actors.supervisor.supervisor_link import PACKET_BYTES_MAX, SupervisorLink
+from actors.supervisor.link import PACKET_BYTES_MAX, SupervisorLink
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.message import Message
-from protocol.messages import actor_lifecycle, applier_gateway, raft_applier
+from protocol.messages import gateway_applier, lifecycle, raft_applier
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, MemberId, Millis, Revision
 
@@ -53,7 +53,7 @@ class Node:
     def __init__(self, links: LocalLinks | None = None, supervisor_link: SupervisorLink | None = None) -> None:
         self.core = ListeningCore()
         self.asyncio_loop = uvloop.new_event_loop()
-        self.reports: list[actor_lifecycle.MetricsReported] = []
+        self.reports: list[lifecycle.MetricsReported] = []
         self.loop = GatewayLoop(self.core, self.asyncio_loop, links, supervisor_link, self.reports.append)
 
     def run(self, *steps: Callable[[], object]) -> Halt:
@@ -210,7 +210,7 @@ def test_exception_in_a_background_job_ends_the_loop(node: Node) -> None:
 
 def test_result_of_a_background_job_is_passed_to_the_core(node: Node) -> None:
     """It is a message from the gateway itself."""
-    message = applier_gateway.StoreProgressed(
+    message = gateway_applier.StoreProgressed(
         applied=Index(1), revision=Revision(2), compacted=Revision(0), logical_bytes=3
     )
     node.core.on_message = lambda received: [Halt("enough")] if received == message else []
@@ -305,7 +305,7 @@ def test_metrics_reports_are_not_passed_to_the_core(sockets: SocketPoller) -> No
     """The metrics page gets them."""
     wal = links_of(sockets, "wal", 1, "gateway")
     node = Node(links_of(sockets, "gateway", 1, "raft"))
-    report = actor_lifecycle.MetricsReported(
+    report = lifecycle.MetricsReported(
         actor="wal", incarnation=Incarnation(1), counters={"a_total": 1.0}, gauges={}, histograms={}
     )
     node.core.on_message = lambda _heard: [Halt("done")]
@@ -346,10 +346,10 @@ def test_stop_message_ends_the_loop_without_failure() -> None:
     supervisor, own = SupervisorLink.pair()
     node = Node(supervisor_link=own)
 
-    halt = node.run(lambda: supervisor.send(actor_lifecycle.StopActor()))
+    halt = node.run(lambda: supervisor.send(lifecycle.StopActor()))
 
     assert not halt.failed
-    halted = [message for message in supervisor.receive() if isinstance(message, actor_lifecycle.ActorHalted)]
+    halted = [message for message in supervisor.receive() if isinstance(message, lifecycle.ActorHalted)]
     assert [(message.actor, message.failed) for message in halted] == [("gateway", False)]
     assert supervisor.progress.last_message == "StopActor"
     supervisor.close()
@@ -369,7 +369,7 @@ def test_failure_with_a_long_text_is_reported_to_the_supervisor() -> None:
         node.run(lambda: None)
 
     [halted] = supervisor.receive()
-    assert isinstance(halted, actor_lifecycle.ActorHalted)
+    assert isinstance(halted, lifecycle.ActorHalted)
     assert halted.failed
     assert halted.reason.startswith("ValueError: xxx")
     supervisor.close()
@@ -415,7 +415,7 @@ def test_restarted_actor_is_connected_and_reported_to_the_core(sockets: SocketPo
     node = Node(links_of(sockets, "gateway", 1, "raft"), own)
     theirs = SocketPoller()
     raft = links_of(theirs, "raft", 2, "gateway")
-    started = actor_lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(2))
+    started = lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(2))
     node.core.on_message = lambda received: (
         [Send("raft", progressed(9))]
         if received == started

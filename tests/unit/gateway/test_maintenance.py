@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
 from actors.gateway.services.maintenance.compaction import HOUR_MS
-from config.cluster_settings import CompactionConfig
+from config.cluster import CompactionConfig
+from protocol.commands import Command, CommandKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import Command, CommandKind, decode_batch
-from protocol.messages import applier_gateway, gateway_raft
+from protocol.messages import gateway_applier, gateway_raft
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, MemberId, Millis, Revision
 
@@ -24,7 +24,7 @@ RAISE = (
 
 def stands(gateway: Gateway, size: int, *alarms: tuple[int, MemberId], revision: int = 1, now: int = 0) -> None:
     """Report the state of the store."""
-    message = applier_gateway.StoreProgressed(
+    message = gateway_applier.StoreProgressed(
         applied=Index(1), revision=Revision(revision), compacted=Revision(0), logical_bytes=size, alarms=alarms
     )
     tell(gateway, "applier", message, now)

@@ -5,12 +5,11 @@ from collections.abc import Iterator
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from actors.gateway.http.metrics_page import MetricsPage, parse_key
-from actors.gateway.http.metrics_table import DESCRIPTIONS
-from actors.gateway.http.process_metrics import node_pids, read_processes
-from actors.runtime.actor_metrics import ActorMetrics, Sample
-from protocol.histogram_bounds import HISTOGRAM_BOUNDS
-from protocol.messages.actor_lifecycle import MetricsReported
+from actors.gateway.apis.pages.metrics import DESCRIPTIONS, MetricsPage, parse_key
+from actors.gateway.apis.pages.node import node_pids, read_processes
+from actors.runtime.actor import ActorMetrics, Sample
+from protocol.histograms import HISTOGRAM_BOUNDS
+from protocol.messages.lifecycle import MetricsReported
 from protocol.types import Incarnation
 
 FSYNC = "etcd_disk_wal_fsync_duration_seconds"

@@ -22,19 +22,19 @@ from core_parts import (
 )
 
 from actors.gateway.actor import Gateway
-from actors.gateway.auth.credentials_from_headers import NODE_CREDENTIALS
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.core.credentials import NODE_CREDENTIALS
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.election import OBSERVE
 from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.lease import KEEP_ALIVE_STREAM
 from actors.gateway.services.maintenance.snapshot import SNAPSHOT
 from actors.gateway.services.table import METHODS_BY_NUMBER
-from actors.gateway.watch.watch_service import WATCH
+from actors.gateway.services.watch.service import WATCH
 from actors.runtime.effects import Send
+from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import ReadKind, decode_batch
 from protocol.message import Message
-from protocol.messages import actor_lifecycle, gateway_raft
+from protocol.messages import gateway_raft, lifecycle
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, MemberId, Millis, Term
@@ -149,7 +149,7 @@ def test_catch_up_starts_again_after_a_restart_of_actors(core: Gateway, steps: i
         ask(core, 5, "Range", get(serializable=True))
         assert [message.kind for message in sent(core, "applier")] == ["ServeReads"]
     for actor in ("raft", "wal", "applier"):
-        tell(core, "supervisor", actor_lifecycle.ActorStarted(actor=actor, incarnation=Incarnation(INCARNATION + 1)))
+        tell(core, "supervisor", lifecycle.ActorStarted(actor=actor, incarnation=Incarnation(INCARNATION + 1)))
     lead(core, 2, OTHER)
     ask(core, 6, "Range", get(serializable=True))
     batch_number, kinds = asked_reads(core)
@@ -205,7 +205,7 @@ def test_on_ready_is_called_once_when_the_member_table_has_the_client_urls() -> 
     lead(made, 1, OTHER)
     sent(made, "raft")
     assert done_at_call == [True]
-    tell(made, "supervisor", actor_lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(INCARNATION + 1)))
+    tell(made, "supervisor", lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(INCARNATION + 1)))
     lead(made, 2, OTHER)
     answer_reads(made)
     answer_members(made)

@@ -24,10 +24,10 @@ from core_parts import (
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.batches import UNANSWERED_BATCHES_MAX
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import Send
+from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch
 from protocol.errors import ErrorCode, InvariantViolation
-from protocol.log_entries.command_batch import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch
 from protocol.messages import gateway_raft, raft_applier, raft_wal
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Millis

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.http.cors_and_allowed_hosts import with_clean_paths
-from actors.gateway.http1.asgi_over_http1 import with_absolute_urls
+from actors.gateway.apis.app import with_clean_paths
+from actors.gateway.transports.http1.exchange import with_absolute_urls
 
 
 def request(target: str, query: str = "") -> tuple[int, dict[bytes, bytes]]:

@@ -8,9 +8,9 @@ import tracemalloc
 import pytest
 from service_world import ServiceWorld
 
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from protocol.errors import ErrorCode
-from protocol.messages import actor_lifecycle, event_subscription, gateway_raft
+from protocol.messages import gateway_applier, gateway_raft, lifecycle
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
@@ -158,14 +158,12 @@ def test_waiter_survives_compaction_of_the_unlock(world: ServiceWorld) -> None:
     call = world.start(wants(leases[1]))
     core = world.core
     core.holding = True
-    core.handle(
-        actor_lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(2)), Source("supervisor"), world.now
-    )
+    core.handle(lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(2)), Source("supervisor"), world.now)
     world.run()
     compact = rpc.CompactionRequest(revision=core.watermark.revision + 2)
     world.start(lock.UnlockRequest(key=held.key), rpc.PutRequest(key=b"other"), compact)
     assert any(isinstance(message, gateway_raft.ProposeBatch) for message in core.held)
-    assert not any(isinstance(message, event_subscription.SubscribeEvents) for message in core.held)
+    assert not any(isinstance(message, gateway_applier.SubscribeEvents) for message in core.held)
     core.holding = False
     core.carry_out(world.now)
     world.run()
@@ -187,7 +185,7 @@ def test_stopped_node_fails_waiting_locks(world: ServiceWorld) -> None:
     """Clients can use the same lease at another node."""
     world.do(wants(world.grant()))
     call = world.start(wants(world.grant()))
-    world.core.handle(actor_lifecycle.StopActor(), Source("supervisor"), world.now)
+    world.core.handle(lifecycle.StopActor(), Source("supervisor"), world.now)
     world.run()
     assert world.answers[call] == (ErrorCode.STOPPED, None)
 

@@ -8,12 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
-from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.sharing.holder import Holder, losses
-from actors.gateway.sharing.limit import SharedLimit
-from actors.gateway.sharing.queue import FairQueue
+from actors.gateway.core.credentials import Credentials
+from actors.gateway.core.sharing import FairQueue, Holder, SharedLimit, losses
+from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import decode_batch
 from protocol.types import Millis
 
 

@@ -7,13 +7,13 @@ import pytest
 from core_parts import INCARNATION, make_core, mark_caught_up
 
 from actors.gateway.actor import Gateway
-from actors.gateway.open_streams import HIGH_WATER_BYTES, StreamHead
+from actors.gateway.core.streams import HIGH_WATER_BYTES, StreamHead
 from actors.gateway.services.maintenance.snapshot import BLOB_BYTES, PIECE_BYTES, SNAPSHOT, STREAMS_MAX
-from actors.runtime.actor_interface import Source
+from actors.runtime.actor import Source
 from actors.runtime.effects import Send
 from protocol.errors import ErrorCode
 from protocol.message import LocalMessage
-from protocol.messages import actor_lifecycle, maintenance
+from protocol.messages import gateway_applier, lifecycle
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 
@@ -51,10 +51,10 @@ class Saver:
     def _serve(self, message: object) -> None:
         assert isinstance(message, LocalMessage)
         self.asked.append(message.kind)
-        if isinstance(message, maintenance.ExportSnapshot):
+        if isinstance(message, gateway_applier.ExportSnapshot):
             assert message.incarnation == INCARNATION
             self.export_number = message.export_number
-            self._tell(maintenance.SnapshotExported(export_number=message.export_number, spool=self._export()))
+            self._tell(gateway_applier.SnapshotExported(export_number=message.export_number, spool=self._export()))
 
     def _export(self) -> str | None:
         if not self.file:
@@ -139,7 +139,7 @@ def test_failed_snapshot_ends_with_an_error_and_without_digest(gateway: Gateway)
     """The applier restarts before the file is written, or its disk is full."""
     saver = Saver(gateway, 1, bytes(4096))
     gateway.end_turn(NOW)
-    gateway.handle(actor_lifecycle.ActorStarted(actor="applier", incarnation=INCARNATION), Source("supervisor"), NOW)
+    gateway.handle(lifecycle.ActorStarted(actor="applier", incarnation=INCARNATION), Source("supervisor"), NOW)
     assert (saver.run().outcome, saver.messages) == (ErrorCode.STOPPED, [])
     mark_caught_up(gateway)
     again = Saver(gateway, 2, b"").run()

@@ -3,7 +3,7 @@
 from stream_services import ECHO, END, Flood, echo_table
 
 from actors.gateway.core.methods import StreamMethod
-from actors.gateway.open_streams import HIGH_WATER_BYTES, STREAM_UNSENT_BYTES_MAX, StreamHead, StreamTable
+from actors.gateway.core.streams import HIGH_WATER_BYTES, STREAM_UNSENT_BYTES_MAX, StreamHead, StreamTable
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER, MemberId, Millis
 

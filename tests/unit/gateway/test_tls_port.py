@@ -23,12 +23,12 @@ from cryptography.x509.oid import ExtensionOID
 from echo_gateway import EchoGateway, echo_gateway
 from structlog.testing import capture_logs
 
-from actors.gateway.listener.http2_buffers_and_stalls import Http2Socket
-from actors.runtime.actor_metrics import ActorMetrics
-from actors.tls.client_port_handshake import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
-from actors.tls.ssl_contexts import ServerTls
-from actors.tls.x509_builder import issue, make_ca, write_file
-from config.tls_and_curve_settings import TlsConfig
+from actors.gateway.transports.listener.http2 import Http2Socket
+from actors.runtime.actor import ActorMetrics
+from actors.tls.contexts import ServerTls
+from actors.tls.transport import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
+from actors.tls.x509 import issue, make_ca, write_file
+from config.tls import TlsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 
 PUT = "/etcdserverpb.KV/Put"

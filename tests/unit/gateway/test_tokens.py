@@ -7,11 +7,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from actors.gateway.auth.jwt_tokens import SignedTokens
-from actors.gateway.auth.simple_tokens import TOKENS_MAX, SimpleTokens
-from config.auth_token_option import TokenOptions, parse_token_options
+from actors.gateway.services.auth.signed_tokens import SignedTokens
+from actors.gateway.services.auth.tokens import TOKENS_MAX, SimpleTokens
+from config.auth import TokenOptions, parse_token_options
+from protocol.caller import Identity
 from protocol.errors import ConfigError
-from protocol.log_entries.caller_identity import Identity
 from protocol.types import Millis
 
 NOON_S = 1_800_000_000.0

@@ -4,13 +4,13 @@ import pytest
 from core_parts import INCARNATION, make_core, served, tell, turn
 
 from actors.gateway.actor import Gateway
-from actors.gateway.open_streams import StreamHead
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.trace import RAFT_TRACE, STREAMS_MAX, UNSENT_BYTES_MAX
 from actors.runtime.effects import Send
+from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import ReadKind, decode_batch
-from protocol.messages import actor_lifecycle
-from protocol.messages.authentication import AuthChanged
+from protocol.messages import lifecycle
+from protocol.messages.gateway_applier import AuthChanged
 from protocol.messages.gateway_raft import RaftTraced, TraceRaft
 from protocol.types import Index, Millis
 
@@ -64,7 +64,7 @@ def test_raft_reports_only_while_there_is_a_stream(gateway: Gateway) -> None:
 
 def test_restarted_raft_is_asked_again(gateway: Gateway) -> None:
     """It has forgotten the request."""
-    tell(gateway, "supervisor", actor_lifecycle.ActorStarted(actor="raft", incarnation=INCARNATION))
+    tell(gateway, "supervisor", lifecycle.ActorStarted(actor="raft", incarnation=INCARNATION))
     assert requests(gateway) == [True]
 
 

@@ -5,9 +5,9 @@ from core_parts import ME, OTHER, commands_of, lead, make_core, tell
 from actors.gateway.actor import Gateway
 from actors.gateway.services.v2 import CHECK_INTERVAL_MS, RETRY_MS
 from protocol.errors import ErrorCode
-from protocol.messages.applier_gateway import StoreProgressed
+from protocol.messages.gateway_applier import StoreProgressed
 from protocol.types import Index, Revision
-from protocol.v2.v2_command import V2Action, V2Command, decode_v2_command
+from protocol.v2 import V2Action, V2Command, decode_v2_command
 
 SECOND_NS = 1_000_000_000
 

@@ -2,9 +2,8 @@
 
 import pytest
 
-from actors.gateway.http.v2.v2_keys_parameters import PARAMETERS_MAX, parse_v2_request
-from protocol.v2.v2_command import V2Command
-from protocol.v2.v2_errors import V2Error, V2ErrorCode
+from actors.gateway.apis.v2.parameters import PARAMETERS_MAX, parse_v2_request
+from protocol.v2 import V2Command, V2Error, V2ErrorCode
 
 
 def test_number_of_parameters_is_limited() -> None:

@@ -3,14 +3,14 @@
 import pytest
 from watch_world import ALL, WatchClient, WatchWorld
 
-from actors.gateway import open_streams
-from actors.gateway.sharing.queue import FairQueue
-from actors.gateway.watch import delivery_and_catch_up
+from actors.gateway.core import streams
+from actors.gateway.core.sharing import FairQueue
+from actors.gateway.services.watch import hub
 from protocol import codec
-from protocol.messages.event_subscription import EventsApplied
+from protocol.messages.gateway_applier import EventsApplied
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.mvcc import watch_event_history
+from storage.mvcc import history
 
 
 @pytest.fixture(name="world")
@@ -26,8 +26,8 @@ def mains(client: WatchClient, watch_id: int = 0) -> list[int]:
 
 def test_17529_watchers_of_a_slow_stream_lose_no_events(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of 300 watchers gets all events, or is cancelled by the compaction."""
-    monkeypatch.setattr(open_streams, "HIGH_WATER_BYTES", 4000)
-    monkeypatch.setattr(watch_event_history, "HISTORY_BYTES_MAX", 2000)
+    monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 4000)
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 2000)
     client, other = world.connect(), world.connect()
     for _ in range(300):
         world.watch(client, b"k", prev_kv=True)
@@ -59,7 +59,7 @@ def test_16839_slow_clients_with_large_values_use_limited_memory(world: WatchWor
         world.put(b"k", bytes(1_000_000))
         world.settle(reading=False)
 
-    assert world.table.unsent_bytes <= 20 * (open_streams.HIGH_WATER_BYTES + 1_000_100)
+    assert world.table.unsent_bytes <= 20 * (streams.HIGH_WATER_BYTES + 1_000_100)
     world.settle()
     assert all(len(mains(client)) == 30 for client in slow)
 
@@ -170,7 +170,7 @@ def test_watchers_that_resume_together_share_reads_of_the_log(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """1,000 watchers need a few slices, and all get their events."""
-    monkeypatch.setattr(watch_event_history, "HISTORY_ROWS_MAX", 100)
+    monkeypatch.setattr(history, "HISTORY_ROWS_MAX", 100)
     for number in range(200):
         world.put(b"%d" % (number % 50))
     client = world.connect()
@@ -178,7 +178,7 @@ def test_watchers_that_resume_together_share_reads_of_the_log(
         world.watch(client, b"%d" % (number % 50), start_revision=2 + number % 2)
     world.settle()
 
-    assert world.hub._last_read_number <= 4 * (1000 // delivery_and_catch_up.JOB_WATCHERS_MAX + 1)
+    assert world.hub._last_read_number <= 4 * (1000 // hub.JOB_WATCHERS_MAX + 1)
     assert all(len(mains(client, watch_id)) in (3, 4) for watch_id in range(1000))
 
 
@@ -188,12 +188,12 @@ def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch, others_start: int
 ) -> None:
     """A million watchers need 2,000 jobs, and each job looked at all watchers that still waited."""
-    monkeypatch.setattr(delivery_and_catch_up, "JOB_WATCHERS_MAX", 10)
-    monkeypatch.setattr(delivery_and_catch_up, "JOB_SKIPPED_MAX", 10)
+    monkeypatch.setattr(hub, "JOB_WATCHERS_MAX", 10)
+    monkeypatch.setattr(hub, "JOB_SKIPPED_MAX", 10)
     taken = []
 
-    class CountingQueue(FairQueue[delivery_and_catch_up.Watcher]):
-        def popleft(self) -> delivery_and_catch_up.Watcher:
+    class CountingQueue(FairQueue[hub.Watcher]):
+        def popleft(self) -> hub.Watcher:
             taken.append(super().popleft())
             return taken[-1]
 

@@ -3,15 +3,15 @@
 import pytest
 from watch_world import ALL, WatchClient, WatchWorld
 
-from actors.gateway import open_streams
-from actors.gateway.watch import watch_responses
+from actors.gateway.core import streams
+from actors.gateway.services.watch import responses
 from protocol import codec
 from protocol.errors import ErrorCode
-from protocol.messages.event_subscription import EventsUnreadable, ReadEvents
+from protocol.messages.gateway_applier import EventsUnreadable, ReadEvents
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
-from storage.mvcc import watch_event_history
+from storage.mvcc import history
 
 ONLY_DELETES = [rpc.WatchCreateRequest.NOPUT]
 ONLY_PUTS = [rpc.WatchCreateRequest.NODELETE]
@@ -421,7 +421,7 @@ def test_large_revision_is_fragmented_only_on_request(fragment: bool) -> None:
 @pytest.mark.sources
 def test_long_history_is_split_between_revisions(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     """The size of each response is limited."""
-    monkeypatch.setattr(watch_responses, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(responses, "CHUNK_BYTES", 1000)
     for _ in range(20):
         world.put(b"k", bytes(200))
     client = watching(world, b"k", start_revision=2)
@@ -436,7 +436,7 @@ def test_watcher_gets_an_event_from_a_revision_larger_than_a_slice(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first slices have no event for it."""
-    monkeypatch.setattr(watch_event_history, "HISTORY_ROWS_MAX", 2)
+    monkeypatch.setattr(history, "HISTORY_ROWS_MAX", 2)
     operations = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"%d" % number)) for number in range(9)]
     world.do(rpc.TxnRequest(success=operations))
     client = watching(world, b"7", start_revision=2)
@@ -537,7 +537,7 @@ def test_watchers_over_the_limit_are_refused(world: WatchWorld) -> None:
 @pytest.mark.sources
 def test_slow_client_does_not_delay_others(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its buffer is limited, and it gets all events later."""
-    monkeypatch.setattr(open_streams, "HIGH_WATER_BYTES", 2000)
+    monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 2000)
     slow, quick = watching(world, b"k"), watching(world, b"k")
     for _ in range(50):
         world.put(b"k", bytes(500))
@@ -557,7 +557,7 @@ def test_slow_watcher_is_cancelled_if_its_events_are_compacted(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The response has the compacted revision."""
-    monkeypatch.setattr(open_streams, "HIGH_WATER_BYTES", 1000)
+    monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 1000)
     slow, quick = watching(world, b"k"), watching(world, b"k")
     for _ in range(30):
         world.put(b"k", bytes(500))

@@ -11,12 +11,12 @@ from echo_gateway import HOLD, EchoGateway, echo_gateway
 from stream_services import Echo
 from websocket_client import TIMEOUT_S, WebSocket
 
-from actors.gateway.http.asgi_bodies_and_calls import HOLDER
-from actors.gateway.http.cors_and_allowed_hosts import with_allowed_origins_and_hosts
-from actors.gateway.http.json_gateway import BODY_FACTOR
-from actors.gateway.http1.websockets import with_websockets
+from actors.gateway.apis.app import with_allowed_origins_and_hosts
+from actors.gateway.apis.asgi import HOLDER
+from actors.gateway.apis.json.api import BODY_FACTOR
+from actors.gateway.core.sharing import Holder
 from actors.gateway.services.lease import KEEP_ALIVE_STREAM
-from actors.gateway.sharing.holder import Holder
+from actors.gateway.transports.http1.websocket import with_websockets
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 

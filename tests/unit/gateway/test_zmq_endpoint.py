@@ -10,13 +10,13 @@ import zmq
 from clusters import wait_until
 from zmq_node import CLUSTER, TIMEOUT_S, RawZmqClient, SingleNode
 
-from actors.gateway.listener.client_memory import ClientMemory
-from actors.gateway.zmq import zmq_clients, zmq_endpoint
+from actors.gateway.transports.listener.memory import ClientMemory
+from actors.gateway.transports.zmq import client as zmq_client
+from actors.gateway.transports.zmq import endpoint
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
-from protocol.messages.actor_lifecycle import StopActor
-from protocol.messages.zmq_client import (
+from protocol.messages.client import (
     CALLS_PER_BATCH_MAX,
     CLIENT_MESSAGE_BYTES_MAX,
     CallBatch,
@@ -27,6 +27,7 @@ from protocol.messages.zmq_client import (
     ReplyBatch,
     ReplyPiece,
 )
+from protocol.messages.lifecycle import StopActor
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId
 
@@ -107,7 +108,7 @@ def test_hello_reply_has_member_endpoints_and_limits(node: SingleNode, make_peer
     assert (reply.cluster, reply.member, reply.name) == (CLUSTER, node.member, "n1")
     assert reply.endpoints == (node.endpoint,)
     assert reply.max_request_bytes == node.config.limits.max_request_bytes
-    assert reply.max_open_calls == zmq_clients.CALLS_OPEN_MAX
+    assert reply.max_open_calls == zmq_client.CALLS_OPEN_MAX
 
 
 def test_repeated_hello_continues_the_session(node: SingleNode, peer: RawZmqClient) -> None:
@@ -244,7 +245,7 @@ def test_number_of_open_calls_is_limited_per_client(
     node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Calls over the limit fail immediately; other clients are not affected."""
-    monkeypatch.setattr(zmq_clients, "CALLS_OPEN_MAX", 2)
+    monkeypatch.setattr(zmq_client, "CALLS_OPEN_MAX", 2)
     node.hold()
     peer.send(batch(*((call_id, PUT, put(b"k")) for call_id in range(3))))
     assert replies(peer, 1) == [
@@ -264,7 +265,7 @@ def test_size_of_open_calls_is_limited_per_client(
     node: SingleNode, peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Finished and cancelled calls no longer count."""
-    monkeypatch.setattr(zmq_clients, "CALL_BYTES_OPEN_MAX", 1000)
+    monkeypatch.setattr(zmq_client, "CALL_BYTES_OPEN_MAX", 1000)
     node.hold()
     large = put(b"k", b"x" * 600)
     peer.send(batch((1, PUT, large), (2, PUT, large)))
@@ -307,7 +308,7 @@ def test_replies_are_split_into_frames_by_number(node: SingleNode, peer: RawZmqC
 
 def test_replies_are_split_into_frames_by_size(peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """A frame has at most `REPLY_FRAME_BYTES_MAX`, unless it has only one reply."""
-    monkeypatch.setattr(zmq_clients, "REPLY_FRAME_BYTES_MAX", 1000)
+    monkeypatch.setattr(zmq_client, "REPLY_FRAME_BYTES_MAX", 1000)
     peer.send(batch((1, PUT, put(b"a", b"x" * 800))))
     replies(peer, 1)
     peer.send(batch(*((call_id, RANGE, get(b"a")) for call_id in range(3))))
@@ -322,9 +323,9 @@ def test_replies_are_split_into_frames_by_size(peer: RawZmqClient, monkeypatch: 
 @pytest.fixture
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replies over 1,000 bytes are sent in pieces, of which 3,000 bytes can be unacknowledged."""
-    monkeypatch.setattr(zmq_clients, "REPLY_FRAME_BYTES_MAX", 1000)
-    monkeypatch.setattr(zmq_clients, "PIECE_BYTES_MAX", 700)
-    monkeypatch.setattr(zmq_clients, "PIECES_IN_FLIGHT_BYTES", 3000)
+    monkeypatch.setattr(zmq_client, "REPLY_FRAME_BYTES_MAX", 1000)
+    monkeypatch.setattr(zmq_client, "PIECE_BYTES_MAX", 700)
+    monkeypatch.setattr(zmq_client, "PIECES_IN_FLIGHT_BYTES", 3000)
 
 
 class AcknowledgingClient:
@@ -393,7 +394,7 @@ def test_client_that_acknowledges_no_pieces_is_removed(
     assert isinstance(peer.receive(), ReplyPiece)
     node.on_loop(node.client_port._forget_idle)
     assert len(node.client_port.clients) == 1
-    monkeypatch.setattr(zmq_clients, "STALLED_CLIENT_S", -1.0)
+    monkeypatch.setattr(zmq_client, "STALLED_CLIENT_S", -1.0)
     node.on_loop(node.client_port._forget_idle)
     assert len(node.client_port.clients) == 0
     assert node.core.metrics.counters["actd_slow_clients_disconnected_total"] == 1
@@ -404,7 +405,7 @@ def test_client_that_acknowledges_no_replies_is_removed(
     node: SingleNode, peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a new hello the client has a new session."""
-    monkeypatch.setattr(zmq_clients, "UNREAD_BYTES_MAX", 5000)
+    monkeypatch.setattr(zmq_client, "UNREAD_BYTES_MAX", 5000)
     session = peer.greet().session
     peer.send(batch((1, PUT, put(b"a", b"x" * 3000))))
     replies(peer, 1)
@@ -419,7 +420,7 @@ def test_client_that_acknowledges_no_replies_is_removed(
 
 def test_client_that_acknowledges_replies_is_not_limited(peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """An acknowledgement of more bytes than were sent is refused."""
-    monkeypatch.setattr(zmq_clients, "UNREAD_BYTES_MAX", 5000)
+    monkeypatch.setattr(zmq_client, "UNREAD_BYTES_MAX", 5000)
     peer.send(batch((1, PUT, put(b"a", b"x" * 3000))))
     taken = 0
     for call_id in range(2, 12):
@@ -434,7 +435,7 @@ def test_client_that_acknowledges_replies_is_not_limited(peer: RawZmqClient, mon
 
 def test_unread_replies_are_limited_over_all_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client that does not acknowledge is removed, and others are served."""
-    monkeypatch.setattr(zmq_clients, "TAKEN_STEP_BYTES", 1000)
+    monkeypatch.setattr(zmq_client, "TAKEN_STEP_BYTES", 1000)
     node = SingleNode(max_request_bytes=1 << 20, max_pending_bytes=1 << 20).start()
     slow, other = RawZmqClient(node.endpoint), RawZmqClient(node.endpoint)
     try:
@@ -549,7 +550,7 @@ def test_idle_client_is_removed(
     node.hold()
     waiting.send(batch((1, PUT, put(b"k"))))
     node.await_calls(1)
-    monkeypatch.setattr(zmq_clients, "IDLE_CLIENT_S", -1.0)
+    monkeypatch.setattr(zmq_client, "IDLE_CLIENT_S", -1.0)
     node.on_loop(node.client_port._forget_idle)
     assert len(node.client_port.clients) == 1
     peer.send(batch((1, PUT, put(b"k"))))
@@ -594,7 +595,7 @@ def test_many_calls_are_processed_over_several_turns(
     node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The time slice is 0 ms here, and all calls still get their replies."""
-    monkeypatch.setattr(zmq_endpoint, "SLICE_MS_MAX", 0)
+    monkeypatch.setattr(endpoint, "SLICE_MS_MAX", 0)
     for start in range(0, 200, 2):
         peer.send(batch((start, PUT, put(b"%d" % start)), (start + 1, RANGE, get(b"0"))))
     other = make_peer()

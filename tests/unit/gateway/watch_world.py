@@ -10,13 +10,13 @@ from typing import Any, Final, NamedTuple
 
 from core_parts import lead, make_core, tell
 
-from actors.applier.event_publisher import EventPublisher
-from actors.gateway.auth.credentials_from_headers import Credentials
-from actors.gateway.open_streams import StreamHead
-from actors.gateway.sharing.holder import NODE, Holder
-from actors.gateway.watch.watch_service import WATCH
+from actors.applier.events import EventPublisher
+from actors.gateway.core.credentials import Credentials
+from actors.gateway.core.sharing import NODE, Holder
+from actors.gateway.core.streams import StreamHead
+from actors.gateway.services.watch.service import WATCH
 from actors.runtime.effects import Send
-from config.cluster_settings import WatchConfig
+from config.cluster import WatchConfig
 from protocol import codec
 from protocol.message import LocalMessage
 from protocol.protobuf import mvcc_pb2 as mvcc

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from config.cluster_settings import StorageConfig
-from storage.engine.rocksdb_engine import RocksEngine
+from config.cluster import StorageConfig
+from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from config.cluster_settings import ClusterConfig
+from config.cluster import ClusterConfig
 from protocol.urls import parse_listen_url, parse_url
 
 NODE = {"name": "n1", "client": "127.0.0.1:1", "peer": "127.0.0.1:2", "zmq": "127.0.0.1:3"}

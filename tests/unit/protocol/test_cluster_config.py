@@ -7,14 +7,12 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from config.cipher_suites import OPENSSL_SUITES
-from config.cluster_settings import ClusterConfig, LinksConfig
-from config.dashboard_settings import DashboardConfig
-from config.node_addresses_and_directories import NodeConfig
-from config.read_cluster_file import load_config
-from config.tls_and_curve_settings import TlsConfig
+from config.cluster import ClusterConfig, DashboardConfig, LinksConfig
+from config.loader import load_config
+from config.node import NodeConfig
+from config.tls import OPENSSL_SUITES, TlsConfig
 from protocol.errors import ConfigError
-from protocol.node_identity import cluster_id_of, member_id_of
+from protocol.node import cluster_id_of, member_id_of
 
 GOOD = """
 [[nodes]]

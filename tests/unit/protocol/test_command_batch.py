@@ -5,8 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.errors import Corruption
-from protocol.log_entries.command_batch import (
+from protocol.commands import (
     COMMAND_FORMAT_VERSION,
     Command,
     CommandKind,
@@ -16,6 +15,7 @@ from protocol.log_entries.command_batch import (
     decode_kinds_and_bodies,
     encode_batch,
 )
+from protocol.errors import Corruption
 from protocol.types import Incarnation, MemberId
 
 NUMBERS = st.integers(0, 2**64 - 1)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.runtime.process_entry_points import ROLES
+from actors.runtime.main import ROLES
 from protocol.errors import PeerFault
 from protocol.peer_header import PeerHeader
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId

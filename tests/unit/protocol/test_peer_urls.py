@@ -2,7 +2,7 @@
 
 import pytest
 
-from protocol.node_identity import member_id_of
+from protocol.node import member_id_of
 from protocol.urls import connect_urls, parse_peer_urls
 
 

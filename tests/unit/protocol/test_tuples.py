@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from protocol import codec
+from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.errors import PeerFault
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind, LogPosition
 from protocol.messages import peer
-from protocol.msgpack_packer import pack
+from protocol.packer import pack
 from protocol.types import Index, Term
 
 ENTRY = (3, 8, int(EntryKind.COMMANDS), b"data")

@@ -4,14 +4,13 @@ import dataclasses
 
 import pytest
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
 from protocol.errors import ErrorCode
 from protocol.messages.peer import AppendEntries
 from protocol.types import MemberId, Millis
-from raft import lazy_followers
-from raft.log.pending_writes import PersistBatch
-from raft.membership import configuration_changes
-from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
+from raft import lazy_followers, membership
+from raft.pending_writes import PersistBatch
+from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
 
 CONFIG = RaftConfig(lazy_replication_delay_ms=20)
 
@@ -204,7 +203,7 @@ def test_reply_of_lazy_follower_can_commit_removal_of_leader() -> None:
     cluster = new_cluster(4)
     core = cluster.core(1)
     rest = {member: record for member, record in core.configuration.members.items() if member != 1}
-    assert configuration_changes.change_members(core, tuple(sorted(rest)), (), rest) is ErrorCode.OK
+    assert membership.change_members(core, tuple(sorted(rest)), (), rest) is ErrorCode.OK
     cluster[1].turn()
     while core.configuration.joint:
         assert cluster.deliver() or any(member.persist() for member in cluster.members.values())

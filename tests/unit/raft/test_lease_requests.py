@@ -2,8 +2,8 @@
 
 from protocol.errors import ErrorCode
 from protocol.types import MemberId
-from raft.client_requests.forwarded_lease_requests import LEASE_REQUESTS_QUEUED_MAX
-from testing.simulator.raft_core.core_cluster import CoreCluster
+from raft.lease_requests import LEASE_REQUESTS_QUEUED_MAX
+from testing.simulator.raft_core.cluster import CoreCluster
 
 N2 = MemberId(2)
 

@@ -4,15 +4,15 @@ from typing import NamedTuple
 
 import pytest
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
 from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ConfirmMembership, ForwardMemberChange, ForwardMemberChangeReply, Heartbeat
 from protocol.types import Index, MemberId, Millis, Term
-from raft.membership.configuration import Configuration
-from raft.membership.membership_change_queue import CHANGES_WAITING_MAX
-from raft.role_transition_table import Role
-from testing.simulator.raft_core.core_cluster import CoreCluster, WireMessage
+from raft.configuration import Configuration
+from raft.membership import CHANGES_WAITING_MAX
+from raft.roles import Role
+from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
 
 N4, N5, N6 = MemberId(4), MemberId(5), MemberId(6)
 

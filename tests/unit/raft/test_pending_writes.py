@@ -1,10 +1,10 @@
 """`PendingWrites`: the order of messages and writes."""
 
-from protocol.log_entries.entry_and_hard_state import LOG_START, Entry, EntryKind, HardState, LogPosition
+from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogPosition
 from protocol.messages.peer import AppendEntriesReply, HeartbeatReply
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
-from raft.log.pending_writes import WRITE_BYTES_MAX, OutboundMessage, PendingWrites
-from raft.log.raft_log import Log
+from raft.log import Log
+from raft.pending_writes import WRITE_BYTES_MAX, OutboundMessage, PendingWrites
 
 N1, N2 = MemberId(1), MemberId(2)
 EMPTY = HardState(Term(0), NO_MEMBER, Index(0))

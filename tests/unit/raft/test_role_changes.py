@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from protocol.errors import InvariantViolation
-from raft.role_transition_table import IMPOSSIBLE, ROLE_AFTER, Cause, Role, role_after
+from raft.roles import IMPOSSIBLE, ROLE_AFTER, Cause, Role, role_after
 
 PAIRS = list(itertools.product(Role, Cause))
 

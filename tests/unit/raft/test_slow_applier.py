@@ -1,8 +1,8 @@
 """A follower whose applier is slower than the others."""
 
-from config.cluster_settings import RaftConfig
+from config.cluster import RaftConfig
 from raft.follower import ENTRY_OVERHEAD_BYTES, LAG_FACTOR
-from testing.simulator.raft_core.core_cluster import CoreCluster, CoreMember
+from testing.simulator.raft_core.cluster import CoreCluster, CoreMember
 
 BOUND = 3000
 

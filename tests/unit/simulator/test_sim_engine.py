@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from testing.simulator.runs.run_failures import PowerCut
+from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk

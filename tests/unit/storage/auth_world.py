@@ -3,8 +3,8 @@
 import random
 from base64 import b64encode
 
+from protocol.caller import Identity
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import Identity
 from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.simulator.storage.memory_engine import SimEngine

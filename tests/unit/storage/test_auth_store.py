@@ -3,14 +3,14 @@
 import pytest
 from auth_world import READ, READWRITE, WRITE, AuthStoreDriver, grant, hashed
 
+from protocol.caller import Identity, TokenAssignment, encode_token_assignment
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import EntryKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import Identity, TokenAssignment, encode_token_assignment
-from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import EntryKind
 from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation
-from storage.auth.auth_store import TokenChanges
+from storage.auth.store import TokenChanges
 from testing.simulator.storage.store_driver import MEMBER, Request
 
 

@@ -7,12 +7,11 @@ from auth_world import AuthStoreDriver
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
-from protocol.log_entries.entry_and_hard_state import EntryKind
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Revision, Term
-from storage.mvcc.early_put_replies import can_reply_early, early_put_results
-from storage.mvcc.response_encoding import header_prefix
+from storage.mvcc.encoding import can_reply_early, early_put_results, header_prefix
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER
 
 

@@ -7,16 +7,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from protocol.entries import GrantedLease, RemainingTtl
 from protocol.errors import Corruption, ErrorCode
-from protocol.log_entries.lease_upkeep import GrantedLease, RemainingTtl
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Term
-from storage.cluster_state.lease_store import lease_record
-from storage.engine.engine_interface import Engine
-from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.record_format import ATTACHMENT, ATTACHMENT_END, KV
-from storage.snapshots.bbolt_file import PAGE_BYTES, BoltFile, BoltWriter, fnv_1a
-from storage.snapshots.snapshot_file_contents import RestoredStore, StoreBuilder, etcd_buckets
+from storage.bbolt import PAGE_BYTES, BoltFile, BoltWriter, fnv_1a
+from storage.engine.engine import Engine
+from storage.leases import lease_record
+from storage.mvcc.records import ATTACHMENT, ATTACHMENT_END, KV
+from storage.mvcc.store import MvccStore
+from storage.snapshot_file import RestoredStore, StoreBuilder, etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER, StoreDriver, check_leases

@@ -8,17 +8,16 @@ from etcd_files import CLUSTER, WalWriter, change, put, request
 from hypothesis import given
 from hypothesis import strategies as st
 
+from protocol.commands import CommandKind, decode_batch
+from protocol.entries import EntryKind, LogPosition, RemainingTtl, decode_upkeep
 from protocol.errors import Corruption
-from protocol.log_entries.command_batch import CommandKind, decode_batch
-from protocol.log_entries.entry_and_hard_state import EntryKind, LogPosition
-from protocol.log_entries.lease_upkeep import RemainingTtl, decode_upkeep
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, MemberSnapshot, SnapshotFile, V2Request
 from protocol.types import Index, LeaseId, MemberId, Term
-from storage.etcd_log.etcd_members import EtcdMembers, read_snapshot
-from storage.etcd_log.etcd_request_translation import LogTranslation
-from storage.etcd_log.etcd_wal import EtcdLog, LogFile
-from storage.mvcc.record_format import LeaseRecord, lease_key, pack_lease
+from storage.etcd.members import EtcdMembers, read_snapshot
+from storage.etcd.requests import LogTranslation
+from storage.etcd.wal import EtcdLog, LogFile
+from storage.mvcc.records import LeaseRecord, lease_key, pack_lease
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 

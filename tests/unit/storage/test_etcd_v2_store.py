@@ -3,7 +3,7 @@
 import pytest
 
 from protocol.protobuf.etcd_log_pb2 import V2Request
-from storage.etcd_log.etcd_v2_store import EtcdV2Store
+from storage.etcd.v2_store import EtcdV2Store
 
 SECOND_NS = 1_000_000_000
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from config.cluster_settings import StorageConfig
-from storage.engine.rocksdb_engine import RocksEngine
+from config.cluster import StorageConfig
+from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
 from tools.inspect.__main__ import app
 from tools.inspect.show_store import shown

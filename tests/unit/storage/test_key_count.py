@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from config.cluster_settings import StorageConfig
+from config.cluster import StorageConfig
 from protocol.errors import Corruption
 from protocol.protobuf.rpc_pb2 import PutRequest
-from storage.engine.rocksdb_engine import RocksEngine
+from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount
-from storage.mvcc.record_format import COUNTS_END, COUNTS_KEY
+from storage.mvcc.records import COUNTS_END, COUNTS_KEY
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

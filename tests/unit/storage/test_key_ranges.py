@@ -5,7 +5,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage.key_range_index import REMOVED_MIN, KeyRanges
+from storage.key_ranges import REMOVED_MIN, KeyRanges
 
 keys = st.binary(max_size=2)
 ends = st.one_of(st.none(), st.just(b""), st.binary(min_size=1, max_size=2))

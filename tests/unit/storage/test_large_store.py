@@ -9,8 +9,8 @@ import psutil
 import pytest
 from clusters import START_S, wait_until
 
-from config.cluster_settings import StorageConfig
-from storage.engine.rocksdb_engine import RocksEngine
+from config.cluster import StorageConfig
+from storage.engine.rocksdb import RocksEngine
 
 LEVEL_0_FILES = "rocksdb.num-files-at-level0"
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from storage.mvcc.reads.range_read import current_records
-from storage.mvcc.unwritten_changes import UnwrittenChanges
+from storage.mvcc.range import current_records
+from storage.mvcc.write_batch import UnwrittenChanges
 
 ROWS = 1000
 

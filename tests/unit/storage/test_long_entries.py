@@ -6,20 +6,19 @@ from typing import Any
 
 import pytest
 
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import Entry, EntryKind, GrantedLease, LeaseUpkeep, encode_upkeep
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
-from protocol.log_entries.lease_upkeep import GrantedLease, LeaseUpkeep, encode_upkeep
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, LeaseId, Term
-from protocol.v2.v2_command import V2Action, V2Command, encode_v2_command
-from storage.cluster_state.hash_kv import hash_slices
-from storage.engine.progress_reports import PROGRESS_ROWS
-from storage.mvcc.apply_commands import Result
-from storage.mvcc.key_writer import DELETION_BYTES
-from storage.mvcc.mvcc_store import MvccStore
+from protocol.v2 import V2Action, V2Command, encode_v2_command
+from storage.engine.engine import PROGRESS_ROWS
+from storage.hash import hash_slices
+from storage.mvcc.apply import Result
+from storage.mvcc.compare import SCANNED_PAIRS_MIN
 from storage.mvcc.postponed import ROOM_BYTES
-from storage.mvcc.txns.txn_compares import SCANNED_PAIRS_MIN
+from storage.mvcc.store import MvccStore
+from storage.mvcc.writer import DELETION_BYTES
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER

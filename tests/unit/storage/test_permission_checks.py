@@ -9,14 +9,14 @@ from auth_world import READ, READWRITE, WRITE, AuthStoreDriver, grant
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from protocol.caller import Identity, encode_with_identity
+from protocol.commands import CommandKind, ReadKind
+from protocol.entries import GrantedLease
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import Identity, encode_with_identity
-from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.log_entries.lease_upkeep import GrantedLease
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import LeaseId
-from storage.auth.range_permissions import PermittedRanges
-from storage.mvcc.record_format import request_bounds
+from storage.auth.store import PermittedRanges
+from storage.mvcc.records import request_bounds
 from testing.simulator.storage.store_driver import Request
 
 OK, DENIED = ErrorCode.OK, ErrorCode.PERMISSION_DENIED

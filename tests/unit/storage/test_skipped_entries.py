@@ -2,11 +2,11 @@
 
 import random
 
-from protocol.log_entries.command_batch import CommandKind, Origin, encode_batch
-from protocol.log_entries.entry_and_hard_state import Entry, EntryKind
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import Entry, EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, MemberId, Term
-from storage.cluster_state.skipped_entries import rows_to_skip, skip_row
+from storage.skipped_entries import rows_to_skip, skip_row
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

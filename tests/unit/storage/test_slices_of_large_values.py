@@ -6,20 +6,20 @@ from random import Random
 
 import pytest
 
-from actors.applier.v2_wait_matching import V2Waits
-from actors.runtime.actor_metrics import ActorMetrics
+from actors.applier.v2_waits import V2Waits
+from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
-from actors.snapshots.snapshot_exporter import SnapshotExporter
-from protocol.log_entries.command_batch import ReadKind
-from protocol.messages.v2_waits import BeginV2Wait
+from actors.snapshot_export import SnapshotExporter
+from protocol.commands import ReadKind
+from protocol.messages.gateway_applier import BeginV2Wait
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, Millis
-from protocol.v2.v2_command import V2Read, encode_v2_read
-from storage.cluster_state.hash_check_crc import hash_check_slices, next_hash_check
-from storage.engine.slice_budget import SLICE_ROWS
-from storage.mvcc.reads.read_dispatch import ReadJob, begin_read
-from storage.mvcc.reads.status_response import StatusFields
-from storage.snapshots.snapshot_directories import SNAPSHOT_DIR, export_dir
+from protocol.v2 import V2Read, encode_v2_read
+from storage.engine.engine import SLICE_ROWS
+from storage.hash import hash_check_slices, next_hash_check
+from storage.mvcc.reads import ReadJob, begin_read
+from storage.mvcc.status import StatusFields
+from storage.snapshot_dirs import SNAPSHOT_DIR, export_dir
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver

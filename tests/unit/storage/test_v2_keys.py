@@ -10,10 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_etcd_file import restored, saved
 
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import EntryKind, GrantedLease
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import CommandKind, Origin, ReadKind, encode_batch
-from protocol.log_entries.entry_and_hard_state import EntryKind
-from protocol.log_entries.lease_upkeep import GrantedLease
 from protocol.protobuf.rpc_pb2 import (
     DeleteRangeRequest,
     LeaseGrantRequest,
@@ -23,25 +22,34 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import Incarnation, Index, LeaseId, MemberId
-from protocol.v2.v2_command import V2_FORMAT_VERSION, V2Action, V2Command, V2Read, decode_v2_command, encode_v2_read
-from protocol.v2.v2_path_rules import PATH_PARTS_MAX, is_v2_path, parent_of
-from storage.engine.engine_interface import Engine
-from storage.mvcc.key_writer import LOG_KEY_BYTES
-from storage.mvcc.reads.read_dispatch import ReadJob, advance_read, begin_read
-from storage.mvcc.reads.status_response import StatusFields
-from storage.mvcc.record_format import KV, LOG, LOG_END, log_key
-from storage.v2 import v2_reads
-from storage.v2.v2_dispatch import unpack_v2_response
-from storage.v2.v2_history import concerns, read_events
-from storage.v2.v2_index import INDEXES_PER_REVISION
-from storage.v2.v2_json import event_json
-from storage.v2.v2_node_lookup import find_node
-from storage.v2.v2_record_format import (
+from protocol.v2 import (
+    PATH_PARTS_MAX,
+    V2_FORMAT_VERSION,
+    V2Action,
+    V2Command,
+    V2Read,
+    decode_v2_command,
+    encode_v2_read,
+    is_v2_path,
+    parent_of,
+)
+from storage.engine.engine import Engine
+from storage.mvcc.reads import ReadJob, advance_read, begin_read
+from storage.mvcc.records import KV, LOG, LOG_END, log_key
+from storage.mvcc.status import StatusFields
+from storage.mvcc.writer import LOG_KEY_BYTES
+from storage.v2 import reads
+from storage.v2.apply import unpack_v2_response
+from storage.v2.history import concerns, read_events
+from storage.v2.json import event_json
+from storage.v2.nodes import find_node
+from storage.v2.records import (
     DIRECTORY,
     EVENT,
     EVENT_END,
     EXPIRY,
     EXPIRY_END,
+    INDEXES_PER_REVISION,
     LEASE_EXPIRY,
     directory_key,
     event_key,
@@ -309,8 +317,8 @@ def test_listing_shows_one_state_while_entries_are_applied(
     driver: V2Driver, monkeypatch: pytest.MonkeyPatch, recursive: bool
 ) -> None:
     """A long read runs in slices. Its response is that of its first slice."""
-    monkeypatch.setattr(v2_reads, "SLICE_ROWS", 1)
-    monkeypatch.setattr(v2_reads, "KEPT_VALUE_BYTES_MAX", 2)
+    monkeypatch.setattr(reads, "SLICE_ROWS", 1)
+    monkeypatch.setattr(reads, "KEPT_VALUE_BYTES_MAX", 2)
     for number in range(5):
         driver.change(SET, f"/d/file{number}", "1")
         driver.change(SET, f"/d/directory{number}", directory=True)
@@ -356,8 +364,8 @@ def test_key_of_v3_with_many_parts_does_not_delay_listings(driver: V2Driver, key
 @pytest.mark.sources
 def test_listing_is_limited_by_its_paths_and_not_by_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
     """It sorts its nodes in memory, and reads large values a second time."""
-    monkeypatch.setattr(v2_reads, "SORTED_BYTES_MAX", 1000)
-    monkeypatch.setattr(v2_reads, "KEPT_VALUE_BYTES_MAX", 1000)
+    monkeypatch.setattr(reads, "SORTED_BYTES_MAX", 1000)
+    monkeypatch.setattr(reads, "KEPT_VALUE_BYTES_MAX", 1000)
     driver = V2Driver()
     for number in range(10):
         driver.put(b"/%d" % number, b"%d" % number * 900)
@@ -501,7 +509,7 @@ def logical_bytes(engine: Engine) -> int:
 
 
 def check_v2_tables(engine: Engine) -> None:
-    """Assert the invariants of `storage.v2.v2_writes` and `storage.v2.v2_compaction`."""
+    """Assert the invariants of `storage.v2.writes` and `storage.v2.history`."""
     expiries = []
     for key, data in engine.scan(DIRECTORY, EVENT):
         path = key[1:]

@@ -5,14 +5,14 @@ from auth_world import READ, READWRITE, WRITE, AuthStoreDriver, grant
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from protocol.caller import Identity
+from protocol.commands import ReadKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.caller_identity import Identity
-from protocol.log_entries.command_batch import ReadKind
-from protocol.v2.v2_command import V2Action, V2Command, V2Read
-from storage.auth.range_permissions import PermittedRanges
-from storage.auth.v2_permissions import V2_GUEST
-from storage.key_range_index import prefix_end
-from storage.mvcc.record_format import KV, KV_END, request_bounds
+from protocol.v2 import V2Action, V2Command, V2Read
+from storage.auth.permissions import V2_GUEST
+from storage.auth.store import PermittedRanges
+from storage.key_ranges import prefix_end
+from storage.mvcc.records import KV, KV_END, request_bounds
 
 OK, DENIED = ErrorCode.OK, ErrorCode.PERMISSION_DENIED
 NOW_NS = 1_800_000_000_000_000_000

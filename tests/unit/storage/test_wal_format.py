@@ -4,10 +4,10 @@ import struct
 
 import pytest
 
+from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption
-from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
 from protocol.types import Index, MemberId, Term
-from storage.wal.wal_format import (
+from storage.wal.format import (
     FRAME_HEAD_BYTES,
     HEAD_BYTES,
     SEAL,

@@ -6,12 +6,12 @@ import struct
 import google_crc32c
 import pytest
 
+from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption, StartRefused
-from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
 from protocol.types import Index, MemberId, Term
-from storage.wal.wal_format import begins_segment
-from storage.wal.wal_reader_and_checks import scan_segment
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from storage.wal.format import begins_segment
+from storage.wal.reader import scan_segment
+from storage.wal.writer import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 OWNER = WalOwner(1, 2, 3)

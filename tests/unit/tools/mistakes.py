@@ -25,7 +25,7 @@ from typing import Any, get_type_hints
 
 import typer
 
-from config.flags.flag_table import FLAGS
+from config.flags.table import FLAGS
 from tools import actd
 from tools.command import UNEXPECTED, Command
 

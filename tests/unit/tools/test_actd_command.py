@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from config.flags.translation.log_flags import LogPlan, LogRotation
+from config.flags.translation import LogPlan, LogRotation
 from protocol.errors import ConfigError
 from tools.actd import EXIT_REFUSED, EXIT_USAGE, main, open_outputs, resolve
 

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from config.cluster_settings import StorageConfig
+from config.cluster import StorageConfig
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.record_format import KV, KV_END, LOG, LOG_END, TRAILER_BYTES, value_of
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import KV, KV_END, LOG, LOG_END, TRAILER_BYTES, value_of
 from testing.simulator.storage.store_driver import StoreDriver
 from tools.bench.growth.__main__ import app
 from tools.bench.growth.prefill import prefill

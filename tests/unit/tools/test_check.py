@@ -21,8 +21,8 @@ def importers() -> dict[str, list[str]]:
 @pytest.mark.parametrize(
     ("changed", "nearest"),
     [
-        ("raft/log/log_cuts.py", "tests/unit/raft/test_slow_applier.py"),
-        ("tests/unit/gateway/core_parts.py", "tests/unit/gateway/test_gateway_core.py"),
+        ("raft/snapshot.py", "tests/unit/raft/test_slow_applier.py"),
+        ("tests/unit/gateway/core_parts.py", "tests/unit/gateway/test_core.py"),
     ],
 )
 def test_tests_that_import_a_changed_file_are_affected(

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from clusters import free_ports
 
-from actors.supervisor.supervisor_link import SupervisorLink
-from config.cluster_settings import ClusterConfig
-from config.node_addresses_and_directories import NodeConfig
+from actors.supervisor.link import SupervisorLink
+from config.cluster import ClusterConfig
+from config.node import NodeConfig
 from tools.command import EXIT_FAILED
 from tools.demo.breakable_links import BreakableConnection, LinkSwitches
 from tools.demo.controlled_launcher import ControlledLauncher

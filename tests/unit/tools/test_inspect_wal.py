@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from protocol.log_entries.entry_and_hard_state import Entry, HardState, LogMark
+from protocol.entries import Entry, HardState, LogMark
 from protocol.types import Index, MemberId, Term
-from storage.engine.posix_disk import PosixDisk
-from storage.wal.wal_writer_and_repair import Wal, WalOwner
+from storage.engine.disk import PosixDisk
+from storage.wal.writer import Wal, WalOwner
 from tools.inspect.__main__ import app
 
 

@@ -8,10 +8,10 @@ import pytest
 from cryptography import x509
 from typer.testing import CliRunner, Result
 
-from actors.gateway.zmq.curve_authentication import check_curve
-from actors.tls.ssl_contexts import make_context
-from actors.tls.x509_builder import load_pair, load_revocation_list
-from config.tls_and_curve_settings import CurveConfig, TlsConfig
+from actors.gateway.transports.zmq.curve import check_curve
+from actors.tls.contexts import make_context
+from actors.tls.x509 import load_pair, load_revocation_list
+from config.tls import CurveConfig, TlsConfig
 from tools.keygen import app
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 FORKED = """
 import os, re
-from actors.runtime.process_tuning import tune_garbage_collection
+from actors.runtime.tuning import tune_garbage_collection
 from tools.launch import preload
 
 preload()
@@ -59,12 +59,12 @@ def test_preload_imports_modules_of_all_actors() -> None:
     script = "import sys, tools.launch; tools.launch.preload(); print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True)
     wanted = {
-        "actors.applier.applier_actor",
-        "actors.raft.raft_actor",
-        "actors.wal.wal_actor",
+        "actors.applier.actor",
+        "actors.raft.actor",
+        "actors.wal",
         "actors.gateway.actor",
-        "storage.engine.posix_disk",
-        "storage.engine.rocksdb_engine",
+        "storage.engine.disk",
+        "storage.engine.rocksdb",
     }
     assert wanted <= set(done.stdout.split())
 

@@ -9,21 +9,21 @@ from etcd_files import CLUSTER, change, put, request, write_database, write_memb
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
-from actors.supervisor.data_directory import DataDirectory
+from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
-from config.cluster_settings import ClusterConfig
-from config.flags.node_from_flags import plan
-from config.flags.precedence import read_settings
+from config.cluster import ClusterConfig
+from config.flags.sources import read_settings
+from config.flags.translation import plan
 from protocol.errors import StartRefused
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, V2Request
-from protocol.v2.v2_path_rules import PATH_PARTS_MAX
-from storage.cluster_state.alarms_and_refusals import AlarmStore
-from storage.engine.posix_disk import PosixDisk
-from storage.engine.rocksdb_engine import RocksEngine
-from storage.mvcc.record_format import KV, KV_END, STATE_KEY, unpack_state, value_of
-from storage.snapshots.snapshot_directories import STORE_DIR
-from storage.v2.v2_node_lookup import find_node
+from protocol.v2 import PATH_PARTS_MAX
+from storage.alarms import AlarmStore
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import KV, KV_END, STATE_KEY, unpack_state, value_of
+from storage.snapshot_dirs import STORE_DIR
+from storage.v2.nodes import find_node
 from tools.takeover import new_directory
 from tools.takeover.__main__ import app
 from tools.takeover.etcd_directory import find_etcd_data, locked

@@ -13,8 +13,8 @@ from typing import Annotated, Final
 
 import typer
 
-from actors.runtime.memory_trimming import BEATS_BEFORE_FIRST_TRIM
-from storage.snapshots.snapshot_directories import STORE_DIR
+from actors.runtime.tuning import BEATS_BEFORE_FIRST_TRIM
+from storage.snapshot_dirs import STORE_DIR
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth import store_steps, watch_steps
 from tools.bench.growth.lone_member import LoneMember, memory_mib

@@ -10,13 +10,12 @@ from typing import Final
 
 from rocksdict import IngestExternalFileOptions, Rdict, SstFileWriter
 
-from config.cluster_settings import StorageConfig
+from config.cluster import StorageConfig
 from protocol.types import ClusterId, MemberId, Revision
 from protocol.varint import varint
-from storage.engine.rocksdb_engine import RocksEngine, rocks_options
-from storage.mvcc.key_writer import LOG_KEY_BYTES
-from storage.mvcc.mvcc_store import MvccStore
-from storage.mvcc.record_format import (
+from storage.engine.rocksdb import RocksEngine, rocks_options
+from storage.mvcc.encoding import key_value_frame, mod_revision_field, value_and_lease_fields
+from storage.mvcc.records import (
     COUNTS_KEY,
     KV,
     LOG,
@@ -27,7 +26,8 @@ from storage.mvcc.record_format import (
     pack_trailer,
     unpack_state,
 )
-from storage.mvcc.response_encoding import key_value_frame, mod_revision_field, value_and_lease_fields
+from storage.mvcc.store import MvccStore
+from storage.mvcc.writer import LOG_KEY_BYTES
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.growth.store_steps import KEY, RANDOM_BYTES, TXN_PUTS, Shape
 

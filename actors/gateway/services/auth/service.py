@@ -2,7 +2,10 @@
 
 Invariants:
 * a password is hashed only after the caller's permission is checked;
-* a password is in no log, message or response.
+* a password is in no log, message or response;
+* at most `PASSWORD_WORKERS_MAX` threads work on passwords, so that the event loop keeps a processor;
+* at most `PASSWORD_JOBS_MAX` passwords wait; the users whose passwords they are take turns, and so do the clients that
+  try one user's.
 """
 
 import time
@@ -14,23 +17,98 @@ from typing import Final, NamedTuple
 import msgpack
 from google.protobuf.message import Message
 
-from actors.gateway.auth.bcrypt_passwords import BcryptPasswords, Passwords
-from actors.gateway.auth.identity_from_credentials import Tokens
-from actors.gateway.auth.simple_tokens import SimpleTokens
+from actors.gateway.core.authorization import Tokens
 from actors.gateway.core.calls import Call, Steps
 from actors.gateway.core.methods import STORE, Method, RequiredAccess, Route, command, internal, linearizable, parsed
 from actors.gateway.core.router import Core
-from actors.gateway.services.auth.workers import PasswordWorkers
-from config.auth_token_option import SIMPLE
-from config.cluster_settings import AuthConfig
+from actors.gateway.core.scheduler import TurnHook
+from actors.gateway.core.sharing import FairQueue, SharedLimit
+from actors.gateway.services.auth.passwords import BcryptPasswords, Passwords
+from actors.gateway.services.auth.tokens import SimpleTokens
+from actors.runtime.effects import RunInBackground
+from config.auth import SIMPLE
+from config.cluster import AuthConfig
+from protocol.caller import TokenAssignment, encode_token_assignment
+from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.caller_identity import TokenAssignment, encode_token_assignment
-from protocol.log_entries.command_batch import CommandKind, ReadKind
+from protocol.messages.gateway_applier import PasswordHashFinished
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.spool import whole
 
+PASSWORD_WORKERS_MAX: Final = 2
+PASSWORD_JOBS_MAX: Final = 1000
+
 Signer = Callable[[str, int], str]
 """Returns a signed token for a user and an auth revision; slow, so it runs in a thread."""
+
+
+class PasswordWorkers:
+    """Gives the jobs of open calls to threads."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._waiting: dict[Call, Callable[[], bytes]] = {}
+        self._turns: FairQueue[Call] = FairQueue()
+        self._limit: SharedLimit[Call] = SharedLimit(
+            PASSWORD_JOBS_MAX, lambda call: core.calls.answer(call, ErrorCode.TOO_MANY_REQUESTS, b"")
+        )
+        self._running: dict[int, tuple[Call, list[Exception]]] = {}
+        """By the number of the job; with the list in which its thread leaves an unexpected exception."""
+        self._last_number = 0
+        self._hook = TurnHook(core.scheduler, self._start)
+        core.calls.rooms.append(self)
+        core.handlers.add(PasswordHashFinished, self._on_finished)
+
+    def run(self, call: Call, user: str, job: Callable[[], bytes], *, is_quick: bool = False) -> Steps:
+        """Return the result of `job`, or raise its `ClientError`. A quick job runs first, and has no limit."""
+        self._core.open(call)
+        if not is_quick and not self._limit.take(call.credentials.holder, call):
+            raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
+        self._waiting[call] = job
+        (self._turns.appendleft if is_quick else self._turns.append)((user, *call.credentials.holder.path), call)
+        self._hook.plan()
+        try:
+            return (yield)
+        finally:  # also when the call ends without an answer, which closes its generator
+            self._forget(call)
+
+    def _forget(self, call: Call) -> None:
+        self._waiting.pop(call, None)
+        self._turns.discard(call)
+        self._limit.release(call)
+
+    def _start(self) -> bool:
+        while self._waiting and len(self._running) < PASSWORD_WORKERS_MAX:
+            call = self._turns.popleft()
+            self._last_number += 1
+            unexpected: list[Exception] = []
+            self._running[self._last_number] = call, unexpected
+            work = partial(_run, self._last_number, self._waiting[call], unexpected)
+            self._core.scheduler.effects.append(RunInBackground(work, "password"))
+            self._forget(call)
+        return bool(self._waiting)
+
+    def _on_finished(self, message: PasswordHashFinished) -> None:
+        call, unexpected = self._running.pop(message.job_number)
+        for error in unexpected:
+            self._core.errors.report(error, "password")
+        self._core.calls.answer(call, message.code, message.result)
+
+    def waiting_calls(self) -> list[Call]:
+        return [*self._waiting, *(call for call, _ in self._running.values())]
+
+    def drop_closed(self) -> None:
+        """Do nothing: `run` removes a job when its call ends."""
+
+
+def _run(number: int, job: Callable[[], bytes], unexpected: list[Exception]) -> PasswordHashFinished:
+    try:
+        return PasswordHashFinished(job_number=number, code=0, result=job())
+    except ClientError as error:
+        return PasswordHashFinished(job_number=number, code=int(error.code), result=b"")
+    except Exception as error:  # noqa: BLE001 - only this call fails
+        unexpected.append(error)
+        return PasswordHashFinished(job_number=number, code=int(ErrorCode.INTERNAL), result=b"")
 
 
 def _method(number: int, name: str, request: type[Message], route: Route | None, json_path: str) -> Method:
@@ -97,7 +175,7 @@ class Authenticator(NamedTuple):
         options, passwords = config.token_options, BcryptPasswords(config.bcrypt_cost)
         if options.kind == SIMPLE:
             return cls(SimpleTokens(config.token_ttl_s * 1000), passwords)
-        from actors.gateway.auth.jwt_tokens import SignedTokens
+        from actors.gateway.services.auth.signed_tokens import SignedTokens
 
         tokens = SignedTokens(options, time.time)
         return cls(tokens, passwords, True, tokens.sign if tokens.can_sign else None)

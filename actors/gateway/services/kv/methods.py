@@ -14,11 +14,10 @@ from actors.gateway.core.methods import (
     serializable,
 )
 from actors.gateway.services.kv import validation
+from protocol.commands import CommandKind, ReadKind, plain_put
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import CommandKind, ReadKind
-from protocol.log_entries.plain_put_parser import plain_put
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.mvcc.txns.kubernetes_guarded_put import guarded_put
+from storage.mvcc.guarded_put import guarded_put
 
 TXN_BYTES_AT_ONCE_MAX: Final = 64 * 1024
 """A larger txn is left to `LargeTxns`, because even parsing it would delay other requests."""

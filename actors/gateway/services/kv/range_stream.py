@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from actors.gateway.core.calls import OnAnswer
 from actors.gateway.core.methods import Method
 from actors.gateway.core.router import Core
-from actors.gateway.open_streams import Stream
+from actors.gateway.core.streams import Stream
 from actors.gateway.services.kv import validation
 from actors.gateway.services.kv.methods import RANGE, RANGE_PAGE, RANGE_STREAM
 from actors.gateway.services.server_stream import ServerStream

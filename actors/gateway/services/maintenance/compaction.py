@@ -10,9 +10,9 @@ from typing import Final
 from actors.gateway.core.router import Core
 from actors.gateway.core.scheduler import Timer
 from actors.runtime.effects import Log
+from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
-from protocol.log_entries.command_batch import CommandKind
-from protocol.messages.applier_gateway import StoreProgressed
+from protocol.messages.gateway_applier import StoreProgressed
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 

@@ -11,10 +11,9 @@ from typing import Final
 from actors.gateway.core.router import Core
 from actors.gateway.core.scheduler import Timer
 from actors.runtime.effects import Log
-from protocol.log_entries.command_batch import CommandKind
-from protocol.log_entries.hash_check import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
-from protocol.messages.applier_gateway import StoreProgressed
-from protocol.messages.maintenance import HashComputed, MemberHashLogged
+from protocol.commands import CommandKind
+from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
+from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, StoreProgressed
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 

@@ -16,10 +16,10 @@ from actors.gateway.core.methods import (
 )
 from actors.gateway.core.router import Core
 from actors.gateway.services.maintenance.snapshot import SNAPSHOT
+from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
-from protocol.log_entries.command_batch import CommandKind, ReadKind
 from protocol.protobuf import rpc_pb2 as rpc
-from storage.mvcc.reads.status_response import complete_status
+from storage.mvcc.status import complete_status
 from storage.spool import whole
 
 

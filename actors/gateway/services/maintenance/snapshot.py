@@ -10,12 +10,12 @@ from typing import Final
 
 from actors.gateway.core.methods import AtLearner, StreamMethod
 from actors.gateway.core.router import Core
-from actors.gateway.open_streams import Stream
+from actors.gateway.core.streams import Stream
 from actors.gateway.services.server_stream import ServerStream, root_only
 from protocol.errors import ClientError, ErrorCode
-from protocol.etcd_version import STORAGE_VERSION
-from protocol.messages.actor_lifecycle import ActorStarted
-from protocol.messages.maintenance import DropExport, ExportSnapshot, SnapshotExported
+from protocol.messages.gateway_applier import DropExport, ExportSnapshot, SnapshotExported
+from protocol.messages.lifecycle import ActorStarted
+from protocol.node import STORAGE_VERSION
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 from storage.spool import Spooled, SpoolUnreadable

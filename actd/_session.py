@@ -1,0 +1,823 @@
+"""A client's connection without a socket: its hello and login, its open calls and streams, and their retries.
+
+Time is an argument; a transport sends and receives the frames, and `actd._failover` chooses the endpoint.
+
+Calls wait in a queue until the endpoint has answered a hello, and during a login. The reply to the hello contains a
+session number. When this number changes, the server has lost the state of the connection and will not answer earlier
+calls. If no frame arrives while calls wait, the session sends another hello. It switches to the next endpoint if that
+hello is not answered, or if the endpoint answers but cannot serve. There it reopens each stream with the request that
+its `StreamHandler` returns.
+
+Invariants:
+- A call ends exactly once.
+- A call that was sent and not answered is repeated only if it is repeatable. Otherwise it ends with `outcome_unknown`.
+- A call that the server has certainly not started is always sent again; one that is refused because of its token, at
+  most `LOGINS_PER_CALL_MAX` times.
+- A stream is open at one endpoint at a time, and messages of streams that are not open are dropped. Its handler gets a
+  permanent error once, and nothing after it.
+"""
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, Final, Protocol
+
+from actd import protobuf
+from actd._failover import (
+    CALL_SILENCE_S,
+    DRAIN_TIMEOUT_S,
+    HELLO_TIMEOUT_S,
+    IDLE_SILENCE_S,
+    RECONNECT_PAUSE_S,
+    STREAM_SILENCE_S,
+    Endpoints,
+)
+from actd.calls import WATCH_METHOD, Call
+from actd.errors import ActdError, CallTimedOut, ClientClosed, ProtocolFault, RequestRefused, Unavailable, error_of
+from protocol import codec
+from protocol.errors import WIRE_ERRORS, ErrorCode, PeerFault
+from protocol.messages.client import (
+    CALLS_PER_BATCH_MAX,
+    CLIENT_MESSAGE_BYTES_MAX,
+    CLIENT_PROTOCOL_VERSION,
+    STREAM_TAKEN_STEP_BYTES,
+    TAKEN_STEP_BYTES,
+    CallBatch,
+    CancelCalls,
+    ClientHello,
+    ClientHelloReply,
+    ClientMessage,
+    ClientRefused,
+    OpenStream,
+    RepliesTaken,
+    ReplyBatch,
+    ReplyPiece,
+    StreamEnded,
+    StreamMessages,
+    StreamTaken,
+    UseToken,
+)
+from protocol.types import ClusterId
+
+LOGIN_TIMEOUT_S: Final = 10.0
+"""Time limit for the response to a password."""
+LOGINS_PER_CALL_MAX: Final = 3
+LOGIN_RETRY_DELAY_S: Final = 0.1
+"""Pause between two attempts if no member could answer the first."""
+TOKEN_ERRORS: Final = frozenset({ErrorCode.INVALID_AUTH_TOKEN, ErrorCode.AUTH_OLD_REVISION, ErrorCode.USER_EMPTY})
+"""Errors that a new token may resolve."""
+_REFUSAL_BYTES_MAX: Final = 1024
+_TOKEN_ERROR_TEXTS: Final = tuple(WIRE_ERRORS[code].text for code in TOKEN_ERRORS)
+
+RETRY_DELAY_S: Final = 0.05
+OPEN_BYTES_SENT_MAX: Final = 32 * 1024 * 1024
+BATCH_BYTES_MAX: Final = CLIENT_MESSAGE_BYTES_MAX // 2
+DoneCallback = Callable[[Any, ActdError | None], None]
+"""Ends a call: `done(result, None)` or `done(None, error)`."""
+OPEN_CALLS_SENT_MAX: Final = 8000
+"""Maximum number of calls sent and not answered. More wait here, so that the server's own limit is not reached."""
+
+
+REPLY_KINDS: Final = frozenset(
+    {"ClientHelloReply", "ClientRefused", "ReplyBatch", "ReplyPiece", "StreamMessages", "StreamEnded"}
+)
+WAIT_S_MAX: Final = 3600.0
+
+
+class Login:
+    """The credentials and the token of one client. Without a user it needs neither."""
+
+    def __init__(self, user: str = "", password: str = "") -> None:
+        self.user = user
+        self.token = ""
+        self.is_logging_in = False
+        """Whether a password was sent and not answered."""
+        self.is_token_sent = False
+        """Whether the server in use has the token."""
+        self.retry_at = 0.0
+        """The next password is not sent earlier."""
+        self._password = password
+        self._is_auth_disabled = False
+        """Whether the cluster has authentication disabled."""
+
+    @property
+    def ready(self) -> bool:
+        """Whether calls may be sent."""
+        return not self.user or self._is_auth_disabled or bool(self.token)
+
+    @property
+    def can_log_in(self) -> bool:
+        """Whether a new login is possible after a refused token."""
+        return bool(self.user)
+
+    def due(self, now: float) -> bool:
+        """Return whether to send the password now."""
+        return not self.ready and not self.is_logging_in and now >= self.retry_at
+
+    def call(self) -> Call[str]:
+        """Return the call that sends the password. It is not repeatable: `due` starts a new attempt instead."""
+        self.is_logging_in = True
+        body = protobuf.blob(1, self.user.encode()) + protobuf.blob(2, self._password.encode())
+        return Call(23, body, lambda reply: protobuf.decode(protobuf.AUTHENTICATED, reply).get("token", ""), False)
+
+    def discard_token(self, token: str) -> None:
+        """Forget `token` after a call was refused because of it, unless there is a newer token."""
+        if token == self.token:
+            self.token = ""
+            self._is_auth_disabled = False
+
+    def on_login_reply(self, token: str | None, error: ActdError | None, now: float) -> ActdError | None:
+        """Process the response to a password. Return the error if a retry cannot help."""
+        self.is_logging_in = False
+        self.is_token_sent = False
+        if error is None:
+            self.token = token or ""
+            return None
+        if error.code == ErrorCode.AUTH_NOT_ENABLED:
+            self._is_auth_disabled = True
+            return None
+        self.retry_at = now + LOGIN_RETRY_DELAY_S
+        return None if error.retryable else error
+
+
+def is_watch_refused_for_token(method: int, messages: Sequence[bytes]) -> bool:
+    """Return whether a watch was refused because of its token."""
+    if method != WATCH_METHOD or len(messages) != 1 or len(messages[0]) > _REFUSAL_BYTES_MAX:
+        return False
+    try:
+        fields = protobuf.decode(protobuf.WATCH, messages[0])
+    except protobuf.MalformedMessage:
+        return False
+    reason: str = fields.get("cancel_reason", "")
+    return bool(fields.get("created") and fields.get("canceled")) and reason.endswith(_TOKEN_ERROR_TEXTS)
+
+
+@dataclass(slots=True, eq=False)
+class OpenCall:
+    """A call that has not ended.
+
+    `sent`: a server may have started it. `number`: its place in the order of submission.
+    """
+
+    number: int
+    call: Call[Any]
+    until: float
+    done: DoneCallback
+    sent: bool = False
+    token: str = ""
+    """The token it was sent with."""
+    logins: int = 0
+    """How often it was refused because of the token."""
+
+
+class OpenCalls:
+    """All calls that have not ended: queued, sent, or delayed until they are queued again."""
+
+    def __init__(self) -> None:
+        self.queued: list[OpenCall] = []
+        self.sent: dict[int, OpenCall] = {}
+        """By call id."""
+        self.pieces: dict[int, list[bytes]] = {}
+        """Received parts of large responses, by call id."""
+        self._sent_bytes = 0
+        self._delayed: list[tuple[float, OpenCall]] = []
+        self._next_timeout = float("inf")
+        """No open call times out earlier than this."""
+        self._last_number = 0
+        self._last_id = 0
+
+    def __len__(self) -> int:
+        return len(self.queued) + len(self.sent) + len(self._delayed)
+
+    def _all(self) -> list[OpenCall]:
+        return [*self.sent.values(), *self.queued, *(open_call for _, open_call in self._delayed)]
+
+    def new_id(self) -> int:
+        """Return an id for a call or a stream."""
+        self._last_id += 1
+        return self._last_id
+
+    # --- sending -----------------------------------------------------------------------------------
+
+    def add(self, call: Call[Any], until: float, done: DoneCallback) -> None:
+        """Queue a call. It ends at `until` at the latest."""
+        if until < self._next_timeout:
+            self._next_timeout = until
+        self._last_number += 1
+        self.queued.append(OpenCall(self._last_number, call, until, done))
+
+    def add_sent(self, open_call: OpenCall) -> int:
+        """Add a call that is sent now, before the queued ones. Return its id."""
+        call_id = self.new_id()
+        self._next_timeout = min(self._next_timeout, open_call.until)
+        self.sent[call_id] = open_call
+        self._sent_bytes += len(open_call.call.body)
+        return call_id
+
+    def can_send(self, sent_max: int) -> bool:
+        """Return whether a queued call can be sent now, with at most `sent_max` calls without an answer."""
+        return bool(self.queued) and len(self.sent) < sent_max and self._sent_bytes < OPEN_BYTES_SENT_MAX
+
+    def take_batch(
+        self, now: float, *, sent_max: int, body_bytes_max: int, token: str
+    ) -> list[tuple[int, int, int, bytes]]:
+        """Return the next queued calls to send now, in the form of `CallBatch`. Calls that are too large end."""
+        body_bytes_max = min(body_bytes_max, BATCH_BYTES_MAX)
+        calls: list[tuple[int, int, int, bytes]] = []
+        too_large: list[OpenCall] = []
+        size = taken = 0
+        sent = self.sent
+        for open_call in self.queued[: min(CALLS_PER_BATCH_MAX, sent_max - len(sent))]:
+            body = open_call.call.body
+            if len(body) > body_bytes_max:
+                too_large.append(open_call)
+                taken += 1
+                continue
+            if calls and size + len(body) > BATCH_BYTES_MAX:
+                break
+            taken += 1
+            size += len(body)
+            self._last_id = call_id = self._last_id + 1
+            open_call.sent = True
+            open_call.token = token
+            sent[call_id] = open_call
+            calls.append((call_id, open_call.call.method, max(1, int((open_call.until - now) * 1000)), body))
+        del self.queued[:taken]
+        self._sent_bytes += size
+        for open_call in too_large:
+            # The server would answer the same, or drop the frame because of its size.
+            code = ErrorCode.REQUEST_TOO_LARGE
+            open_call.done(None, error_of(code, WIRE_ERRORS[code].text))
+        return calls
+
+    # --- answers -----------------------------------------------------------------------------------
+
+    def add_piece(self, call_id: int, piece: bytes) -> None:
+        """Keep a part of a large response."""
+        if call_id in self.sent:
+            self.pieces.setdefault(call_id, []).append(piece)
+
+    def pop_sent(self, call_id: int) -> OpenCall | None:
+        """Return a call that the server has answered or refused, or None if it has ended."""
+        open_call = self.sent.pop(call_id, None)
+        if self.pieces:
+            self.pieces.pop(call_id, None)
+        if open_call is not None:
+            self._sent_bytes -= len(open_call.call.body)
+        return open_call
+
+    def retry_or_end(self, open_call: OpenCall, error: ActdError, now: float) -> None:
+        """Send a call again after `RETRY_DELAY_S` if its error allows that; otherwise end it."""
+        error.outcome_unknown = error.outcome_unknown and not open_call.call.repeatable
+        again = error.retryable and not error.outcome_unknown and not isinstance(error, RequestRefused)
+        if again and now + RETRY_DELAY_S < open_call.until:
+            open_call.sent = False
+            self._delayed.append((now + RETRY_DELAY_S, open_call))
+        else:
+            open_call.done(None, error)
+
+    def retry_with_new_token(self, open_call: OpenCall) -> None:
+        """Send a call again that was refused because of its token: the server checks that first."""
+        open_call.logins += 1
+        self._requeue([open_call])
+
+    def retry_unstarted(self, call_ids: Iterable[int]) -> None:
+        """Send calls again that the server reports as not started."""
+        self._requeue([open_call for call_id in call_ids if (open_call := self.pop_sent(call_id)) is not None])
+
+    def retry_unanswered(self) -> None:
+        """Send the repeatable calls again that the server will not answer. End the others with an unknown outcome."""
+        lost, self.sent, self._sent_bytes = self.sent, {}, 0
+        self.pieces = {}
+        for open_call in lost.values():
+            if not open_call.call.repeatable:
+                text = "the connection was lost before an answer came"
+                open_call.done(None, Unavailable(text, retryable=True, outcome_unknown=True))
+        self._requeue([open_call for open_call in lost.values() if open_call.call.repeatable])
+
+    def _requeue(self, again: list[OpenCall]) -> None:
+        """Queue calls again, in the order of submission."""
+        for open_call in again:
+            open_call.sent = False
+        if again:
+            self.queued = sorted([*again, *self.queued], key=lambda open_call: open_call.number)
+
+    def fail_all(self, make_error: Callable[[bool], ActdError]) -> None:
+        """End every call with its own error, which says whether the outcome is unknown."""
+        everything = self._all()
+        self.sent, self.queued, self._delayed = {}, [], []
+        self.pieces = {}
+        self._sent_bytes = 0
+        for open_call in everything:
+            open_call.done(None, make_error(open_call.sent and not open_call.call.repeatable))
+
+    # --- time --------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> float:
+        """The latest time for the next call of `tick`."""
+        return min([self._next_timeout, *(retry_at for retry_at, _ in self._delayed)])
+
+    def tick(self, now: float, describe_endpoint: Callable[[], str]) -> None:
+        """Queue delayed calls, and end calls that timed out; their error text describes the endpoint in use."""
+        if self._delayed:
+            self.queued += [open_call for retry_at, open_call in self._delayed if retry_at <= now]
+            self._delayed = [(retry_at, open_call) for retry_at, open_call in self._delayed if retry_at > now]
+        if now < self._next_timeout:
+            return
+        endpoint = describe_endpoint()
+        for call_id in [call_id for call_id, open_call in self.sent.items() if open_call.until <= now]:
+            open_call = self.pop_sent(call_id)
+            assert open_call is not None, "the call id comes from this dict"
+            _time_out(open_call, endpoint)
+        late = [open_call for open_call in self._all() if open_call.until <= now]
+        self.queued = [open_call for open_call in self.queued if open_call.until > now]
+        self._delayed = [(retry_at, open_call) for retry_at, open_call in self._delayed if open_call.until > now]
+        for open_call in late:
+            _time_out(open_call, endpoint)
+        self._next_timeout = min((open_call.until for open_call in self._all()), default=float("inf"))
+
+
+def _time_out(open_call: OpenCall, endpoint: str) -> None:
+    unknown = open_call.sent and not open_call.call.repeatable
+    where = "no answer from" if open_call.sent else "no endpoint accepted it, last tried"
+    open_call.done(None, CallTimedOut(f"call timed out: {where} {endpoint}", retryable=True, outcome_unknown=unknown))
+
+
+class StreamHandler(Protocol):
+    """The owner of a stream."""
+
+    method: int
+    """The number of the streaming RPC."""
+    requires_leader: bool
+    """Whether the server ends the stream when its member has had no leader for some time."""
+
+    def opening(self) -> tuple[bytes, ...]:
+        """Return the messages that open the stream, or resume it."""
+        ...
+
+    def on_messages(self, messages: Sequence[bytes]) -> None:
+        """Process messages of the server."""
+        ...
+
+    def on_end(self, error: ActdError | None) -> bool:
+        """Process the end of the stream or of the connection. Return whether to open it again."""
+        ...
+
+
+class _Stream:
+    """The state of one handler's stream."""
+
+    __slots__ = ("call_id", "epoch", "handler", "open_at", "refusals", "reported", "taken")
+
+    def __init__(self, handler: StreamHandler) -> None:
+        self.handler = handler
+        self.open_at = 0.0
+        """Earliest time to open it."""
+        self.call_id = 0
+        """0: it is not open."""
+        self.epoch = 0
+        """How often it was opened."""
+        self.refusals = 0
+        """How often it was refused because of the token since the last message."""
+        self.taken = 0
+        self.reported = 0
+
+
+class StreamingCalls:
+    """All streams of a session."""
+
+    def __init__(self, send: Callable[[ClientMessage], None]) -> None:
+        """`send` sends a message to the endpoint in use."""
+        self._send = send
+        self._streams: dict[int, _Stream] = {}
+        """By the identity of their handlers."""
+        self._open: dict[int, _Stream] = {}
+
+    def __len__(self) -> int:
+        return len(self._streams)
+
+    def add(self, handler: StreamHandler) -> None:
+        """Open a stream for `handler` as soon as there is a connection."""
+        self._streams[id(handler)] = _Stream(handler)
+
+    def remove(self, handler: StreamHandler) -> None:
+        """Cancel the stream of `handler` and call the handler no more."""
+        stream = self._streams.pop(id(handler), None)
+        if stream is not None and stream.call_id:
+            del self._open[stream.call_id]
+            self._send(CancelCalls(call_ids=(stream.call_id,)))
+
+    def epoch(self, handler: StreamHandler) -> int:
+        """Return how often the stream of `handler` was opened, as an argument for `report_consumed`."""
+        stream = self._streams.get(id(handler))
+        return stream.epoch if stream is not None else 0
+
+    def report_consumed(self, handler: StreamHandler, size: int, epoch: int) -> None:
+        """Record that `handler` has consumed `size` bytes of messages from the `epoch`th opening of its stream."""
+        stream = self._streams.get(id(handler))
+        if stream is None or not stream.call_id or stream.epoch != epoch:
+            return
+        stream.taken += size
+        if stream.taken - stream.reported >= STREAM_TAKEN_STEP_BYTES // 2:
+            stream.reported = stream.taken
+            self._send(StreamTaken(call_id=stream.call_id, bytes_taken=stream.taken))
+
+    def open_waiting(self, endpoint_is_ready: bool, now: float, next_id: Callable[[], int]) -> None:
+        """Open the streams that are due, if the endpoint accepts calls."""
+        if not endpoint_is_ready:
+            return
+        for stream in self._streams.values():
+            if stream.call_id or stream.open_at > now:
+                continue
+            stream.call_id = next_id()
+            stream.epoch += 1
+            stream.taken = stream.reported = 0
+            self._open[stream.call_id] = stream
+            handler = stream.handler
+            self._send(
+                OpenStream(
+                    call_id=stream.call_id,
+                    method=handler.method,
+                    require_leader=handler.requires_leader,
+                    messages=handler.opening(),
+                )
+            )
+
+    def due(self) -> float:
+        """Return when the next stream is due to be opened, or infinity."""
+        return min((stream.open_at for stream in self._streams.values() if not stream.call_id), default=float("inf"))
+
+    def on_messages(self, call_id: int, messages: Sequence[bytes]) -> None:
+        """Pass messages to the handler of the stream."""
+        stream = self._open.get(call_id)
+        if stream is not None:
+            stream.refusals = 0
+            stream.handler.on_messages(messages)
+
+    def count_refusal(self, call_id: int) -> int:
+        """Count a refusal because of the token. Return the number since the last message."""
+        stream = self._open.get(call_id)
+        if stream is None:
+            return 0
+        stream.refusals += 1
+        return stream.refusals
+
+    def on_end(self, call_id: int, error: ActdError | None, reopen_at: float) -> None:
+        """Process the end of a stream. It is reopened at `reopen_at` if its handler asks for that."""
+        stream = self._open.pop(call_id, None)
+        if stream is None:
+            return
+        stream.call_id = 0
+        stream.open_at = reopen_at
+        if not stream.handler.on_end(error):
+            self._streams.pop(id(stream.handler), None)
+
+    def method_of(self, call_id: int) -> int:
+        """Return the method of an open stream, or 0."""
+        stream = self._open.get(call_id)
+        return stream.handler.method if stream is not None else 0
+
+    def reopen_later(self, call_id: int, reopen_at: float) -> None:
+        """Close a stream without telling its handler, and reopen it at `reopen_at`."""
+        stream = self._open.pop(call_id, None)
+        if stream is not None:
+            stream.call_id = 0
+            stream.open_at = reopen_at
+            self._send(CancelCalls(call_ids=(call_id,)))
+
+    def lost(self, call_ids: Iterable[int] | None = None) -> None:
+        """End these streams, or all, because the connection is lost. Their handlers decide whether to reopen them."""
+        for call_id in list(self._open if call_ids is None else call_ids):
+            self.on_end(call_id, Unavailable("the connection was lost", retryable=True), 0.0)
+
+    def fail_all(self, make_error: Callable[[], ActdError]) -> None:
+        """End all streams with an error, and cancel the open ones."""
+        for call_id in self._open:
+            self._send(CancelCalls(call_ids=(call_id,)))
+        streams, self._streams, self._open = self._streams, {}, {}
+        for stream in streams.values():
+            stream.handler.on_end(make_error())
+
+
+class ConnectionState(Enum):
+    """State of the connection to the endpoint."""
+
+    DISCONNECTED = "none"
+    """There is no connection."""
+    HELLO_SENT = "asked"
+    """A hello was sent; calls wait for the reply."""
+    READY = "done"
+    """The endpoint accepts calls."""
+    DRAINING = "leaving"
+    """The endpoint accepts no more calls, but may answer open ones."""
+
+
+class Session:
+    """All client state except the socket."""
+
+    def __init__(
+        self,
+        endpoints: tuple[str, ...],
+        cluster: int,
+        name: str,
+        is_usable: Callable[[str], bool] = bool,
+        login: Login | None = None,
+    ) -> None:
+        """`is_usable` returns whether the client can use an endpoint that a server has named."""
+        self.endpoints = Endpoints(endpoints, is_usable)
+        self.closed = False
+        self.needs_reconnect = False
+        """The transport must open a new socket to `endpoint` and call `connected`; set by `tick`."""
+        self.hello: ClientHelloReply | None = None
+        self.state = ConnectionState.DISCONNECTED
+        self.login = login or Login()
+        self._cluster = cluster
+        self._name = name or f"actd python {os.getpid()}"
+        self._reconnect_at = 0.0
+        self._hello_deadline = 0.0
+        self._drain_until = 0.0
+        self._last_received_at = 0.0
+        self._frames: list[bytes] = []
+        self._bytes_taken = 0
+        self._bytes_reported = 0
+        self.calls = OpenCalls()
+        self.streams = StreamingCalls(self._queue_message)
+        """Streaming calls; they are reopened at the next endpoint."""
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint in use."""
+        return self.endpoints.current
+
+    @property
+    def needs_endpoint(self) -> bool:
+        """Whether open calls or streams need a connection."""
+        return bool(self.calls or self.streams)
+
+    def add(self, call: Call[Any], until: float, done: DoneCallback) -> None:
+        """Queue a call. It ends at `until` at the latest."""
+        if self.closed:
+            done(None, ClientClosed("the client is closed"))
+        else:
+            self.calls.add(call, until, done)
+
+    def close(self) -> list[bytes]:
+        """End all calls and streams with `ClientClosed`. Return the last frames to send.
+
+        They cancel the streams, because ZeroMQ does not tell the server that a client has disconnected.
+        """
+        self.closed = True
+        self.calls.fail_all(lambda unknown: ClientClosed("the client was closed", outcome_unknown=unknown))
+        self.streams.fail_all(lambda: ClientClosed("the client was closed"))
+        frames, self._frames = self._frames, []
+        return frames
+
+    # --- time --------------------------------------------------------------------------------------
+
+    def deadline(self, now: float) -> float:
+        """Return the latest time for the next call of `tick`."""
+        if not self.needs_endpoint:
+            return now + WAIT_S_MAX
+        due = min(self.calls.deadline, now + WAIT_S_MAX)
+        if self.state is ConnectionState.DISCONNECTED:
+            return min(due, self._reconnect_at)
+        if self.state is ConnectionState.HELLO_SENT:
+            return min(due, self._hello_deadline)
+        if self.state is ConnectionState.DRAINING:
+            return min(due, self._drain_until)
+        if not self.login.ready and not self.login.is_logging_in:
+            due = min(due, self.login.retry_at)
+        if self.streams:
+            due = min(due, self._last_received_at + STREAM_SILENCE_S, self.streams.due())
+        return min(due, self._last_received_at + CALL_SILENCE_S) if self.calls.sent else due
+
+    def tick(self, now: float) -> None:
+        """End calls that timed out, check the connection, and requeue delayed calls."""
+        self.calls.tick(now, self.endpoints.describe)
+        if not self.needs_endpoint:
+            return
+        if self.state is ConnectionState.HELLO_SENT:
+            if now >= self._hello_deadline:
+                self._switch_endpoint(now)
+        elif self.state is ConnectionState.DRAINING:
+            if now >= self._drain_until or not self.calls.sent:
+                self._switch_endpoint(now)
+        elif self.state is ConnectionState.READY:
+            silence = now - self._last_received_at
+            silence_max = CALL_SILENCE_S if self.calls.sent else STREAM_SILENCE_S if self.streams else IDLE_SILENCE_S
+            if silence >= silence_max:
+                # The reply tells a slow server from a dead one, and whether it still has the state of the connection.
+                self._send_hello(now)
+        if self.state is ConnectionState.DISCONNECTED and now >= self._reconnect_at:
+            self.needs_reconnect = True
+
+    # --- connection --------------------------------------------------------------------------------
+
+    def connected(self, now: float) -> None:
+        """The transport has opened a new socket to `endpoint`: send a hello."""
+        self.needs_reconnect = False
+        self.hello = None
+        self._frames = []
+        self._send_hello(now)
+
+    def _send_hello(self, now: float) -> None:
+        self.state = ConnectionState.HELLO_SENT
+        self._hello_deadline = now + HELLO_TIMEOUT_S
+        self._queue_message(
+            ClientHello(protocol_version=CLIENT_PROTOCOL_VERSION, client=self._name, cluster=ClusterId(self._cluster))
+        )
+
+    def _queue_message(self, message: ClientMessage) -> None:
+        self._frames.append(codec.encode(message))
+
+    def _switch_endpoint(self, now: float, pause_s: float = 0.0) -> None:
+        """Switch to the next endpoint."""
+        self.endpoints.switch()
+        self.state = ConnectionState.DISCONNECTED
+        self._reconnect_at = now + pause_s
+        self._frames = []
+        self._on_answers_lost()
+
+    def _on_answers_lost(self) -> None:
+        """The server will not answer the calls that it has received on this connection."""
+        self.streams.lost()
+        self.calls.retry_unanswered()
+
+    def _drain(self, now: float) -> None:
+        """Send no more calls to this endpoint. Switch when all are answered, at the latest after `DRAIN_TIMEOUT_S`."""
+        if self.state is ConnectionState.READY:
+            self.state = ConnectionState.DRAINING
+            self._drain_until = now + DRAIN_TIMEOUT_S
+
+    def take_frames(self, now: float) -> list[bytes]:
+        """Return the frames to send now."""
+        if self.login.can_log_in and self.state is ConnectionState.READY:
+            self._continue_login(now)
+        takes = self.state is ConnectionState.READY and self.login.ready
+        if takes and self.calls.queued:
+            self._send_calls(now)
+        self.streams.open_waiting(takes, now, self.calls.new_id)
+        frames, self._frames = self._frames, []
+        return frames
+
+    def _send_calls(self, now: float) -> None:
+        assert self.hello is not None, "the server has answered a hello"
+        sent_max = min(OPEN_CALLS_SENT_MAX, self.hello.max_open_calls)
+        while self.calls.can_send(sent_max):
+            if not self.calls.sent:
+                self._last_received_at = now
+            batch = self.calls.take_batch(
+                now, sent_max=sent_max, body_bytes_max=self.hello.max_request_bytes, token=self.login.token
+            )
+            if batch:
+                self._queue_message(CallBatch.make(calls=tuple(batch)))
+
+    def _continue_login(self, now: float) -> None:
+        """Send the password if a login is due, and the token if the server does not have it."""
+        login = self.login
+        if login.due(now) and self.needs_endpoint:
+            call = login.call()
+            until = now + LOGIN_TIMEOUT_S
+            call_id = self.calls.add_sent(
+                OpenCall(0, call, until, self._on_login, sent=True, logins=LOGINS_PER_CALL_MAX)
+            )
+            self._queue_message(CallBatch.make(calls=((call_id, call.method, int(LOGIN_TIMEOUT_S * 1000), call.body),)))
+        elif login.token and not login.is_token_sent:
+            login.is_token_sent = True
+            self._queue_message(UseToken(token=login.token))
+
+    def _on_login(self, token: str | None, error: ActdError | None) -> None:
+        error = self.login.on_login_reply(token, error, self._last_received_at)
+        if error is not None:
+            code, text = error.code, str(error)
+            self.calls.fail_all(lambda _unknown: error_of(code, text))
+            self.streams.fail_all(lambda: error_of(code, text))
+
+    # --- received messages -------------------------------------------------------------------------
+
+    def received(self, frame: bytes, now: float) -> None:
+        """Process one frame from the server."""
+        if self.state is ConnectionState.DISCONNECTED:
+            return  # from an endpoint that is no longer in use
+        try:
+            message = codec.decode(frame, REPLY_KINDS)
+        except PeerFault as error:
+            self._on_endpoint_refused(ProtocolFault(f"{self.endpoint} sent an invalid message: {error}"), now)
+            return
+        self._last_received_at = now
+        if self.state is ConnectionState.HELLO_SENT:
+            self._hello_deadline = now + HELLO_TIMEOUT_S
+        if isinstance(message, ReplyBatch):
+            self._on_replies(message, len(frame), now)
+        elif isinstance(message, ReplyPiece):
+            self.calls.add_piece(message.call_id, message.piece)
+            self._count_bytes_taken(len(frame))
+        elif isinstance(message, ClientHelloReply):
+            self._on_hello_reply(message, now)
+        elif isinstance(message, ClientRefused):
+            self._on_refused(message, now)
+        elif isinstance(message, StreamMessages):
+            self.endpoints.served_at = now
+            if self.login.can_log_in and is_watch_refused_for_token(
+                self.streams.method_of(message.call_id), message.messages
+            ):
+                self.login.discard_token(self.login.token)
+                self.streams.reopen_later(message.call_id, now + RETRY_DELAY_S)
+            self.streams.on_messages(message.call_id, message.messages)
+            self._count_bytes_taken(len(frame))
+        elif isinstance(message, StreamEnded):
+            self._on_stream_ended(message, len(frame), now)
+
+    def _on_stream_ended(self, message: StreamEnded, frame_bytes: int, now: float) -> None:
+        self._count_bytes_taken(frame_bytes)
+        error = error_of(message.code, message.text) if message.code else None
+        if error is not None and message.code in TOKEN_ERRORS and self.login.can_log_in:
+            self.login.discard_token(self.login.token)
+            if self.streams.count_refusal(message.call_id) <= LOGINS_PER_CALL_MAX:
+                error = Unavailable(message.text, code=message.code, retryable=True)
+        self.streams.on_end(message.call_id, error, now + RETRY_DELAY_S)
+        if self.endpoints.should_leave_after_stream(message.code):
+            self._drain(now)
+
+    def _on_hello_reply(self, hello: ClientHelloReply, now: float) -> None:
+        if self.hello is None or self.hello.session != hello.session:
+            self._bytes_taken = self._bytes_reported = 0
+            self.endpoints.served_at = now
+            self._on_answers_lost()
+            self.login.is_token_sent = False
+        self.hello = hello
+        self.endpoints.accepted(hello.endpoints)
+        if self.state is ConnectionState.HELLO_SENT:
+            self.state = ConnectionState.READY
+            # The server may wait for this report before it sends more.
+            self._report_bytes_taken()
+
+    def _on_refused(self, refused: ClientRefused, now: float) -> None:
+        self.streams.lost(refused.call_ids)
+        self.calls.retry_unstarted(refused.call_ids)
+        text = f"{self.endpoint} refused: {refused.reason}"
+        if refused.code == "hello_first":
+            if self.state is not ConnectionState.HELLO_SENT:
+                self._send_hello(now)
+        elif refused.code == "stopping":
+            if self.state is ConnectionState.HELLO_SENT:
+                self._switch_endpoint(now, RECONNECT_PAUSE_S)
+            else:
+                self._drain(now)
+        elif refused.code == "too_many_clients":
+            self._on_endpoint_refused(Unavailable(text, retryable=True), now)
+        else:
+            self._on_endpoint_refused(ProtocolFault(text), now)
+
+    def _on_endpoint_refused(self, error: ActdError, now: float) -> None:
+        """Switch to the next endpoint. If all endpoints have refused this client, end all calls with `error`."""
+        if self.endpoints.refused(error):
+            kind, text, retryable = type(error), str(error), error.retryable
+            self.calls.fail_all(lambda unknown: kind(text, retryable=retryable, outcome_unknown=unknown))
+            if not retryable:
+                self.streams.fail_all(lambda: kind(text))
+        self._switch_endpoint(now, RECONNECT_PAUSE_S)
+
+    def _on_replies(self, message: ReplyBatch, frame_bytes: int, now: float) -> None:
+        calls = self.calls
+        for call_id, code, body in message.replies:
+            earlier_pieces = calls.pieces.get(call_id) if calls.pieces else None
+            open_call = calls.pop_sent(call_id)
+            if open_call is not None:
+                self._on_reply(
+                    open_call, code, b"".join((*earlier_pieces, body)) if earlier_pieces and not code else body, now
+                )
+        self._count_bytes_taken(frame_bytes)
+
+    def _count_bytes_taken(self, frame_bytes: int) -> None:
+        self._bytes_taken += frame_bytes
+        # The server may have started a new session, which counts from 0: report after its reply to the hello.
+        if self.state is not ConnectionState.HELLO_SENT:
+            self._report_bytes_taken()
+
+    def _report_bytes_taken(self) -> None:
+        if self._bytes_taken - self._bytes_reported >= TAKEN_STEP_BYTES:
+            self._bytes_reported = self._bytes_taken
+            self._queue_message(RepliesTaken(bytes_taken=self._bytes_taken))
+
+    def _on_reply(self, open_call: OpenCall, code: int, body: bytes, now: float) -> None:
+        if not code:
+            self.endpoints.served_at = now
+            try:
+                result = open_call.call.read(body)
+            except ValueError as fault:
+                # The response code is OK: a write took effect.
+                unknown = not open_call.call.repeatable
+                open_call.done(None, ProtocolFault(f"unreadable response: {fault}", outcome_unknown=unknown))
+                return
+            open_call.done(result, None)
+            return
+        if code in TOKEN_ERRORS and self.login.can_log_in and open_call.logins < LOGINS_PER_CALL_MAX:
+            self.login.discard_token(open_call.token)
+            self.calls.retry_with_new_token(open_call)
+            return
+        if self.endpoints.should_leave_after(code, now):
+            self._drain(now)
+        self.calls.retry_or_end(open_call, error_of(code, body.decode(errors="replace")), now)

@@ -1,0 +1,193 @@
+"""Base classes with which users read a stream. A reader waits and controls the flow; its `ReceiveQueue` decodes.
+
+Invariants: nothing follows an error or the end of the stream. The sizes of all items add up to the bytes of all
+messages, which the flow control of the stream needs.
+"""
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import ClassVar, Generic, Self, TypeVar
+
+from actd import protobuf
+from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run
+from actd.errors import ActdError, CallTimedOut
+
+T = TypeVar("T")
+
+
+class ReceiveQueue(ABC, Generic[T]):
+    """Received items of one stream. A subclass for each RPC decodes the messages."""
+
+    method: ClassVar[int]
+    """The number of the streaming RPC."""
+    requires_leader: ClassVar[bool] = True
+    """Whether to continue at another endpoint when the member loses its leader."""
+
+    def __init__(self) -> None:
+        self.items: deque[tuple[T, int, int]] = deque()
+        """Items to consume: the item, the message bytes that it accounts for, and the `epoch` in which it came."""
+        self.error: ActdError | None = None
+        """The error that ended the stream."""
+        self.ended = False
+        """Whether the stream is complete."""
+        self.epoch = 0
+        """How often the stream was opened."""
+        self.empty_bytes = 0
+        """Bytes of messages without items since the last call of `take_empty_bytes`."""
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether no more items will come."""
+        return self.ended or self.error is not None
+
+    def opening(self) -> tuple[bytes, ...]:
+        """Return the request that opens the stream, or resumes it."""
+        self.epoch += 1
+        return (self._request(),)
+
+    def on_messages(self, messages: Sequence[bytes]) -> None:
+        """Decode messages of the server."""
+        for message in messages:
+            if self.is_finished:
+                return
+            try:
+                self._on_message(message)
+            except protobuf.MalformedMessage as fault:
+                self.error = ActdError(f"unreadable message on stream {self.method}: {fault}")
+
+    def on_end(self, error: ActdError | None) -> bool:
+        """Process the end of the stream. Return whether to resume it at another endpoint."""
+        if error is not None and not error.retryable and self.error is None:
+            self.error = error
+        return not self.is_finished
+
+    def take_empty_bytes(self) -> int:
+        """Return the bytes of messages without items, and reset their count."""
+        size, self.empty_bytes = self.empty_bytes, 0
+        return size
+
+    @abstractmethod
+    def _request(self) -> bytes:
+        """Return the request that opens or resumes the stream."""
+
+    @abstractmethod
+    def _on_message(self, message: bytes) -> None:
+        """Decode one message. `protobuf.MalformedMessage` ends the stream."""
+
+    def _add(self, items: Sequence[T], size: int) -> None:
+        """Queue the items of a message of `size` bytes. The last item accounts for all of them."""
+        if not items:
+            self.empty_bytes += size
+            return
+        self.items.extend((item, 0, self.epoch) for item in items[:-1])
+        self.items.append((items[-1], size, self.epoch))
+
+
+class Reader(Resource, Generic[T]):
+    """Opens a stream and is its `StreamHandler`. Only one thread may read; any thread may close it."""
+
+    def __init__(
+        self, driver: Driver, queue: ReceiveQueue[T], timeout_s: float | None = None, changed: Monitor | None = None
+    ) -> None:
+        """`timeout_s` is the longest time without data. With `changed`, others can wake the reader too."""
+        self.method = queue.method
+        self.requires_leader = queue.requires_leader
+        self._driver = driver
+        self._queue = queue
+        self._timeout_s = timeout_s
+        self._changed = changed or driver.monitor()
+        self._closed = False
+        driver.open()
+        driver.run_soon(lambda session: session.streams.add(self))
+
+    # --- called on the session's thread ------------------------------------------------------------
+
+    def opening(self) -> tuple[bytes, ...]:
+        """See `StreamHandler`."""
+        with self._changed:
+            return self._queue.opening()
+
+    def on_messages(self, messages: Sequence[bytes]) -> None:
+        """See `StreamHandler`."""
+        with self._changed:
+            self._queue.on_messages(messages)
+            self._report_consumed(self._queue.take_empty_bytes(), self._queue.epoch)
+            self._changed.notify_all()
+
+    def on_end(self, error: ActdError | None) -> bool:
+        """See `StreamHandler`."""
+        with self._changed:
+            self._changed.notify_all()
+            return self._queue.on_end(error)
+
+    def _report_consumed(self, size: int, epoch: int) -> None:
+        if size:
+            self._driver.run_soon(lambda session: session.streams.report_consumed(self, size, epoch))
+
+    # --- called on the user's thread ---------------------------------------------------------------
+
+    async def _wait(self, condition: Callable[[], object], timeout_s: float | None) -> bool:
+        """Wait until `condition` is true or the stream has ended. Return False after `timeout_s`."""
+        return await self._changed.until(
+            lambda: bool(condition()) or self._closed or self._queue.is_finished, timeout_s
+        )
+
+    def _pop(self) -> T | None:
+        """Return the next item, or None if there is none. Raise the error that ended the stream."""
+        with self._changed:
+            if self._closed:
+                return None
+            if not self._queue.items:
+                if self._queue.error is not None:
+                    raise self._queue.error
+                return None
+            item, size, epoch = self._queue.items.popleft()
+            self._report_consumed(size, epoch)
+            return item
+
+    async def _next(self) -> T | None:
+        """Wait for the next item and return it, or None at the end."""
+        if not self._queue.items and not await self._wait(lambda: self._queue.items, self._timeout_s):
+            raise CallTimedOut("no more of the response arrived in time", retryable=True)
+        return self._pop()
+
+    async def _exit(self) -> None:
+        with self._changed:
+            self._closed = True
+            self._changed.notify_all()
+        self._driver.run_soon(lambda session: session.streams.remove(self))
+
+
+class BlockingReader(Reader[T], BlockingResource):
+    """A stream as an iterator."""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        item = run(self._next())
+        if item is None:
+            raise StopIteration
+        return item
+
+    def close(self) -> None:
+        """Close the stream."""
+        run(self._exit())
+
+
+class AsyncReader(Reader[T], AsyncResource):
+    """A stream as an asynchronous iterator."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        item = await self._next()
+        if item is None:
+            raise StopAsyncIteration
+        return item
+
+    async def aclose(self) -> None:
+        """Close the stream."""
+        await self._exit()

@@ -1,0 +1,408 @@
+"""One function per RPC, which returns a `Call`: the encoded request with the decoder of its response. No IO."""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
+
+from actd import protobuf
+from actd.results import (
+    Alarm,
+    CompactResult,
+    DeleteResult,
+    HashResult,
+    KeyValue,
+    LeaseResult,
+    LeaseTimeResult,
+    Member,
+    PutResult,
+    RangeResult,
+    StatusResult,
+    TxnResult,
+    construct_unchecked,
+)
+
+Key = str | bytes
+R = TypeVar("R")
+FROM_KEY: Final = b"\0"
+"""As `range_end`: all keys from `key` on."""
+WATCH_METHOD: Final = 102
+
+ORDERS: Final = {"none": 0, "ascend": 1, "descend": 2}
+TARGETS: Final = {"key": 0, "version": 1, "create": 2, "mod": 3, "value": 4}
+Order = Literal["none", "ascend", "descend"]
+Target = Literal["key", "version", "create", "mod", "value"]
+
+
+DOWNGRADE_ACTIONS: Final = {"validate": 0, "enable": 1, "cancel": 2}
+DowngradeAction = Literal["validate", "enable", "cancel"]
+
+
+class Call(NamedTuple, Generic[R]):
+    """A request and the function that decodes its response."""
+
+    method: int
+    body: bytes
+    read: Callable[[bytes], R]
+    repeatable: bool
+    """Whether sending it twice does no harm."""
+    timeout_s: float | None = None
+    """Its time limit; None is that of the client."""
+
+
+def as_bytes(value: Key) -> bytes:
+    """Return text as UTF-8 and bytes as they are."""
+    return value.encode() if isinstance(value, str) else value
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """Return the range end that selects all keys with this prefix."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else FROM_KEY
+
+
+def prefix_range(prefix: Key, range_end: Key | None = None) -> tuple[bytes, bytes]:
+    """Return the key and the range end that select all keys with this prefix, or from it up to `range_end`."""
+    first = as_bytes(prefix)
+    if range_end is not None:
+        return first, as_bytes(range_end)
+    return first or FROM_KEY, prefix_end(first)
+
+
+def revision_of(fields: dict[str, Any]) -> int:
+    """Return the revision in the header of a decoded response."""
+    header: dict[str, int] = fields.get("header", {})
+    return header.get("revision", 0)
+
+
+def without_header(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the other fields of a decoded response."""
+    return {name: value for name, value in fields.items() if name != "header"}
+
+
+# --- requests --------------------------------------------------------------------------------------
+
+
+def put_body(key: Key, value: Key, lease: int, *, prev_kv: bool, ignore_value: bool, ignore_lease: bool) -> bytes:
+    """Return a PutRequest."""
+    body = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(value))
+    if lease or prev_kv or ignore_value or ignore_lease:
+        body += protobuf.integer(3, lease) + protobuf.integer(4, prev_kv)
+        body += protobuf.integer(5, ignore_value) + protobuf.integer(6, ignore_lease)
+    return body
+
+
+def range_body(
+    key: Key,
+    range_end: Key = b"",
+    *,
+    limit: int = 0,
+    revision: int = 0,
+    order: Order = "none",
+    sort_by: Target = "key",
+    serializable: bool = False,
+    keys_only: bool = False,
+    count_only: bool = False,
+    min_mod_revision: int = 0,
+    max_mod_revision: int = 0,
+    min_create_revision: int = 0,
+    max_create_revision: int = 0,
+) -> bytes:
+    """Return a RangeRequest."""
+    numbers: tuple[int, ...] = (limit, revision, ORDERS[order], TARGETS[sort_by], serializable, keys_only, count_only)
+    numbers += (min_mod_revision, max_mod_revision, min_create_revision, max_create_revision)
+    body = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end))
+    return body + b"".join(protobuf.integer(number, value) for number, value in enumerate(numbers, 3) if value)
+
+
+def delete_body(key: Key, range_end: Key = b"", *, prev_kv: bool = False) -> bytes:
+    """Return a DeleteRangeRequest."""
+    return protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end)) + protobuf.integer(3, prev_kv)
+
+
+# --- responses -------------------------------------------------------------------------------------
+
+
+_NO_PAIR: Final = {name: field.default for name, field in KeyValue.model_fields.items()}
+
+
+def _pair(fields: dict[str, Any]) -> KeyValue:
+    return construct_unchecked(KeyValue, {**_NO_PAIR, **fields})
+
+
+def _put(fields: dict[str, Any]) -> PutResult:
+    previous = fields.get("prev_kv")
+    pair = _pair(previous) if previous is not None else None
+    return construct_unchecked(PutResult, {"revision": revision_of(fields), "previous": pair})
+
+
+def _range(fields: dict[str, Any]) -> RangeResult:
+    pairs = tuple([_pair(pair) for pair in fields.get("kvs", ())])
+    more, count = fields.get("more", False), fields.get("count", 0)
+    return construct_unchecked(
+        RangeResult, {"revision": revision_of(fields), "pairs": pairs, "more": more, "count": count}
+    )
+
+
+def _delete(fields: dict[str, Any]) -> DeleteResult:
+    previous = tuple([_pair(pair) for pair in fields.get("prev_kvs", ())])
+    deleted = fields.get("deleted", 0)
+    return construct_unchecked(
+        DeleteResult, {"revision": revision_of(fields), "deleted": deleted, "previous": previous}
+    )
+
+
+def _txn(fields: dict[str, Any]) -> TxnResult:
+    results = tuple(
+        [_READERS[name](inner) for operation in fields.get("responses", ()) for name, inner in operation.items()]
+    )
+    succeeded = fields.get("succeeded", False)
+    return construct_unchecked(TxnResult, {"revision": revision_of(fields), "succeeded": succeeded, "results": results})
+
+
+_READERS: Final[dict[str, Callable[[dict[str, Any]], PutResult | RangeResult | DeleteResult | TxnResult]]] = {
+    "put": _put,
+    "range": _range,
+    "delete": _delete,
+    "txn": _txn,
+}
+
+
+def read_put(body: bytes) -> PutResult:
+    """Read a PutResponse."""
+    return _put(protobuf.decode(protobuf.PUT, body))
+
+
+def read_range(body: bytes) -> RangeResult:
+    """Read a RangeResponse."""
+    return _range(protobuf.decode(protobuf.RANGE, body))
+
+
+def read_first(body: bytes) -> KeyValue | None:
+    """Read a RangeResponse of a single key."""
+    pairs = read_range(body).pairs
+    return pairs[0] if pairs else None
+
+
+def read_delete(body: bytes) -> DeleteResult:
+    """Read a DeleteRangeResponse."""
+    return _delete(protobuf.decode(protobuf.DELETE, body))
+
+
+def read_txn(body: bytes) -> TxnResult:
+    """Read a TxnResponse."""
+    return _txn(protobuf.decode(protobuf.TXN, body))
+
+
+def _read_compact(body: bytes) -> CompactResult:
+    return construct_unchecked(CompactResult, {"revision": revision_of(protobuf.decode(protobuf.COMPACT, body))})
+
+
+# --- calls -----------------------------------------------------------------------------------------
+
+
+def put(
+    key: Key,
+    value: Key = b"",
+    *,
+    lease: int = 0,
+    prev_kv: bool = False,
+    ignore_value: bool = False,
+    ignore_lease: bool = False,
+    timeout_s: float | None = None,
+) -> Call[PutResult]:
+    """Store a key and its value."""
+    body = put_body(key, value, lease, prev_kv=prev_kv, ignore_value=ignore_value, ignore_lease=ignore_lease)
+    return Call(1, body, read_put, False, timeout_s)
+
+
+def get(
+    key: Key, *, revision: int = 0, serializable: bool = False, timeout_s: float | None = None
+) -> Call[KeyValue | None]:
+    """Return the key-value pair of `key`, or None."""
+    return Call(2, range_body(key, revision=revision, serializable=serializable), read_first, True, timeout_s)
+
+
+def range_(key: Key, range_end: Key = b"", *, timeout_s: float | None = None, **options: Any) -> Call[RangeResult]:
+    """Return the pairs in `[key, range_end)`.
+
+    Options: limit, revision, order, sort_by, serializable, keys_only, count_only, min_mod_revision,
+    max_mod_revision, min_create_revision, max_create_revision.
+    """
+    return Call(2, range_body(key, range_end, **options), read_range, True, timeout_s)
+
+
+def get_prefix(prefix: Key, *, timeout_s: float | None = None, **options: Any) -> Call[RangeResult]:
+    """Return the pairs whose keys begin with `prefix`. Options as for `range`."""
+    return range_(*prefix_range(prefix), timeout_s=timeout_s, **options)
+
+
+def delete(
+    key: Key, range_end: Key = b"", *, prev_kv: bool = False, timeout_s: float | None = None
+) -> Call[DeleteResult]:
+    """Delete a key or a range."""
+    return Call(3, delete_body(key, range_end, prev_kv=prev_kv), read_delete, False, timeout_s)
+
+
+def delete_prefix(prefix: Key, *, prev_kv: bool = False, timeout_s: float | None = None) -> Call[DeleteResult]:
+    """Delete every key that begins with `prefix`."""
+    return delete(*prefix_range(prefix), prev_kv=prev_kv, timeout_s=timeout_s)
+
+
+def compact(revision: int, *, physical: bool = False, timeout_s: float | None = None) -> Call[CompactResult]:
+    """Delete the history before `revision`. With `physical`, return after its space is free."""
+    return Call(5, protobuf.integer(1, revision) + protobuf.integer(2, physical), _read_compact, False, timeout_s)
+
+
+def _read_lease(body: bytes) -> LeaseResult:
+    fields = protobuf.decode(protobuf.LEASE, body)
+    return LeaseResult(revision=revision_of(fields), **without_header(fields))
+
+
+def _read_lease_time(body: bytes) -> LeaseTimeResult:
+    fields = protobuf.decode(protobuf.LEASE_TIME_TO_LIVE, body)
+    return LeaseTimeResult(revision=revision_of(fields), **without_header(fields))
+
+
+def _read_leases(body: bytes) -> tuple[int, ...]:
+    return tuple(lease.get("lease", 0) for lease in protobuf.decode(protobuf.LEASES, body).get("leases", ()))
+
+
+def lease_grant(ttl_s: int, lease: int = 0, *, timeout_s: float | None = None) -> Call[LeaseResult]:
+    """Grant a lease without keeping it alive. The server chooses the id unless `lease` is given.
+
+    Without an id the grant is repeated after an unknown outcome: at worst, a lease without keys remains for `ttl_s`.
+    """
+    return Call(9, protobuf.integer(1, ttl_s) + protobuf.integer(2, lease), _read_lease, not lease, timeout_s)
+
+
+def lease_revoke(lease: int, *, timeout_s: float | None = None) -> Call[int]:
+    """Revoke a lease and delete its keys. Return the revision."""
+    read = lambda body: revision_of(protobuf.decode(protobuf.COMPACT, body))  # noqa: E731 - the response has only a header
+    return Call(10, protobuf.integer(1, lease), read, False, timeout_s)
+
+
+def lease_keep_alive(lease: int, *, timeout_s: float | None = None) -> Call[LeaseResult]:
+    """Renew a lease. `ttl_s` of the result is 0 if the lease does not exist."""
+    return Call(11, protobuf.integer(1, lease), _read_lease, True, timeout_s)
+
+
+def lease_time_to_live(lease: int, *, keys: bool = False, timeout_s: float | None = None) -> Call[LeaseTimeResult]:
+    """Return the remaining time of a lease and, with `keys`, the keys attached to it."""
+    return Call(12, protobuf.integer(1, lease) + protobuf.integer(2, keys), _read_lease_time, True, timeout_s)
+
+
+def leases(*, timeout_s: float | None = None) -> Call[tuple[int, ...]]:
+    """Return the ids of all leases."""
+    return Call(13, b"", _read_leases, True, timeout_s)
+
+
+def _read_status(body: bytes) -> StatusResult:
+    fields = protobuf.decode(protobuf.STATUS, body)
+    header = fields.pop("header", {})
+    fields["errors"] = tuple(fields.get("errors", ()))
+    fields["downgrade_target"] = fields.pop("downgrade", {}).get("target", "")
+    return StatusResult(revision=header.get("revision", 0), member_id=header.get("member_id", 0), **fields)
+
+
+def _read_alarms(body: bytes) -> tuple[Alarm, ...]:
+    return tuple(Alarm(**alarm) for alarm in protobuf.decode(protobuf.ALARMS, body).get("alarms", ()))
+
+
+def _read_downgrade(body: bytes) -> str:
+    version: str = protobuf.decode(protobuf.DOWNGRADE, body).get("version", "")
+    return version
+
+
+def _read_hash(body: bytes) -> HashResult:
+    fields = protobuf.decode(protobuf.HASH_KV, body)
+    header = fields.pop("header", {})
+    return HashResult(revision=header.get("revision", 0), **fields)
+
+
+def status(*, timeout_s: float | None = None) -> Call[StatusResult]:
+    """Return the status of the connected member."""
+    return Call(6, b"", _read_status, True, timeout_s)
+
+
+def hash_kv(revision: int = 0, *, timeout_s: float | None = None) -> Call[HashResult]:
+    """Return the hash of the connected member's key-value data."""
+    return Call(7, protobuf.integer(1, revision), _read_hash, True, timeout_s)
+
+
+def alarms(*, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
+    """Return the active alarms of the cluster."""
+    return Call(60, b"", _read_alarms, True, timeout_s)
+
+
+def disarm(alarm: Alarm, *, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
+    """Clear an alarm. Return it if it was active."""
+    body = protobuf.integer(1, 2) + protobuf.integer(2, alarm.member_id) + protobuf.integer(3, alarm.kind)
+    return Call(60, body, _read_alarms, True, timeout_s)
+
+
+def arm(alarm: Alarm, *, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
+    """Activate an alarm and return it. Members do the same when they are full or corrupt."""
+    body = protobuf.integer(1, 1) + protobuf.integer(2, alarm.member_id) + protobuf.integer(3, alarm.kind)
+    return Call(60, body, _read_alarms, True, timeout_s)
+
+
+def downgrade(action: DowngradeAction, version: str = "", *, timeout_s: float | None = None) -> Call[str]:
+    """Validate, enable or cancel a downgrade of the cluster to `version`. Return the cluster's version.
+
+    Raises:
+        RequestRefused: `version` is malformed or not one minor version lower, or a downgrade is in progress.
+    """
+    body = protobuf.integer(1, DOWNGRADE_ACTIONS[action]) + protobuf.blob(2, version.encode())
+    return Call(63, body, _read_downgrade, action == "validate", timeout_s)
+
+
+def defragment(*, timeout_s: float | None = None) -> Call[None]:
+    """Release the space that compaction has freed on the connected member. Requests are served meanwhile."""
+    return Call(61, b"", lambda _body: None, True, timeout_s)
+
+
+def hash_all(*, timeout_s: float | None = None) -> Call[int]:
+    """Return the hash of all replicated data of the connected member, leases and users included."""
+    return Call(62, b"", lambda body: _read_hash(body).hash, True, timeout_s)
+
+
+def move_leader(member: int, *, timeout_s: float | None = None) -> Call[None]:
+    """Transfer leadership from the connected member, which must be the leader, to `member`."""
+    return Call(45, protobuf.integer(1, member), lambda _body: None, False, timeout_s)
+
+
+def _read_members(body: bytes) -> tuple[Member, ...]:
+    fields = protobuf.decode(protobuf.MEMBERS, body)
+    return tuple(Member(**member) for member in fields.get("members", ()))
+
+
+def _read_added(body: bytes) -> Member:
+    return Member(**protobuf.decode(protobuf.MEMBER_ADDED, body).get("member", {}))
+
+
+def members(*, linearizable: bool = True, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Return the members of the cluster."""
+    return Call(8, protobuf.integer(1, linearizable), _read_members, True, timeout_s)
+
+
+def member_add(peer_urls: Iterable[str], *, learner: bool = False, timeout_s: float | None = None) -> Call[Member]:
+    """Add a member with its peer URLs and return it. Start its node afterwards."""
+    return Call(41, _texts(1, peer_urls) + protobuf.integer(2, learner), _read_added, False, timeout_s)
+
+
+def member_remove(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Remove a member permanently; its node stops. Return the remaining members."""
+    return Call(42, protobuf.integer(1, member), _read_members, False, timeout_s)
+
+
+def member_update(member: int, peer_urls: Iterable[str], *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Change the peer URLs of a member. Return the members."""
+    return Call(43, protobuf.integer(1, member) + _texts(2, peer_urls), _read_members, False, timeout_s)
+
+
+def member_promote(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
+    """Make a learner a voting member, once its log is up to date. Return the members."""
+    return Call(44, protobuf.integer(1, member), _read_members, False, timeout_s)
+
+
+def _texts(number: int, values: Iterable[str]) -> bytes:
+    return b"".join(protobuf.message(number, value.encode()) for value in values)

@@ -1,0 +1,291 @@
+"""The blocking client: safe to share between threads and after a fork.
+
+`with Client() as client: client.put("k", "v")`
+
+Calls that several threads start at the same time are sent in one batch.
+
+After its first call a client has a thread, so since Python 3.12 `os.fork` gives a `DeprecationWarning`. The child makes
+a thread, a socket and locks of its own, and uses none of the parent's.
+"""
+
+import contextlib
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import Future
+from typing import Any, Final, TypeVar
+
+from actd import calls
+from actd._base_client import BaseClient
+from actd._driver import BlockingResource, Monitor, run
+from actd._session import DoneCallback, Session
+from actd._socket import DealerSocket, SocketPoller
+from actd.auth import Auth
+from actd.cache import Cache
+from actd.calls import Call, Key
+from actd.curve import CurveKeys
+from actd.errors import ActdError, ClientClosed
+from actd.leases import Lease
+from actd.range_stream import RangeStream
+from actd.results import DeleteResult, KeyValue, PutResult, TxnResult
+from actd.watch import Watch
+
+R = TypeVar("R")
+PIPELINE_CALLS_MAX: Final = 10_000
+
+
+class _Worker:
+    """One background thread that owns the socket and the session. It belongs to one process."""
+
+    def __init__(self, session: Session, curve: CurveKeys | None) -> None:
+        self.pid = os.getpid()
+        self._curve = curve
+        self.session = session
+        self._lock = threading.Lock()
+        self._new_calls: list[tuple[Call[Any], float, Future[Any]]] = []
+        self._tasks: list[Callable[[Session], None]] = []
+        self._is_woken = False
+        self._closing = False
+        self._wake_read_fd, self._wake_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._thread = threading.Thread(target=self._run, name="actd client", daemon=True)
+        self._thread.start()
+
+    def submit(self, call: Call[R], until: float) -> "Future[R]":
+        """Queue a call and return its future."""
+        future: Future[R] = Future()
+        with self._lock:
+            if self._closing:
+                raise ClientClosed("the client is closed")
+            self._new_calls.append((call, until, future))
+            if not self._is_woken:
+                self._wake()
+        return future
+
+    def run_soon(self, task: Callable[[Session], None]) -> None:
+        """Call `task` with the session on the thread that owns it. The task must not block."""
+        with self._lock:
+            if self._closing:
+                return
+            self._tasks.append(task)
+            if not self._is_woken:
+                self._wake()
+
+    def _wake(self) -> None:
+        """Wake the thread. The caller holds the lock, so the pipe is open."""
+        self._is_woken = True
+        os.write(self._wake_write_fd, b"x")
+
+    def close(self) -> None:
+        """End all calls and stop the thread. A callback of one of its calls does not wait for the thread to end."""
+        with self._lock:
+            if not self._closing:
+                self._closing = True
+                self._wake()
+        if threading.current_thread() is not self._thread:
+            self._thread.join()
+
+    def _run(self) -> None:
+        transport = DealerSocket(self._curve)
+        try:
+            self._run_until_closed(transport)
+        finally:
+            # Also after an exception: otherwise callers would wait for a thread that has ended.
+            with self._lock:
+                self._closing = True
+                os.close(self._wake_write_fd)
+            self._take_new_work()
+            os.close(self._wake_read_fd)
+            transport.close(self.session.close())
+
+    def _run_until_closed(self, transport: DealerSocket) -> None:
+        waiter = SocketPoller(self._wake_read_fd)
+        session = self.session
+        while self._take_new_work():
+            now = time.monotonic()
+            session.tick(now)
+            if session.needs_reconnect:
+                transport.connect(session.endpoint)
+                session.connected(now)
+            for frame in session.take_frames(now):
+                transport.send(frame)
+            waiter.wait(transport, session.deadline(now) - time.monotonic())
+            now = time.monotonic()
+            for frame in transport.receive():
+                session.received(frame, now)
+
+    def _take_new_work(self) -> bool:
+        """Pass new calls to the session. Return False once the client is being closed."""
+        with self._lock:
+            new_calls, self._new_calls = self._new_calls, []
+            tasks, self._tasks = self._tasks, []
+            closing = self._closing
+            if self._is_woken:
+                self._is_woken = False
+                with contextlib.suppress(BlockingIOError):
+                    os.read(self._wake_read_fd, 64)
+        for call, until, future in new_calls:
+            self.session.add(call, until, _future_callback(future))
+        for task in tasks:
+            task(self.session)
+        return not closing
+
+
+def _future_callback(future: "Future[Any]") -> DoneCallback:
+    def done(result: Any, error: ActdError | None) -> None:
+        if not future.set_running_or_notify_cancel():
+            return
+        if error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(result)
+
+    return done
+
+
+class _ThreadMonitor(threading.Condition):
+    """A `Monitor` that blocks."""
+
+    async def until(self, condition: Callable[[], bool], timeout_s: float | None) -> bool:
+        with self:
+            return self.wait_for(condition, timeout_s)
+
+
+class _ThreadDriver:
+    """A `Driver` that blocks. It starts one worker in each process that uses it."""
+
+    def __init__(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self.closed = False
+        self._make_session = make_session
+        self._curve = curve
+        self._worker: _Worker | None = None
+        self._lock = threading.Lock()
+        self._pid = os.getpid()
+
+    @property
+    def session(self) -> Session | None:
+        worker = self._worker
+        return None if worker is None else worker.session
+
+    def open(self) -> None:
+        self._current_worker()
+
+    def _current_worker(self) -> _Worker:
+        if self.closed:
+            raise ClientClosed("the client is closed")
+        pid = os.getpid()
+        if self._pid != pid:
+            # After a fork the parent's socket and thread are unusable, and its lock may be held: start with new ones.
+            self._lock = threading.Lock()
+            self._worker = None
+            self._pid = pid
+        worker = self._worker
+        if worker is None:
+            with self._lock:
+                worker = self._worker
+                if worker is None:
+                    worker = self._worker = _Worker(self._make_session(), self._curve)
+        return worker
+
+    def close(self) -> None:
+        self.closed = True
+        worker, self._worker = self._worker, None
+        if worker is not None and worker.pid == os.getpid():
+            worker.close()
+
+    def run_soon(self, task: Callable[[Session], None]) -> None:
+        worker = self._worker
+        if worker is not None and worker.pid == os.getpid():
+            worker.run_soon(task)
+
+    def submit(self, call: Call[R]) -> Future[R]:
+        timeout_s = self.timeout_s if call.timeout_s is None else call.timeout_s
+        return self._current_worker().submit(call, time.monotonic() + timeout_s)
+
+    async def call(self, call: Call[R]) -> R:
+        return self.submit(call).result()
+
+    async def run_blocking(self, function: Callable[[], R]) -> R:
+        return function()
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], Awaitable[None]]:
+        thread = threading.Thread(target=run, args=(coroutine,), name=name, daemon=True)
+        thread.start()
+        return lambda: self.run_blocking(thread.join)
+
+    def monitor(self) -> Monitor:
+        return _ThreadMonitor()
+
+
+class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult], BlockingResource):
+    """A blocking client."""
+
+    _driver: _ThreadDriver
+    _lease_class, _watch_class, _cache_class, _range_stream_class = Lease, Watch, Cache, RangeStream
+
+    def _set_up(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
+        self._driver = _ThreadDriver(make_session, curve, timeout_s)
+        self.auth = Auth(self._driver)
+        """Users, roles, permissions."""
+
+    def _send(self, call: Call[R]) -> R:
+        return self._driver.submit(call).result()
+
+    def submit(self, call: Call[R], timeout_s: float | None = None) -> Future[R]:
+        """Start a call of `actd.calls` and return its future. Calls started together are sent in one batch."""
+        return self._driver.submit(call if timeout_s is None else call._replace(timeout_s=timeout_s))
+
+    @contextlib.contextmanager
+    def pipeline(self, *, max_open_calls: int = PIPELINE_CALLS_MAX) -> Iterator["Pipeline"]:
+        """Start many calls without waiting. At the end of the block, wait for all and raise the first error.
+
+        Args:
+            max_open_calls: maximum number of open calls, which bounds memory. The next one waits for the oldest.
+        """
+        pipeline = Pipeline(self, max_open_calls)
+        yield pipeline
+        pipeline.wait()
+
+
+class Pipeline:
+    """Calls that are sent in batches. Each method returns a future."""
+
+    def __init__(self, client: Client, max_open_calls: int) -> None:
+        self._client = client
+        self._max_open_calls = max_open_calls
+        self._futures: deque[Future[Any]] = deque()
+        self._failed: BaseException | None = None
+
+    def _start(self, call: Call[R]) -> "Future[R]":
+        while len(self._futures) >= self._max_open_calls:
+            self._wait_for_oldest()
+        future = self._client.submit(call)
+        self._futures.append(future)
+        return future
+
+    def _wait_for_oldest(self) -> None:
+        error = self._futures.popleft().exception()
+        if self._failed is None:
+            self._failed = error
+
+    def put(self, key: Key, value: Key = b"", **options: Any) -> "Future[PutResult]":
+        """Start a put."""
+        return self._start(calls.put(key, value, **options))
+
+    def get(self, key: Key, **options: Any) -> "Future[KeyValue | None]":
+        """Start a get."""
+        return self._start(calls.get(key, **options))
+
+    def delete(self, key: Key, range_end: Key = b"") -> "Future[DeleteResult]":
+        """Start a delete."""
+        return self._start(calls.delete(key, range_end))
+
+    def wait(self) -> None:
+        """Wait for all calls. Raise the first error."""
+        while self._futures:
+            self._wait_for_oldest()
+        failed, self._failed = self._failed, None
+        if failed is not None:
+            raise failed

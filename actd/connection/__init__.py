@@ -1,1 +1,0 @@
-"""A client's connection: endpoints, login, open calls and streams, and the socket."""

@@ -1,0 +1,240 @@
+"""Barriers and queues.
+
+Invariants: clients pass a double barrier only when all of the round have entered, and leave it only when all have left
+or lost their leases. Each element of a queue goes to at most one consumer.
+"""
+
+import uuid
+from typing import NamedTuple
+
+from actd import calls
+from actd._driver import Asyncio, Blocking, shared
+from actd.aio import AsyncClient
+from actd.calls import Key, as_bytes, prefix_end
+from actd.client import Client
+from actd.errors import ActdError
+from actd.leases import BaseLease
+from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, repeatable_txn
+from actd.recipes.locks import DEFAULT_TTL_S, LockQueue
+from actd.results import KeyValue, RangeResult
+from actd.txn import Delete, Get, Put, TxnParts, create_revision, mod_revision
+
+
+class _Barrier(Recipe[AnyClient]):
+    """A barrier is closed while its key exists."""
+
+    def __init__(self, client: AnyClient, name: Key) -> None:
+        super().__init__(client)
+        self._key = as_bytes(name)
+
+    @shared
+    async def hold(self, lease: int = 0) -> bool:
+        """Close the barrier. Return False if it was already closed.
+
+        With a lease, the barrier opens when the lease ends.
+        """
+        done = await repeatable_txn(self._driver, create_revision(self._key) == 0, then=(Put(self._key, lease=lease),))
+        return done.succeeded
+
+    @shared
+    async def release(self) -> bool:
+        """Open the barrier. Return False if it was already open."""
+        return bool((await self._driver.call(calls.delete(self._key)._replace(repeatable=True))).deleted)
+
+    @shared
+    async def wait(self, *, timeout_s: float | None = None) -> int:
+        """Return a revision at which the barrier was open, or raise `CallTimedOut` after `timeout_s`."""
+        waiter = Waiter(self._driver, timeout_s)
+        while found := await self._driver.call(calls.range_(self._key)):
+            await waiter.event(self._key, b"", found.revision + 1, "put")
+        return found.revision
+
+
+class Barrier(_Barrier[Client], Blocking):
+    """A barrier: clients wait while it is closed."""
+
+
+class AsyncBarrier(_Barrier[AsyncClient], Asyncio):
+    """`Barrier` for asyncio."""
+
+
+class _DoubleBarrier(Recipe[AnyClient]):
+    """One client's part in a round of `count` clients. The object can be reused for later rounds.
+
+    The key `name/ready` contains the create revision of the last client of the latest complete round. Later clients
+    belong to the next round.
+    """
+
+    def __init__(self, client: AnyClient, name: Key, count: int, *, ttl_s: int = DEFAULT_TTL_S) -> None:
+        if count < 1:
+            raise ValueError("count must be at least 1")
+        super().__init__(client)
+        self._prefix = as_bytes(name) + b"/"
+        self._ready = self._prefix + b"ready"
+        self._queue = LockQueue(self._driver, self._prefix + b"waiters")
+        self._count = count
+        self._ttl_s = ttl_s
+        self._lease: BaseLease | None = None
+        self._created = 0
+        self._last = 0
+        """The create revision of the last client of this round."""
+
+    @shared
+    async def enter(self, *, timeout_s: float | None = None) -> None:
+        """Return once `count` clients have entered.
+
+        Raises:
+            CallTimedOut: too few clients entered in time. This client no longer counts.
+        """
+        lease = self._client.lease(self._ttl_s)
+        await lease._enter()
+        self._lease = lease
+        try:
+            waiter = Waiter(self._driver, timeout_s, lease)
+            self._created = await self._queue.join(lease.id)
+            try:
+                self._last = await self._meet(waiter)
+            except ActdError:
+                await self._queue.leave(lease.id, self._created)
+                raise
+        except BaseException:
+            await lease._exit()
+            raise
+
+    async def _meet(self, waiter: Waiter) -> int:
+        """Wait until the round is complete. Return the create revision of its last client."""
+        waiters = Get(self._queue.prefix, self._queue.end, keys_only=True, order="ascend", sort_by="create")
+        while True:
+            state = await repeatable_txn(self._driver, then=(Get(self._ready), waiters))
+            ready, waiting = state.results
+            assert isinstance(ready, RangeResult), "the first operation reads"
+            assert isinstance(waiting, RangeResult), "the second operation reads"
+            last, changed_at = (int(ready.pairs[0].value), ready.pairs[0].mod_revision) if ready else (0, 0)
+            if self._created <= last:
+                return last
+            ours = [pair.create_revision for pair in waiting.pairs if pair.create_revision > last]
+            if self._created not in ours:
+                raise NotHeld("the lease ended while waiting")
+            if len(ours) < self._count:
+                await waiter.event(self._prefix, prefix_end(self._prefix), state.revision + 1)
+            else:
+                complete = Put(self._ready, str(ours[self._count - 1]))
+                await repeatable_txn(self._driver, mod_revision(self._ready) == changed_at, then=(complete,))
+
+    @shared
+    async def leave(self, *, timeout_s: float | None = None) -> None:
+        """Return once all clients have left or lost their leases, or raise `CallTimedOut` after `timeout_s`."""
+        if self._lease is None:
+            raise ActdError("the barrier was not entered")
+        lease, self._lease = self._lease, None
+        waiter = Waiter(self._driver, timeout_s)
+        try:
+            await self._queue.leave(lease.id, self._created)
+            await self._queue.wait_for_place(self._last + 1, 1, waiter)
+        finally:
+            await lease._exit()
+
+
+class DoubleBarrier(_DoubleBarrier[Client], Blocking):
+    """Lets `count` clients begin together and end together. Each client uses its own object."""
+
+
+class AsyncDoubleBarrier(_DoubleBarrier[AsyncClient], Asyncio):
+    """`DoubleBarrier` for asyncio."""
+
+
+class Taken(NamedTuple):
+    """An element taken from a queue."""
+
+    value: bytes
+    priority: int
+    enqueued_at: int
+    """The revision at which it was added."""
+
+
+class _Queue(Recipe[AnyClient]):
+    """The key of an element is `name/priority/unique`, with the priority in four hexadecimal digits."""
+
+    _has_priorities = True
+
+    def __init__(self, client: AnyClient, name: Key) -> None:
+        super().__init__(client)
+        self._prefix = as_bytes(name) + b"/"
+
+    @shared
+    async def enqueue(self, value: Key, priority: int = 0, *, lease: int = 0) -> int:
+        """Add an element and return its revision. With a lease, the element is deleted when the lease ends."""
+        if priority and not self._has_priorities:
+            raise ValueError("a queue has no priorities")
+        if not 0 <= priority <= 0xFFFF:
+            raise ValueError("a priority is between 0 and 65535")
+        key = self._prefix + f"{priority:04x}/{uuid.uuid4().hex}".encode()
+        done = await repeatable_txn(
+            self._driver, create_revision(key) == 0, then=(Put(key, value, lease=lease),), otherwise=(Get(key),)
+        )
+        if done.succeeded:
+            return done.revision
+        # An earlier copy of the request has added it. If it was taken meanwhile, its revision is unknown.
+        found = done.results[0]
+        assert isinstance(found, RangeResult), "the else branch reads"
+        return found.pairs[0].create_revision if found.pairs else done.revision
+
+    @shared
+    async def dequeue(self, *, timeout_s: float | None = None) -> Taken:
+        """Wait for an element and take it.
+
+        Raises:
+            CallTimedOut: the queue stayed empty for `timeout_s`.
+            ActdError: with `outcome_unknown`, an element may have been taken and lost.
+        """
+        waiter = Waiter(self._driver, timeout_s)
+        while not isinstance(taken := await self._take(), Taken):
+            await waiter.event(self._prefix, prefix_end(self._prefix), taken + 1, "delete")
+        return taken
+
+    @shared
+    async def try_dequeue(self) -> Taken | None:
+        """Take the first element, or return None if there is none."""
+        taken = await self._take()
+        return taken if isinstance(taken, Taken) else None
+
+    async def _take(self) -> Taken | int:
+        """Take the first element. If there is none, return the revision of the empty queue."""
+        while found := await self._driver.call(calls.get_prefix(self._prefix, limit=1)):
+            pair = await self._oldest_of(found.pairs[0])
+            parts = TxnParts()
+            parts.add((mod_revision(pair.key) == pair.mod_revision,), (Delete(pair.key),), ())
+            # Sent only once: a second copy could not tell that the first one took the element.
+            if await self._driver.call(parts.call()):
+                priority = int(pair.key[len(self._prefix) : len(self._prefix) + 4], 16)
+                return Taken(pair.value, priority, pair.create_revision)
+        return found.revision
+
+    async def _oldest_of(self, pair: KeyValue) -> KeyValue:
+        """Return the oldest element with the priority of `pair`."""
+        rank = pair.key[: len(self._prefix) + 5]
+        found = await self._driver.call(calls.get_prefix(rank, limit=1, order="ascend", sort_by="create"))
+        return found.pairs[0] if found.pairs else pair
+
+
+class PriorityQueue(_Queue[Client], Blocking):
+    """A queue that returns the smallest priority first, and the oldest element first within a priority.
+
+    Each element goes to one consumer.
+    """
+
+
+class AsyncPriorityQueue(_Queue[AsyncClient], Asyncio):
+    """`PriorityQueue` for asyncio."""
+
+
+class Queue(PriorityQueue):
+    """A queue that returns the oldest element first. Each element goes to one consumer."""
+
+    _has_priorities = False
+
+
+class AsyncQueue(AsyncPriorityQueue):
+    """`Queue` for asyncio."""
+
+    _has_priorities = False

@@ -1,0 +1,119 @@
+"""Software transactional memory: all reads are of one revision, and all writes are sent in one transaction at the end.
+
+Invariant: an attempt is committed only if no key that it read has changed since the revision of its reads. With
+`serializable_snapshot` the same holds for the keys that it writes.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Literal, TypeVar
+
+from actd import calls
+from actd._driver import Asyncio, Blocking, run, shared
+from actd.aio import AsyncClient
+from actd.calls import Key, as_bytes
+from actd.client import Client
+from actd.errors import ActdError
+from actd.recipes._recipe import AnyClient, Recipe
+from actd.results import KeyValue
+from actd.txn import Delete, Operation, Put, TxnParts, mod_revision
+
+T = TypeVar("T")
+AnyMemory = TypeVar("AnyMemory", bound="_Memory[Any]")
+Isolation = Literal["serializable_snapshot", "serializable"]
+"""`serializable`: keys that were read must be unchanged at the commit. `serializable_snapshot`: written keys too."""
+
+
+class _Memory(Recipe[AnyClient]):
+    """The reads and writes of one run of the user's function."""
+
+    def __init__(self, client: AnyClient, isolation: Isolation) -> None:
+        super().__init__(client)
+        self._isolation = isolation
+        self._revision = 0
+        """The revision of all reads; 0 before the first read."""
+        self._read: dict[bytes, KeyValue | None] = {}
+        self._writes: dict[bytes, bytes | None] = {}
+
+    @shared
+    async def get(self, key: Key) -> bytes | None:
+        """Return the value of `key` in this transaction, or None."""
+        key = as_bytes(key)
+        if key in self._writes:
+            return self._writes[key]
+        if key not in self._read:
+            found = await self._driver.call(calls.range_(key, revision=self._revision))
+            self._revision = self._revision or found.revision
+            self._read[key] = found.pairs[0] if found.pairs else None
+        pair = self._read[key]
+        return pair.value if pair is not None else None
+
+    def put(self, key: Key, value: Key) -> None:
+        """Write `key` at the commit."""
+        self._writes[as_bytes(key)] = as_bytes(value)
+
+    def delete(self, key: Key) -> None:
+        """Delete `key` at the commit."""
+        self._writes[as_bytes(key)] = None
+
+    async def _commit(self) -> bool:
+        """Return False after a conflict."""
+        unchanged = [mod_revision(key) == (pair.mod_revision if pair else 0) for key, pair in self._read.items()]
+        if self._isolation == "serializable_snapshot" and self._revision:
+            unread = [key for key in self._writes if key not in self._read]
+            unchanged += [mod_revision(key) < self._revision + 1 for key in unread]
+        writes: list[Operation] = [
+            Delete(key) if value is None else Put(key, value) for key, value in self._writes.items()
+        ]
+        parts = TxnParts()
+        parts.add(tuple(unchanged), tuple(writes), ())
+        # Writes are not repeatable: a second copy would fail because of the changes of the first.
+        return (await self._driver.call(parts.call()._replace(repeatable=not writes))).succeeded
+
+
+class Memory(_Memory[Client], Blocking):
+    """The keys that a function passed to `transact` reads and writes."""
+
+
+class AsyncMemory(_Memory[AsyncClient], Asyncio):
+    """The keys that a function passed to `transact_async` reads and writes."""
+
+
+async def _transact(
+    make_memory: Callable[[], AnyMemory], function: Callable[[AnyMemory], Awaitable[T]], attempts_max: int
+) -> T:
+    for _ in range(attempts_max):
+        memory = make_memory()
+        result = await function(memory)
+        if await memory._commit():
+            return result
+    raise ActdError(f"all {attempts_max} attempts had conflicts with other clients", retryable=True)
+
+
+def transact(
+    client: Client,
+    function: Callable[[Memory], T],
+    *,
+    isolation: Isolation = "serializable_snapshot",
+    attempts_max: int = 100,
+) -> T:
+    """Run `function` as a transaction and return its result. After a conflict, run it again.
+
+    Raises:
+        ActdError: each attempt had a conflict (`retryable`), or the outcome is unknown (`outcome_unknown`).
+    """
+
+    async def attempt(memory: Memory) -> T:
+        return function(memory)
+
+    return run(_transact(lambda: Memory(client, isolation), attempt, attempts_max))
+
+
+async def transact_async(
+    client: AsyncClient,
+    function: Callable[[AsyncMemory], Awaitable[T]],
+    *,
+    isolation: Isolation = "serializable_snapshot",
+    attempts_max: int = 100,
+) -> T:
+    """`transact` for asyncio."""
+    return await _transact(lambda: AsyncMemory(client, isolation), function, attempts_max)

@@ -1,1 +1,0 @@
-"""Watches, large ranges and snapshots: responses in several messages."""

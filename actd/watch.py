@@ -1,0 +1,136 @@
+"""The events of a watch, as iterators for the blocking and the asyncio client.
+
+Invariants: events come in the order of their revisions, each once, also after a failover. The watch resumes at the
+first revision that was not received completely. No event follows an error.
+"""
+
+from typing import Any, Final, Literal
+
+from actd import protobuf
+from actd._driver import Driver, run
+from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
+from actd.calls import WATCH_METHOD, Key, as_bytes
+from actd.errors import CallTimedOut, RequestRefused, WatchCompacted
+from actd.results import KeyValue, WatchEvent
+from protocol.varint import varint
+
+FILTERS: Final = {"put": 0, "delete": 1}
+Filter = Literal["put", "delete"]
+
+
+class WatchQueue(ReceiveQueue[WatchEvent]):
+    """The events of one watch."""
+
+    method = WATCH_METHOD
+
+    def __init__(
+        self,
+        key: Key,
+        range_end: Key = b"",
+        *,
+        start_revision: int = 0,
+        prev_kv: bool = False,
+        without: Filter | None = None,
+    ) -> None:
+        super().__init__()
+        self.started = False
+        """Whether the server has confirmed the watch: no later event is missed."""
+        self.revision = 0
+        """All events up to this revision are in `items` or were consumed."""
+        self._next = start_revision
+        self._range = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end))
+        self._options = protobuf.integer(4, 1) + protobuf.integer(6, prev_kv) + protobuf.integer(8, 1)
+        self._fragments: list[WatchEvent] = []
+        """The events of a large revision until its last part arrives. Without fragments it could exceed a message."""
+        if without is not None:
+            self._options += varint(5 << 3) + varint(FILTERS[without])
+
+    def _request(self) -> bytes:
+        self._fragments = []
+        return protobuf.message(1, self._range + protobuf.integer(3, self._next) + self._options)
+
+    def _on_message(self, message: bytes) -> None:
+        fields = protobuf.decode(protobuf.WATCH, message)
+        revision = fields.get("header", {}).get("revision", 0)
+        if fields.get("canceled"):
+            compacted = fields.get("compact_revision", 0)
+            reason = fields.get("cancel_reason") or "the watch was canceled"
+            self.error = WatchCompacted(compacted) if compacted else RequestRefused(reason)
+            return
+        if fields.get("created"):
+            self.started = True
+            if not self._next:
+                self._next = revision + 1
+                self.revision = revision
+            self._add((), len(message))
+            return
+        self._fragments += self._events(fields)
+        if fields.get("fragment"):
+            self._add((), len(message))
+            return
+        events, self._fragments = self._fragments, []
+        self._add(events, len(message))
+        # A response contains complete revisions, and its header is not ahead of the events sent to this watch.
+        self._next = max(self._next, revision + 1)
+        self.revision = self._next - 1
+
+    def _events(self, fields: dict[str, Any]) -> list[WatchEvent]:
+        events = []
+        for event in fields.get("events", ()):
+            pair = KeyValue(**event.get("pair", {}))
+            if pair.mod_revision >= self._next:
+                previous = KeyValue(**event["previous"]) if "previous" in event else None
+                kind: Filter = "delete" if event.get("kind") else "put"
+                events.append(WatchEvent(kind=kind, pair=pair, previous=previous))
+        return events
+
+
+class _Watch(Reader[WatchEvent]):
+    """A watch of either kind of client."""
+
+    _queue: WatchQueue
+
+    async def _start(self, timeout_s: float | None) -> None:
+        if not await self._wait(lambda: self._queue.started, timeout_s):
+            await self._exit()
+            raise CallTimedOut("the watch did not start in time", retryable=True)
+
+    @property
+    def revision(self) -> int:
+        """All events up to this revision were returned or are queued."""
+        with self._changed:
+            return self._queue.revision
+
+
+class Watch(_Watch, BlockingReader[WatchEvent]):
+    """An iterator over events. After a failure it resumes without a gap or a repetition.
+
+    Iterating raises `WatchCompacted` if events to deliver are compacted, and `ClientClosed` if the client is closed. It
+    ends after `close`. Only one thread may iterate; any thread may call `close`.
+    """
+
+    def __init__(self, driver: Driver, queue: WatchQueue, start_timeout_s: float | None) -> None:
+        super().__init__(driver, queue)
+        run(self._start(driver.timeout_s if start_timeout_s is None else start_timeout_s))
+
+    def next(self, timeout_s: float | None) -> WatchEvent | None:
+        """Return the next event, or None after `timeout_s` or `close`."""
+        run(self._wait(lambda: self._queue.items, timeout_s))
+        return self._pop()
+
+
+class AsyncWatch(_Watch, AsyncReader[WatchEvent]):
+    """`Watch` for `async for`."""
+
+    def __init__(self, driver: Driver, queue: WatchQueue, start_timeout_s: float | None) -> None:
+        super().__init__(driver, queue)
+        self._start_timeout_s = start_timeout_s
+
+    async def started(self) -> None:
+        """Return once the watch has started, so that later events are not missed. Raise its error if it has failed."""
+        await self._start(self._start_timeout_s)
+        if self._queue.error is not None:
+            raise self._queue.error
+
+    async def _enter(self) -> None:
+        await self.started()

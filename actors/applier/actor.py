@@ -1,0 +1,696 @@
+"""The applier applies committed entries to the store and serves reads. No other process uses the store.
+
+It owns the open engine, and replaces it by a snapshot. Entries from raft are committed and durable in this node's log.
+
+Invariants: entries are applied in order, each in one engine write; the engine is not replaced or closed while a
+background job uses it.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from traceback import format_exception
+from typing import Final
+
+from actors.applier.events import EventPublisher, EventRequest
+from actors.applier.lessor import LeaseRequests, Lessor
+from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
+from actors.applier.reads import ReadQueue, answered
+from actors.applier.v2_waits import V2Waits
+from actors.runtime.actor import ActorMetrics, Source
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Effect, Halt, Log, Send
+from actors.runtime.internal_errors import InternalErrors
+from config.cluster import ClusterConfig, RaftConfig
+from protocol.commands import decode_batch
+from protocol.entries import Entry
+from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation
+from protocol.message import LocalMessage, Message
+from protocol.messages.gateway_applier import (
+    AuthChanged,
+    BeginV2Wait,
+    CommandsApplied,
+    DropCalls,
+    EndV2Wait,
+    EventsCaughtUp,
+    EventsConsumed,
+    EventsUnreadable,
+    ReadEvents,
+    ReadsServed,
+    ResumeCall,
+    StoreProgressed,
+    SubscribeEvents,
+    TableDefragmented,
+    UnsubscribeEvents,
+)
+from protocol.messages.gateway_raft import AwaitEntry
+from protocol.messages.lifecycle import ActorStarted, StopActor
+from protocol.messages.raft_applier import (
+    ApplyEntries,
+    CheckpointFlushed,
+    EntriesApplied,
+    InstallSnapshot,
+    OpenStore,
+    OwnLeadershipChanged,
+    ServeLeaseRequests,
+    ServeReads,
+    SnapshotInstalled,
+    StoreFlushed,
+    StoreOpened,
+    UpkeepRefused,
+)
+from protocol.node import NodeIdentity
+from protocol.types import Incarnation, Index, Millis, Revision
+from storage.alarms import alarm_name
+from storage.engine.disk import Disk
+from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
+from storage.mvcc.status import BASE_BYTES, StatusFields
+from storage.mvcc.store import MvccStore
+from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
+from storage.spool import SpoolDirectory
+from storage.v2.records import next_expiry
+
+GATEWAY_INTERVAL_MS: Final = 1000
+"""Time between progress updates to the gateway."""
+REPORT_ENTRIES: Final = 64
+REPORT_BYTES: Final = 4 * 1024 * 1024
+REPORT_DELAY_MS: Final = 100
+"""The applier reports to raft after this many entries or bytes, or after this delay. raft needs the report only for
+its limits, and one wake-up of raft per entry would be the largest cost of a single put."""
+
+SLOW_APPLY_S: Final = 0.1
+"""etcd's default of --warning-apply-duration."""
+_ALARM: Final = "etcd_debugging_server_alarms{"
+
+BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointFlushed, TableDefragmented)
+"""Results of background jobs; other messages may wait for them."""
+
+
+class StoreOpener:
+    """Opens the engine in the store's directory, and the store on it."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        disk: Disk,
+        open_engine: Callable[[str], Engine],
+        on_progress: ProgressCallback,
+    ) -> None:
+        self._identity = identity
+        self._disk = disk
+        self._open_engine = open_engine
+        self._on_progress = on_progress
+
+    def open_at_start(self, stage: str) -> MvccStore:
+        """Return the store. First finish the installation of the snapshot `stage`, if any, and delete checkpoints."""
+        disk = self._disk
+        finish_staged_install(disk, stage)
+        for name in disk.list(SNAPSHOT_DIR):
+            disk.remove_tree(f"{SNAPSHOT_DIR}/{name}")
+        return self._open()
+
+    def check_staged(self, stage: str) -> None:
+        """Raise `Corruption` if the staged snapshot is missing. Call this before the old store is closed."""
+        if not self._disk.exists(stage_path(stage)):
+            raise Corruption(f"{STAGE_DIR}/{stage}: the staged snapshot is missing")
+
+    def replace(self, stage: str, index: Index) -> MvccStore:
+        """Return the store of the staged snapshot, which takes the place of the closed one.
+
+        Raises:
+            Corruption: the snapshot does not end at `index`.
+        """
+        replace_store(self._disk, stage)
+        store = self._open()
+        if store.applied != index:
+            raise Corruption(f"snapshot {stage} holds index {store.applied}, its offer said {index}")
+        return store
+
+    def _open(self) -> MvccStore:
+        engine = self._open_engine(STORE_DIR)
+        engine.on_progress = self._on_progress
+        return MvccStore(engine, self._identity.cluster, self._identity.member)
+
+
+class AppliedReports:
+    """What was reported last, and when the next report is due."""
+
+    def __init__(self, raft: RaftConfig) -> None:
+        # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
+        self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
+        self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
+        self.unreported_bytes = 0
+        """Bytes of the entries applied since the last report to raft."""
+        self.raft_knows = Index(0)
+        self._raft_due = Millis(0)
+        self._gateway_knows = Index(0)
+        self._gateway_due = Millis(0)
+        self._alarm_changes_reported = 0
+
+    def start(self, now: Millis) -> None:
+        """Begin to count the interval of the gateway's updates."""
+        self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
+
+    def deadline(self, applied: Index) -> Millis | None:
+        """Return when `end_turn` has something to report."""
+        due = self._gateway_due if applied != self._gateway_knows else None
+        return self._raft_due if applied != self.raft_knows and (due is None or self._raft_due < due) else due
+
+    def end_turn(self, store: MvccStore, now: Millis, effects: list[Effect]) -> None:
+        """Add the reports that are due."""
+        applied = store.applied
+        if applied != self.raft_knows and (
+            now >= self._raft_due
+            or applied - self.raft_knows >= self._entries_max
+            or self.unreported_bytes >= self._bytes_max
+        ):
+            self.raft_knows = applied
+            self._raft_due = Millis(now + REPORT_DELAY_MS)
+            self.unreported_bytes = 0
+            effects.append(Send("raft", EntriesApplied.make(applied=applied)))
+        if applied != self._gateway_knows and now >= self._gateway_due:
+            effects.append(self.update_gateway(store, now))
+
+    def update_gateway(self, store: MvccStore, now: Millis) -> Effect:
+        """Return the store's progress for the gateway."""
+        self._gateway_knows = store.applied
+        self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
+        self._alarm_changes_reported = store.alarms.change_count
+        progressed = StoreProgressed(
+            applied=store.applied,
+            revision=Revision(store.revision),
+            compacted=Revision(store.compacted),
+            logical_bytes=store.size,
+            alarms=tuple(store.alarms.raised),
+            v2_expiry_ns=next_expiry(store.engine),
+        )
+        return Send("gateway", progressed)
+
+    def has_new_alarms(self, store: MvccStore) -> bool:
+        """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""
+        return store.alarms.change_count != self._alarm_changes_reported
+
+
+def auth_update(store: MvccStore) -> Effect:
+    """Return the message that gives the gateway the authentication state. It precedes answers that depend on it."""
+    auth = store.auth
+    changed = AuthChanged(
+        applied=store.applied,
+        enabled=auth.enabled,
+        revision=auth.revision,
+        root_users=auth.root_users,
+        token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
+    )
+    return Send("gateway", changed)
+
+
+def measure_store(
+    store: MvccStore, lessor: Lessor, reads: ReadQueue, defragmentation: Defragmentation, metrics: ActorMetrics
+) -> None:
+    counters, gauges = metrics.counters, metrics.gauges
+    for name in ("put", "delete", "txn"):
+        counters[f"etcd_mvcc_{name}_total"] = store.counters[name]
+    counters["etcd_mvcc_delete_total"] += store.leases.counters["deletes"]
+    counters["etcd_debugging_mvcc_db_compaction_keys_total"] = store.counters["compacted_revisions"]
+    counters.update(store.v2.counters)
+    leases = store.leases
+    for name, counter in (
+        ("lease_granted", "granted"),
+        ("lease_revoked", "revoked"),
+        ("server_lease_expired", "expired"),
+    ):
+        counters[f"etcd_debugging_{name}_total"] = leases.counters[counter]
+    counters["etcd_debugging_lease_renewed_total"] = lessor.renewed
+    for ttl_s in leases.take_ttls():
+        metrics.observe("etcd_debugging_lease_ttl_total", ttl_s)
+    _measure_work(store, metrics)
+    gauges["etcd_server_proposals_applied_total"] = store.applied
+    gauges["etcd_debugging_mvcc_current_revision"] = store.revision
+    gauges["etcd_debugging_mvcc_compact_revision"] = store.compacted
+    gauges["etcd_debugging_mvcc_keys_total"] = store.keys.total
+    gauges["etcd_debugging_mvcc_total_put_size_in_bytes"] = store.put_bytes
+    gauges["etcd_debugging_auth_revision"] = store.auth.revision
+    gauges["etcd_mvcc_db_total_size_in_bytes"] = BASE_BYTES + store.size
+    gauges["etcd_mvcc_db_total_size_in_use_in_bytes"] = BASE_BYTES + store.size_in_use
+    gauges["etcd_mvcc_db_open_read_transactions"] = reads.in_progress
+    gauges["etcd_disk_defrag_inflight"] = int(defragmentation.is_running)
+
+
+def _measure_work(store: MvccStore, metrics: ActorMetrics) -> None:
+    """Update the histograms of durations, and the alarms."""
+    for name, seconds, times in store.engine.timings.take():
+        metrics.observe(name, seconds, times)
+        if name == APPLY and seconds > SLOW_APPLY_S:
+            metrics.count("etcd_server_slow_apply_total", times)
+    gauges = metrics.gauges
+    # A disarmed alarm stays on the page with the value 0, so that a graph shows its end.
+    for key in gauges:
+        if key.startswith(_ALARM):
+            gauges[key] = 0
+    for kind, member in store.alarms.raised:
+        gauges[f'{_ALARM}server_id="{member:x}",alarm_type="{alarm_name(kind)}"}}'] = 1
+
+
+class ApplierActor:
+    """Applies entries and serves reads. Long reads and compactions run in `wake`, one slice at a time."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        disk: Disk,
+        open_engine: Callable[[str], Engine],
+        config: ClusterConfig,
+        on_progress: ProgressCallback = no_report,
+    ) -> None:
+        self.name = "applier"
+        self.metrics = ActorMetrics()
+        self.store: MvccStore | None = None
+        self._opener = StoreOpener(identity, disk, open_engine, on_progress)
+        self._config = config
+        self._on_progress = on_progress
+        self._commit = Index(0)
+        self._errors = InternalErrors(self.metrics, self._classify)
+        self._leases = LeaseRequests(config, self._errors)
+        self._spools = SpoolDirectory(disk, f"applier-{identity.incarnation}")
+        self._reads = ReadQueue(self._spools, config.limits.max_response_bytes, self._errors)
+        self._held_for_job: deque[tuple[Message, Source]] = deque()
+        self._reports = AppliedReports(config.raft)
+        self._stopped = False
+        self._held_until_applied: deque[tuple[Message, Source]] = deque()
+        """Gateway messages that follow an early reply whose entry is not applied yet."""
+        self._event_publisher = EventPublisher()
+        self._v2_waits = V2Waits(self._errors)
+        self._hash_checks = HashChecks(self._errors)
+        self._defragmentation = Defragmentation()
+        self._checkpoints = Checkpoints(self._require_store, self._spools, self._errors)
+        self._auth_known_to = Incarnation(0)
+        """The incarnation of the gateway that has received the authentication state."""
+        self._now = Millis(0)
+        self._source = Source("none")
+        self._handlers: Handlers[[], list[Effect]] = Handlers()
+        self._add_handlers(self._handlers)
+
+    def _add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+        handlers.add(ApplyEntries, self._on_apply_entries)
+        handlers.add(ServeReads, self._on_serve_reads)
+        handlers.add(AwaitEntry, self._on_await_entry)
+        handlers.add(ResumeCall, self._on_resume_call)
+        handlers.add(DropCalls, self._on_drop_calls)
+        handlers.add(OpenStore, self._on_open_store)
+        handlers.add(OwnLeadershipChanged, self._on_own_leadership_changed)
+        handlers.add(ServeLeaseRequests, self._on_serve_lease_requests)
+        handlers.add(UpkeepRefused, self._on_upkeep_refused)
+        handlers.add(StoreFlushed, self._on_store_flushed)
+        handlers.add(CheckpointFlushed, self._on_checkpoint_flushed)
+        handlers.add(TableDefragmented, self._on_table_defragmented)
+        handlers.add(InstallSnapshot, self._on_install_snapshot)
+        handlers.add(SubscribeEvents, self._on_watch_message)
+        handlers.add(UnsubscribeEvents, self._on_watch_message)
+        handlers.add(EventsConsumed, self._on_watch_message)
+        handlers.add(EventsCaughtUp, self._on_watch_message)
+        handlers.add(ReadEvents, self._on_watch_message)
+        handlers.add(BeginV2Wait, self._on_v2_wait)
+        handlers.add(EndV2Wait, self._on_v2_wait)
+        handlers.add(ActorStarted, self._on_actor_started)
+        handlers.add(StopActor, self._on_stop_actor)
+        self._checkpoints.add_handlers(handlers)
+
+    # --- the actor interface ---------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> Millis | None:
+        """The time at which `wake` or `end_turn` has work."""
+        store = self.store
+        if store is None or self._stopped:
+            return None
+        if self._v2_waits.has_work(store):
+            return self._now
+        if self._hash_checks.busy or self._reads.has_work(store) or self._may_compact(store):
+            return self._now
+        due = self._reports.deadline(store.applied)
+        lessor_due = self._leases.deadline
+        return due if lessor_due is None or (due is not None and due <= lessor_due) else lessor_due
+
+    def start(self, now: Millis) -> list[Effect]:
+        """Return no effects: raft sends `OpenStore` later."""
+        self._now = now
+        self._reports.start(now)
+        return []
+
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        """Return the effects of one message. A corrupt store or a failed disk halts the node."""
+        if self._stopped:
+            return []
+        self._now = now
+        self._source = source
+        handler = self._handlers.of(message)
+        if self._held_for_job and not isinstance(message, BACKGROUND_KINDS):
+            if isinstance(message, ActorStarted) and message.actor == "gateway":
+                self._held_for_job = deque([each for each in self._held_for_job if each[1].actor != "gateway"])
+            self._held_for_job.append((message, source))
+            return []
+        if self._held_until_applied and source.actor == "gateway":
+            self._held_until_applied.append((message, source))
+            return []
+        try:
+            effects = handler(message)
+        except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
+            return self._halt_node(self._fatal_or_raise(error))
+        return effects
+
+    def wake(self, now: Millis) -> list[Effect]:
+        """Run one slice of each long task."""
+        if self._stopped or self.store is None:
+            return []
+        effects: list[Effect] = []
+        try:
+            if self._reads.has_work(self.store):
+                effects += self._reads.advance(self.store, self._status_fields())
+            if self._v2_waits.has_work(self.store):
+                effects += self._v2_waits.advance(self.store)
+            if self._hash_checks.busy:
+                effects += self._hash_checks.advance()
+            if self._reads.defragmentations and not self._defragmentation.is_running:
+                effects.append(self._defragment(self.store))
+            if self._may_compact(self.store):
+                self._advance_compaction(self.store, effects)
+            if self._leases.deadline is not None and now >= self._leases.deadline:
+                effects += self._leases.advance(self.store, now)
+        except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
+            return [*effects, *self._halt_node(self._fatal_or_raise(error))]
+        return effects
+
+    def end_turn(self, now: Millis) -> list[Effect]:
+        """Report what this turn applied."""
+        self._now = now
+        store = self.store
+        if store is None or self._stopped:
+            return []
+        effects: list[Effect] = []
+        if self._event_publisher.active:
+            try:
+                effects += self._publish_events(store)
+            except (Corruption, DiskFailed) as error:
+                return self._halt_node(error)
+        self._reports.end_turn(store, now, effects)
+        if self._errors.logs:
+            effects += self._errors.take()
+        return effects
+
+    def check_invariants(self) -> None:
+        """Raise `InvariantViolation` if the state is inconsistent."""
+        if self.store is None or self._stopped:
+            return
+        try:
+            self._leases.lessor.check()
+            self.store.check_invariants()
+        except AssertionError as error:
+            raise InvariantViolation(str(error)) from error
+        if self._reports.raft_knows > self.store.applied:
+            raise InvariantViolation(f"reported {self._reports.raft_knows}, applied {self.store.applied}")
+
+    # --- a new store -----------------------------------------------------------------------------
+
+    def _on_open_store(self, message: OpenStore) -> list[Effect]:
+        if self.store is not None:
+            raise InvariantViolation(f"OpenStore from {self._source!r} while the store is open")
+        self._spools.clear()
+        store = self._opener.open_at_start(message.mark.stage)
+        self._use(store)
+        return [
+            Send("raft", StoreOpened(applied=store.applied, revision=Revision(store.revision))),
+            self._reports.update_gateway(store, self._now),
+            auth_update(store),
+            Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
+        ]
+
+    def _use(self, store: MvccStore) -> None:
+        self.store = store
+        self._event_publisher.store_opened(store)
+        self._hash_checks.store_opened()
+        self._reports.raft_knows = store.applied
+
+    def _on_install_snapshot(self, message: InstallSnapshot) -> list[Effect]:
+        if self._has_job:
+            self._held_for_job.append((message, self._source))
+            return []
+        self._opener.check_staged(message.stage)
+        old = self._require_store()
+        effects = self._reads.end(ErrorCode.LEADER_CHANGED, old)
+        old.engine.close()
+        self.store = None
+        store = self._opener.replace(message.stage, message.index)
+        self._use(store)
+        effects += [
+            Send("raft", SnapshotInstalled(index=store.applied, revision=Revision(store.revision))),
+            self._reports.update_gateway(store, self._now),
+            auth_update(store),
+            Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
+        ]
+        return effects + self._handle_after_entry()
+
+    # --- entries and reads -----------------------------------------------------------------------
+
+    def _on_apply_entries(self, message: ApplyEntries) -> list[Effect]:
+        store = self._require_store()
+        self._commit = max(self._commit, message.commit)
+        effects: list[Effect] = []
+        leads = self._leases.lessor.leader_term is not None
+        reports = self._reports
+        for entry in message.entries:
+            reports.unreported_bytes += len(entry.data)
+            compacted = store.compacted
+            applied = store.apply(entry)
+            self._on_progress()
+            if store.auth.changed:
+                effects.append(auth_update(store))
+            if reports.has_new_alarms(store):
+                effects.append(reports.update_gateway(store, self._now))
+            if leads:
+                self._update_lease_timers(store, entry, effects)
+            if applied is None or not applied.results or entry.index == message.answered:
+                continue
+            origin, results, postponed = applied
+            if postponed:
+                results = self._reads.postpone(store, applied, compacted)
+            effects.append(
+                Send(
+                    "gateway",
+                    CommandsApplied.make(
+                        incarnation=origin.incarnation,
+                        batch_number=origin.batch_number,
+                        results=results,
+                        applied=store.applied,
+                        revision=Revision(store.revision),
+                    ),
+                )
+            )
+        if store.has_hash_checks:
+            effects += self._hash_checks.on_applied(store, leads=leads)
+        if self._held_until_applied:
+            effects += self._handle_after_entry()
+        return effects
+
+    def _on_await_entry(self, message: AwaitEntry) -> list[Effect]:
+        """Queue later messages from the gateway until the entry is applied."""
+        if self.store is not None and message.index > self.store.applied:
+            self._held_until_applied.append((message, self._source))
+        return []
+
+    def _handle_after_entry(self) -> list[Effect]:
+        waiting, self._held_until_applied = self._held_until_applied, deque()
+        return self._handle_waiting(waiting)
+
+    def _on_serve_reads(self, message: ServeReads) -> list[Effect]:
+        origin, commands = decode_batch(message.data)
+        store = self.store
+        if store is None:
+            results = ((int(ErrorCode.UNHEALTHY), b""),) * len(commands)
+            nothing = ReadsServed(
+                incarnation=origin.incarnation,
+                batch_number=message.batch_number,
+                results=results,
+                applied=Index(0),
+                revision=Revision(0),
+            )
+            return [Send("gateway", nothing)]
+        counters = self.metrics.counters
+        counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
+        effects = [self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())]
+        if origin.incarnation != self._auth_known_to:
+            self._auth_known_to = origin.incarnation
+            effects.insert(0, auth_update(store))
+        if self._reads.defragmentations and not self._defragmentation.is_running:
+            effects.append(self._defragment(store))
+        return effects
+
+    def _status_fields(self) -> StatusFields:
+        return StatusFields(self._commit, self._config.storage.quota_bytes)
+
+    def _on_resume_call(self, message: ResumeCall) -> list[Effect]:
+        store = self._require_store()
+        self._reads.resume(store, message, self._status_fields())
+        is_first = self._reads.defragmentations and not self._defragmentation.is_running
+        return [self._defragment(store)] if is_first else []
+
+    def _on_drop_calls(self, message: DropCalls) -> list[Effect]:
+        self._reads.drop(message.tickets)
+        return []
+
+    def _oldest_needed(self, store: MvccStore) -> int:
+        return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._now))
+
+    def _may_compact(self, store: MvccStore) -> bool:
+        if not store.compacting or self._hash_checks.busy:
+            return False
+        needed = self._oldest_needed(store)
+        return needed == store.compacted or store.cursor <= needed
+
+    def _advance_compaction(self, store: MvccStore, effects: list[Effect]) -> None:
+        for wait in store.compact_step(SLICE_ROWS, self._oldest_needed(store)):
+            ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
+            effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
+        if not store.compacting:
+            effects.append(Log("info", "compaction_finished", {"revision": store.finished}))
+
+    # --- defragmentation -------------------------------------------------------------------------
+
+    @property
+    def _has_job(self) -> bool:
+        """Whether a background job uses the engine."""
+        return self._checkpoints.flushing > 0 or self._defragmentation.is_running
+
+    def _defragment(self, store: MvccStore) -> Effect:
+        return self._defragmentation.begin(store.engine)
+
+    def _on_table_defragmented(self, _message: TableDefragmented) -> list[Effect]:
+        store = self._require_store()
+        following = self._defragmentation.next_table(store.engine, stop_early=bool(self._held_for_job))
+        if following is not None:
+            return [following]
+        store.defragmented()
+        # Report the new size before the answers: a client may write as soon as it has its answer.
+        answers = self._reads.defragmented(store, ErrorCode.OK)
+        return [self._reports.update_gateway(store, self._now), *answers, *self._handle_after_background()]
+
+    def _handle_after_background(self) -> list[Effect]:
+        """Handle the messages that waited for a background job."""
+        waiting, self._held_for_job = self._held_for_job, deque()
+        return self._handle_waiting(waiting)
+
+    def _handle_waiting(self, waiting: deque[tuple[Message, Source]]) -> list[Effect]:
+        effects: list[Effect] = []
+        for message, source in waiting:
+            effects += self.handle(message, source, self._now)
+        return effects
+
+    # --- events ----------------------------------------------------------------------------------
+
+    def _publish_events(self, store: MvccStore) -> list[Effect]:
+        try:
+            messages = self._event_publisher.publish(store)
+        except Exception as error:  # noqa: BLE001 - each watcher then meets the bug on its own, or does not
+            self._errors.report(error, "watch")
+            messages = self._event_publisher.skip(store)
+        return [Send("gateway", message) for message in messages]
+
+    def _on_watch_message(self, message: EventRequest) -> list[Effect]:
+        store, publisher = self.store, self._event_publisher
+        answers: list[LocalMessage]
+        try:
+            answers = publisher.handle(message, store)
+        except Exception as error:
+            if store is None:
+                raise
+            self._errors.report(error, "watch")
+            if isinstance(message, ReadEvents):
+                answers = [EventsUnreadable(read_number=message.read_number)]
+            else:
+                answers = publisher.skip(store)
+        effects = [auth_update(store)] if isinstance(message, SubscribeEvents) and store is not None else []
+        return effects + [Send("gateway", answer) for answer in answers]
+
+    def _on_v2_wait(self, message: BeginV2Wait | EndV2Wait) -> list[Effect]:
+        return self._v2_waits.handle(message, self.store)
+
+    # --- leases ----------------------------------------------------------------------------------
+
+    def _update_lease_timers(self, store: MvccStore, entry: Entry, effects: list[Effect]) -> None:
+        effect = self._leases.on_applied(store, entry, self._now)
+        if effect is not None:
+            effects.append(effect)
+
+    def _on_own_leadership_changed(self, message: OwnLeadershipChanged) -> list[Effect]:
+        self._leases.on_own_leadership_changed(message, self._require_store())
+        return []
+
+    def _on_serve_lease_requests(self, message: ServeLeaseRequests) -> list[Effect]:
+        return [self._leases.on_serve_calls(message, self._require_store(), self._now)]
+
+    def _on_upkeep_refused(self, message: UpkeepRefused) -> list[Effect]:
+        self._leases.on_upkeep_refused(message, self._now)
+        return []
+
+    # --- flush and snapshot ----------------------------------------------------------------------
+
+    def _on_store_flushed(self, message: StoreFlushed) -> list[Effect]:
+        self._checkpoints.flushing -= 1
+        return [Send("raft", message), *self._handle_after_background()]
+
+    def _on_checkpoint_flushed(self, message: CheckpointFlushed) -> list[Effect]:
+        self._checkpoints.flushing -= 1
+        return self._checkpoints.make(message.name) + self._handle_after_background()
+
+    # --- start, stop, metrics --------------------------------------------------------------------
+
+    def _on_actor_started(self, message: ActorStarted) -> list[Effect]:
+        if message.actor != "gateway":
+            return []
+        self._held_until_applied.clear()  # requests of the previous gateway
+        self._event_publisher.gateway_started(message.incarnation, self.store)
+        self._checkpoints.exports.gateway_started()
+        self._v2_waits.gateway_started()
+        if self.store is None:
+            return []
+        self._reads.gateway_started()
+        return [self._reports.update_gateway(self.store, self._now), auth_update(self.store)]
+
+    def _on_stop_actor(self, message: StopActor) -> list[Effect]:
+        if self._has_job:
+            self._held_for_job.append((message, self._source))
+            return []
+        effects: list[Effect] = []
+        if self.store is not None:
+            effects += self._reads.end(ErrorCode.STOPPED, self.store)
+            self.store.save_counts()
+            self.store.engine.close()
+            self.store = None
+        self._stopped = True
+        return [*effects, Halt("stopped")]
+
+    def _require_store(self) -> MvccStore:
+        if self.store is None:
+            raise InvariantViolation("the store is not open")
+        return self.store
+
+    def measure(self) -> None:
+        if self.store is not None:
+            measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
+
+    def _classify(self, error: Exception) -> Exception:
+        return error if self.store is None else self.store.engine.classify_error(error)
+
+    def _fatal_or_raise(self, error: Exception) -> Exception:
+        """Return the error that ends the node. Raise any other: a restart may help."""
+        error = self._classify(error)
+        if not isinstance(error, Corruption | DiskFailed | InvariantViolation):
+            raise error
+        return error
+
+    def _halt_node(self, error: Exception) -> list[Effect]:
+        self._stopped = True
+        reason = f"{type(error).__name__}: {error}"
+        fields: dict[str, object] = {"reason": reason}
+        if isinstance(error, InvariantViolation) and error.__cause__ is not None:
+            fields["cause"] = "".join(format_exception(error.__cause__))  # a bug: show where
+        unusable = Log("critical", "store_unusable", fields)
+        return [unusable, Halt(reason, failed=True, fatal=True)]

@@ -1,0 +1,175 @@
+"""The applier's work between requests: flushes, checkpoints, defragmentation and hash checks.
+
+Checkpoints are for followers that need a snapshot, and for exports to clients. Defragmentation rewrites the engine's
+tables in background jobs. A hash check hashes the part of the store that a log entry names, one slice at a time, and
+the leader's gateway compares the hashes of the members.
+
+Invariants: an index that is reported as durable was applied before the flush began; one job rewrites one table, so
+other work waits for one table at most; only the newest hash check runs, and compaction pauses while it does.
+"""
+
+from collections.abc import Callable, Generator
+
+from actors.applier.exports import SnapshotExports, is_export
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Effect, Log, RunInBackground, Send
+from actors.runtime.internal_errors import InternalErrors
+from protocol.errors import DiskFailed
+from protocol.message import Message
+from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, TableDefragmented
+from protocol.messages.raft_applier import (
+    BuildSnapshot,
+    CheckpointFlushed,
+    DropSnapshot,
+    FlushStore,
+    SnapshotBuilt,
+    StoreFlushed,
+)
+from storage.engine.engine import DEFRAGMENT, Engine
+from storage.hash import HashCheck, hash_check_slices
+from storage.mvcc.records import TABLES
+from storage.mvcc.store import MvccStore
+from storage.snapshot_dirs import SNAPSHOT_DIR, snapshot_path
+from storage.spool import SpoolDirectory
+
+
+class Defragmentation:
+    """The progress of a defragmentation."""
+
+    def __init__(self) -> None:
+        self._tables_left: list[tuple[bytes, bytes]] = []
+        self._started_at = 0.0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a table is being rewritten."""
+        return bool(self._tables_left)
+
+    def begin(self, engine: Engine) -> RunInBackground:
+        """Return the job that rewrites the first table."""
+        self._tables_left = list(TABLES)
+        self._started_at = engine.timings.clock()
+        return self._rewrite(engine)
+
+    def next_table(self, engine: Engine, *, stop_early: bool) -> RunInBackground | None:
+        """Return the job for the next table; None after the last. With `stop_early`, skip the remaining tables."""
+        del self._tables_left[0]
+        if stop_early:
+            self._tables_left.clear()
+        if self._tables_left:
+            return self._rewrite(engine)
+        engine.timings.note(DEFRAGMENT, engine.timings.clock() - self._started_at)
+        return None
+
+    def _rewrite(self, engine: Engine) -> RunInBackground:
+        start, end = self._tables_left[0]
+
+        def job() -> Message:
+            engine.compact_range(start, end)
+            return TableDefragmented()
+
+        return RunInBackground(job, "defragment")
+
+
+class Checkpoints:
+    """The flushes in progress. Each checkpoint begins with a flush."""
+
+    def __init__(self, store: Callable[[], MvccStore], spools: SpoolDirectory, errors: InternalErrors) -> None:
+        """`store` returns the open store."""
+        self.flushing = 0
+        """The number of flushes whose result the applier has not got yet."""
+        self.exports = SnapshotExports(spools, self._begin, errors)
+        self._disk = spools.disk
+        self._store = store
+
+    def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+        handlers.add(FlushStore, lambda _message: self._flush(StoreFlushed(durable=self._store().applied)))
+        handlers.add(BuildSnapshot, lambda message: self._begin(message.name))
+        handlers.add(DropSnapshot, self._on_drop)
+        self.exports.add_handlers(handlers)
+
+    def _begin(self, name: str) -> list[Effect]:
+        return self._flush(CheckpointFlushed(name=name), "build_snapshot")
+
+    def _flush(self, result: Message, label: str = "flush_store") -> list[Effect]:
+        """Return the job that makes all applied entries durable, and ends with `result`."""
+        store = self._store()
+        store.save_counts()
+        engine = store.engine
+
+        def job() -> Message:
+            engine.flush()
+            return result
+
+        self.flushing += 1
+        return [RunInBackground(job, label)]
+
+    def _on_drop(self, message: DropSnapshot) -> list[Effect]:
+        self._disk.remove_tree(snapshot_path(message.name))
+        return []
+
+    def make(self, name: str) -> list[Effect]:
+        """Make a checkpoint on this thread: after the flush little is left to write."""
+        store = self._store()
+        path = snapshot_path(name)
+        try:
+            self._disk.make_dir(SNAPSHOT_DIR)
+            self._disk.remove_tree(path)
+            store.engine.checkpoint(path)
+        except DiskFailed as error:
+            if is_export(name):
+                return self.exports.checkpointed(name, str(error))
+            failed = SnapshotBuilt(name=name, index=None, term=store.term)
+            return [Send("raft", failed), Log("error", "snapshot_failed", {"name": name, "reason": str(error)})]
+        if is_export(name):
+            return self.exports.checkpointed(name, "")
+        built = SnapshotBuilt(name=name, index=store.applied, term=store.term)
+        return [Send("raft", built), Log("info", "snapshot_built", {"name": name, "index": store.applied})]
+
+
+class HashChecks:
+    """The hash check in progress."""
+
+    def __init__(self, errors: InternalErrors) -> None:
+        self._errors = errors
+        self._check: HashCheck | None = None
+        self._slices: Generator[None, None, int] | None = None
+
+    @property
+    def busy(self) -> bool:
+        """Whether `advance` has work."""
+        return self._slices is not None
+
+    def store_opened(self) -> None:
+        """Cancel the check: it belongs to the previous store."""
+        if self._slices is not None:
+            self._slices.close()
+        self._check = self._slices = None
+
+    def on_applied(self, store: MvccStore, *, leads: bool) -> list[Effect]:
+        """Start the check that the applied entries request. On the leader, return the hashes in the log."""
+        check, member_hashes = store.take_hash_checks()
+        if check is not None:
+            self.store_opened()
+            self._check, self._slices = check, hash_check_slices(store.engine, check)
+        if not leads:
+            return []
+        return [
+            Send("gateway", MemberHashLogged(number=each.number, member=each.member, crc=each.crc))
+            for each in member_hashes
+        ]
+
+    def advance(self) -> list[Effect]:
+        """Hash one slice; after the last, return the message with the hash."""
+        assert self._slices is not None, "no check is in progress"
+        assert self._check is not None, "a check in progress has a request"
+        try:
+            next(self._slices)
+        except StopIteration as stop:
+            computed = HashComputed(number=self._check.number, crc=stop.value)
+            self._slices = None
+            return [Send("gateway", computed)]
+        except Exception as error:  # noqa: BLE001 - this member takes no part in this check
+            self._errors.report(error, "hash check")
+            self._slices = None
+        return []

@@ -1,0 +1,270 @@
+"""The applier's answers: short ones go with their batch, all others follow one by one (`CallAnswered`).
+
+A read that does not end in its first slice, and a postponed response of a command, is a job. It runs in slices between
+the applier's other tasks and writes its response to a spool. A job begins at once while few are running. Otherwise its
+result in the batch is `QUEUED`, and the gateway, which knows the clients, resumes it when it is their turn.
+Invariants: a message has about `ROOM_BYTES` of responses at most; a command that was applied gets its response or
+`RESPONSE_LOST`; a queued read leaves nothing here; a compaction waits only for jobs that are older than it.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from actors.runtime.effects import Effect, Send
+from actors.runtime.internal_errors import InternalErrors
+from protocol.errors import ClientError, ErrorCode
+from protocol.messages.gateway_applier import CallAnswered, ReadsServed, ResumeCall, Ticket
+from protocol.types import Incarnation, Revision
+from storage.engine.engine import RANGE, RANGE_REFUSED
+from storage.mvcc.apply import Result
+from storage.mvcc.compaction import READER_WAIT_MS_MAX
+from storage.mvcc.postponed import ROOM_BYTES
+from storage.mvcc.range import plain_key
+from storage.mvcc.reads import NO_COMPACTION, ReadJob, advance_read, choose_begin_read, job_of
+from storage.mvcc.status import StatusFields
+from storage.mvcc.store import BatchResults, MvccStore
+from storage.spool import IN_MEMORY_BYTES_MAX, Spool, SpoolDirectory
+
+EAGER_JOBS_MAX: Final = 2
+"""While fewer jobs run, a new one does not wait for the gateway, so that a lone client loses no time."""
+DISCARDED_READS_MAX: Final = 16
+BATCH_S_MAX: Final = 0.05
+"""A read must be tried to find out whether it is short. After this many long ones of a batch, or after this time, only
+gets are tried."""
+_PENDING: Final = int(ErrorCode.PENDING)
+_QUEUED: Final = int(ErrorCode.QUEUED)
+
+BeginRead = Callable[..., Result | ReadJob]
+
+
+class _Job(NamedTuple):
+    read: ReadJob
+    spool: Spool
+    began: float
+    is_command: bool
+
+
+class ReadQueue:
+    """The jobs of one open store."""
+
+    def __init__(self, spools: SpoolDirectory, response_bytes_max: int, errors: InternalErrors) -> None:
+        self._spools = spools
+        self._response_bytes_max = response_bytes_max
+        self._errors = errors
+        self._jobs: dict[Ticket, _Job] = {}
+        """The one whose turn is next comes first."""
+        self._postponed: dict[Ticket, ReadJob] = {}
+        """Responses of commands that wait for `resume`, the oldest first."""
+        self._after_compaction: dict[Ticket, tuple[int, bytes]] = {}
+        """Hashes. They stop a compaction, so they would do that without end if they could begin during one."""
+        self.defragmentations: list[Ticket] = []
+        """Requests that the applier carries out itself."""
+
+    @property
+    def in_progress(self) -> int:
+        """The number of running jobs."""
+        return len(self._jobs)
+
+    def has_work(self, store: MvccStore) -> bool:
+        """Return whether `advance` has work."""
+        return bool(self._jobs) or (bool(self._after_compaction) and not store.compacting)
+
+    def oldest_needed(self, store: MvccStore) -> int:
+        """Return the revision beyond which the store's compaction must not walk yet."""
+        needed = [job.read.compaction_max for job in self._jobs.values()]
+        if self._postponed:
+            needed.append(next(iter(self._postponed.values())).compaction_max)
+        return min([store.compacted, *needed])
+
+    # --- batches ---------------------------------------------------------------------------------
+
+    def serve(
+        self,
+        store: MvccStore,
+        incarnation: Incarnation,
+        batch_number: int,
+        commands: Sequence[tuple[int, bytes]],
+        status: StatusFields,
+    ) -> Effect:
+        """Return the results of a batch of reads."""
+        results: list[Result] = []
+        header = store.header(store.revision)
+        size = discarded = refused = later = 0
+        timings = store.engine.timings
+        began = timings.clock()
+        begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
+        for position, (kind, body) in enumerate(commands):
+            code = _QUEUED
+            is_tried = (discarded < DISCARDED_READS_MAX and timings.clock() - began < BATCH_S_MAX) or plain_key(body)
+            if is_tried and size <= ROOM_BYTES:
+                result = self._first_slice(begin, store, kind, body, header, status)
+                if not isinstance(result, ReadJob) and len(result[1]) <= IN_MEMORY_BYTES_MAX:
+                    size += len(result[1])
+                    results.append(result)
+                    refused += result[0] != 0
+                    continue
+                if len(self._jobs) < EAGER_JOBS_MAX or (isinstance(result, ReadJob) and result.deferred):
+                    self._start_read(store, (incarnation, batch_number, position), (kind, body), result)
+                    code = _PENDING
+                else:
+                    discarded += 1
+            later += 1
+            results.append((code, b""))
+        if len(results) > later:
+            each = (timings.clock() - began) / (len(results) - later)
+            if refused:
+                timings.note(RANGE_REFUSED, each, refused)
+            timings.note(RANGE, each, len(results) - later - refused)
+        served = ReadsServed.make(
+            incarnation=incarnation,
+            batch_number=batch_number,
+            results=tuple(results),
+            applied=store.applied,
+            revision=Revision(store.revision),
+        )
+        return Send("gateway", served)
+
+    def postpone(self, store: MvccStore, applied: BatchResults, compacted: int) -> tuple[Result, ...]:
+        """Take over the postponed responses of an entry, before which the store was compacted up to `compacted`.
+
+        Returns:
+            The results for `CommandsApplied`.
+        """
+        results = list(applied.results)
+        positions = [position for position, result in enumerate(results) if result[0] == _QUEUED]
+        for position, response in zip(positions, applied.postponed, strict=True):
+            ticket = (applied.origin.incarnation, applied.origin.batch_number, position)
+            read = ReadJob(response.read(), compacted, None)
+            if len(self._jobs) < EAGER_JOBS_MAX:
+                self._start(store, ticket, read, is_command=True)
+                results[position] = (_PENDING, b"")
+            else:
+                self._postponed[ticket] = read
+        return tuple(results)
+
+    # --- jobs ------------------------------------------------------------------------------------
+
+    def resume(self, store: MvccStore, message: ResumeCall, status: StatusFields) -> None:
+        """Start the job of a call whose result was `QUEUED`."""
+        if message.read is not None:
+            self._read_again(store, message.ticket, message.read, status)
+        elif message.ticket in self._postponed:  # otherwise `end` has answered it
+            self._start(store, message.ticket, self._postponed.pop(message.ticket), is_command=True)
+
+    def advance(self, store: MvccStore, status: StatusFields) -> list[Effect]:
+        """Run one slice of one job. Call it only if `has_work`."""
+        if self._after_compaction and not store.compacting:
+            ticket = next(iter(self._after_compaction))
+            self._read_again(store, ticket, self._after_compaction.pop(ticket), status)
+        if not self._jobs:
+            return []
+        ticket = next(iter(self._jobs))
+        job = self._jobs.pop(ticket)
+        timings = store.engine.timings
+        holds_compaction = store.compacting and NO_COMPACTION < job.read.compaction_max < store.compacted
+        is_late = holds_compaction and (timings.clock() - job.began) * 1000 > READER_WAIT_MS_MAX
+        code, response = (int(ErrorCode.COMPACTED), b"") if is_late else self._next_slice(job, ticket)
+        if code == _PENDING:
+            return []
+        if not job.is_command:
+            timings.note(RANGE_REFUSED if code else RANGE, timings.clock() - job.began)
+        if code:
+            _stop(job)
+        return [answered(store, ticket, int(ErrorCode.RESPONSE_LOST) if code and job.is_command else code, response)]
+
+    def drop(self, tickets: Sequence[Ticket]) -> None:
+        """Forget calls that nobody waits for."""
+        for ticket in tickets:
+            self._postponed.pop(ticket, None)
+            self._after_compaction.pop(ticket, None)
+            job = self._jobs.pop(ticket, None)
+            if job is not None:
+                _stop(job)
+
+    def gateway_started(self) -> None:
+        """Drop the calls of the previous gateway, and the files that it has not taken."""
+        self.drop(self._tickets())
+        self._spools.clear()
+
+    def end(self, code: ErrorCode, store: MvccStore) -> list[Effect]:
+        """Answer all calls with `code`, which must leave the outcome open: the store is about to close."""
+        tickets = self._tickets()
+        self.drop(tickets)
+        return [answered(store, ticket, int(code), b"") for ticket in tickets] + self.defragmented(store, code)
+
+    def defragmented(self, store: MvccStore, code: ErrorCode) -> list[Effect]:
+        """Answer all requests for a defragmentation with `code`."""
+        tickets, self.defragmentations = self.defragmentations, []
+        return [answered(store, ticket, int(code), b"") for ticket in tickets]
+
+    def _tickets(self) -> list[Ticket]:
+        return [*self._jobs, *self._postponed, *self._after_compaction]
+
+    def _first_slice(
+        self, begin: BeginRead, store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
+    ) -> Result | ReadJob:
+        try:
+            return begin(store, kind, body, header, status)
+        except Exception as error:  # noqa: BLE001 - only this read fails
+            self._errors.report(error, "read")
+            return int(ErrorCode.INTERNAL), b""
+
+    def _read_again(self, store: MvccStore, ticket: Ticket, request: tuple[int, bytes], status: StatusFields) -> None:
+        begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
+        result = self._first_slice(begin, store, request[0], request[1], store.header(store.revision), status)
+        self._start_read(store, ticket, request, result)
+
+    def _start_read(
+        self, store: MvccStore, ticket: Ticket, request: tuple[int, bytes], result: Result | ReadJob
+    ) -> None:
+        if not isinstance(result, ReadJob):
+            self._start(store, ticket, job_of(result), is_command=False)
+        elif result.deferred:
+            self.defragmentations.append(ticket)
+        elif result.compaction_max == NO_COMPACTION and store.compacting:
+            self._after_compaction[ticket] = request
+        else:
+            self._start(store, ticket, result, is_command=False)
+
+    def _start(self, store: MvccStore, ticket: Ticket, read: ReadJob, *, is_command: bool) -> None:
+        spool = Spool(self._spools, self._response_bytes_max, is_for_gateway=True)
+        self._jobs[ticket] = _Job(read, spool, store.engine.timings.clock(), is_command)
+
+    def _next_slice(self, job: _Job, ticket: Ticket) -> tuple[int, bytes | str]:
+        """Return `PENDING` and put the job last in turn, or return its error, or its response as `Spool.finish`."""
+        try:
+            if job.read.piece and not job.spool.size:
+                job.spool.write(job.read.piece)
+            step = advance_read(job.read)
+            if not isinstance(step, tuple):
+                job.spool.write(step or b"")
+                self._jobs[ticket] = job
+                return _PENDING, b""
+            if step[0]:
+                return step
+            job.spool.write(step[1])
+            return 0, job.spool.finish()
+        except ClientError as error:
+            return int(error.code), b""
+        except Exception as error:  # noqa: BLE001 - only this read fails
+            self._errors.report(error, "read")
+            return int(ErrorCode.INTERNAL), b""
+
+
+def _stop(job: _Job) -> None:
+    job.read.slices.close()
+    job.spool.discard()
+
+
+def answered(store: MvccStore, ticket: Ticket, code: int, response: bytes | str) -> Effect:
+    """Return the message that answers a call after its batch; `response` is as from `Spool.finish`."""
+    is_small = isinstance(response, bytes)
+    message = CallAnswered.make(
+        ticket=ticket,
+        code=code,
+        body=response if is_small else b"",
+        spool=None if is_small else response,
+        applied=store.applied,
+        revision=Revision(store.revision),
+    )
+    return Send("gateway", message)

@@ -1,1 +1,0 @@
-"""Who a client is, and what it is allowed to do."""

@@ -1,1 +1,0 @@
-"""HTTP pages: health, metrics, version, and etcd's JSON gateway."""

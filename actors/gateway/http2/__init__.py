@@ -1,1 +1,0 @@
-"""HTTP/2 as a state machine without a socket."""

@@ -1,1 +1,0 @@
-"""Ports for clients, limits on what connections use, and their shutdown."""

@@ -1,0 +1,109 @@
+"""The entry point of the gateway's process: creates the core, the links, the listeners and the loop."""
+
+import asyncio
+import os
+import time
+from collections.abc import Iterator, Sequence
+
+import uvloop
+import zmq
+
+from actors.gateway.actor import Gateway
+from actors.gateway.apis.app import build_app
+from actors.gateway.apis.json.api import JsonGateway
+from actors.gateway.apis.pages.node import NodeView
+from actors.gateway.apis.pages.routes import debug_routes, monitoring_routes
+from actors.gateway.apis.rpc import GrpcServerState, all_methods
+from actors.gateway.apis.v2.calls import V2Calls
+from actors.gateway.apis.v2.routes import v2_routes
+from actors.gateway.loop import GatewayLoop
+from actors.gateway.services.health import HEALTH_WATCH, HealthService
+from actors.gateway.transports.http2.asgi import PageQueue
+from actors.gateway.transports.listener.memory import ClientMemory
+from actors.gateway.transports.listener.port import ClientPort
+from actors.gateway.transports.zmq.curve import open_curve
+from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
+from actors.gateway.transports.zmq.traffic import ZmqConnectionLimiter, descriptors_max
+from actors.links.poller import SocketPoller
+from actors.runtime.main import ProcessContext
+from actors.runtime.sockets import addresses_by_socket, listen_address_of
+from actors.runtime.tuning import tune_garbage_collection
+from actors.tls.certificates import open_tls
+from protocol.messages import gateway_raft
+from protocol.urls import Address
+
+
+def run_gateway(context: ProcessContext) -> int:
+    """Run the gateway until it halts; return the process's exit status: 0 after a requested stop, 1 after a failure."""
+    loop = uvloop.new_event_loop()
+    asyncio.set_event_loop(loop)
+    zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    core = Gateway(context.identity, context.config, context.disk())
+    curve = open_curve(context.node.curve, zmq_context, core.metrics)
+    sockets = SocketPoller()
+    links = context.open_links(sockets, zmq_context, "gateway")
+    core.unix_ns = time.time_ns
+    gateway = GatewayLoop(core, loop, links, context.supervisor_link, lambda report: view.on_metrics(report))
+    health = HealthService(serving=False)
+
+    def on_serving() -> None:
+        health.start_serving()
+        # The supervisor learns from the member table which addresses clients can use.
+        served = gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=core.members)
+        context.supervisor_link.send(served)
+
+    core.readiness.on_ready = on_serving
+    core.streams.serve(HEALTH_WATCH, health.open_watch)
+    shared = GrpcServerState(gateway.dispatcher, all_methods(), context.config.limits, health)
+
+    view = NodeView(shared, core, context.identity)
+    view.request_metrics = gateway.request_metrics
+    view.has_peer_source_address = bool(context.node.peer_source_address)
+    memory = ClientMemory(context.config.limits.max_pending_bytes, core.metrics)
+    for port in _client_ports(context, core, shared, view):
+        gateway.listeners.append(port)
+        memory.sources.append(port.buffering_connections)
+        core.client_list.sources.append(port.client_connections)
+    if context.node.zmq:
+        zmq_listener = ZmqEndpoint(
+            gateway.dispatcher, zmq_context, context.identity, context.config, context.node.zmq, core.metrics, curve
+        )
+        gateway.listeners.append(zmq_listener)
+        memory.sources.append(zmq_listener.buffering_connections)
+        core.client_list.sources.append(zmq_listener.client_connections)
+        ZmqConnectionLimiter(int(context.node.zmq.rpartition(":")[2]), descriptors_max()).start(loop)
+    memory.start(loop)
+    tune_garbage_collection()
+    os.umask(context.umask)  # the operator's umask decides who can connect to the client port's socket files
+    halt = gateway.run()
+    if curve is not None:
+        curve.close()
+    zmq_context.term()
+    sockets.close()
+    loop.close()
+    return 1 if halt.failed else 0
+
+
+def _client_ports(
+    context: ProcessContext, core: Gateway, shared: GrpcServerState, view: NodeView
+) -> Iterator[ClientPort]:
+    """Yield the ports for clients, and those for metrics, which have no gRPC method and only a few pages."""
+    http, limits = context.config.http, context.config.limits
+    tls = open_tls(context.node, context.data_dir, core.metrics)
+
+    def port(addresses: Sequence[Address], state: GrpcServerState, pages: PageQueue) -> ClientPort:
+        secure = [address.secure for address in addresses]
+        where = listen_address_of(addresses[0])
+        return ClientPort(where, state, pages, limits, tls if any(secure) else None, tls_is_optional=not all(secure))
+
+    monitoring = monitoring_routes(view)
+    routes = monitoring | debug_routes(view)
+    if http.json_gateway:
+        routes |= JsonGateway(shared, lambda: core.access.enabled).routes
+    if http.v2_api:
+        routes |= v2_routes(V2Calls(shared, lambda: core.access.must_authorize, http.v2_key_space), view)
+    all_pages, monitoring_pages = PageQueue(build_app(routes, http)), PageQueue(build_app(monitoring, http))
+    for addresses in addresses_by_socket(context.node.client_listeners):
+        yield port(addresses, shared, all_pages)
+    for address in context.node.metrics_listeners:
+        yield port((address,), GrpcServerState(shared.dispatcher, {}, limits, shared.health), monitoring_pages)

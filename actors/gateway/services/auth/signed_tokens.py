@@ -1,0 +1,150 @@
+"""Signed tokens: JSON web tokens, which every member with the key can verify without the log.
+
+Invariant: only the configured signing method is accepted, whatever the token's header says.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+import jwt
+import jwt.types
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
+from cryptography.x509 import load_pem_x509_certificate
+
+from config.auth import TokenOptions
+from protocol.caller import Identity
+from protocol.errors import ConfigError
+from protocol.types import Millis
+
+VERIFIED_TOKENS_MAX: Final = 10_000
+"""Verified tokens that are kept, so that their signature is not checked again."""
+TOKEN_CHARS_MAX: Final = 8192
+"""Longer tokens are invalid."""
+_DECODE_OPTIONS: Final[jwt.types.Options] = {
+    "verify_exp": False,
+    "verify_nbf": False,
+    "verify_aud": False,
+    "verify_iat": False,
+    "verify_iss": False,
+    "verify_sub": False,
+    "verify_jti": False,
+}
+"""PyJWT checks the signature only. `identity` checks `exp` and `nbf` with its own clock; etcd checks no other claim."""
+
+
+class _Verified(NamedTuple):
+    identity: Identity
+    expires_at_s: float
+    not_before_s: float
+
+
+class SignedTokens:
+    """JSON web tokens, as etcd makes them: claims `username`, `revision` and `exp`."""
+
+    def __init__(self, options: TokenOptions, wall_s: Callable[[], float]) -> None:
+        """Load the keys.
+
+        Args:
+            options: method, key files and time to live.
+            wall_s: returns the Unix time in seconds; tokens come from other machines, so monotonic clocks do not work.
+
+        Raises:
+            ConfigError: a key cannot be read, or does not fit the method or the other key.
+        """
+        self.ttl_s = options.ttl_s
+        self._method = options.sign_method
+        self._wall_s = wall_s
+        self._private, self._public = _load_keys(options)
+        self._verified: dict[str, _Verified] = {}
+
+    @property
+    def can_sign(self) -> bool:
+        """Whether there is a private key."""
+        return self._private is not None
+
+    def sign(self, user: str, auth_revision: int) -> str:
+        """Return a new token; slow, and safe to call from any thread."""
+        claims = {"username": user, "revision": auth_revision, "exp": int(self._wall_s() + self.ttl_s)}
+        return jwt.encode(claims, self._private, algorithm=self._method)
+
+    def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
+        """See `actors.gateway.services.auth.tokens.Tokens`; the identity has the auth revision in the token."""
+        wall_s = self._wall_s()
+        known = self._verified.get(token)
+        if known is None:
+            known = self._verify(token)
+            if known is None:
+                return None
+            while len(self._verified) >= VERIFIED_TOKENS_MAX:
+                del self._verified[next(iter(self._verified))]
+            self._verified[token] = known
+        if not known.not_before_s <= wall_s < known.expires_at_s:
+            return None
+        return known.identity
+
+    def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
+        """Do nothing: a signed token is valid until it expires; the store checks its auth revision."""
+
+    def is_not_applied_yet(self, token: str, applied: int) -> bool:
+        """Return False, because signed tokens do not depend on the log."""
+        return False
+
+    def _verify(self, token: str) -> _Verified | None:
+        if len(token) > TOKEN_CHARS_MAX:
+            return None
+        try:
+            claims = jwt.decode(token, self._public, algorithms=[self._method], options=_DECODE_OPTIONS)
+            user, revision = claims["username"], claims["revision"]
+            if not isinstance(user, str) or isinstance(revision, bool) or not isinstance(revision, int | float):
+                return None
+            user.encode()
+            identity = Identity(user, int(revision))
+            not_before_s, expires_at_s = float(claims.get("nbf", 0)), float(claims.get("exp", "inf"))
+        except (jwt.PyJWTError, KeyError, ValueError, OverflowError, TypeError):
+            return None
+        return _Verified(identity, expires_at_s, not_before_s) if 0 <= identity.revision < 1 << 63 else None
+
+
+def _load_keys(options: TokenOptions) -> tuple[Any, Any]:
+    """Return the keys for signing and for verifying; the first is None without a private key."""
+    method = options.sign_method
+    try:
+        if method.startswith("HS"):
+            secret = _read(options.private_key)
+            return secret, secret
+        public = _public_key(_read(options.public_key)) if options.public_key else None
+        if not options.private_key:
+            return None, _check_key_type(public, method, options.public_key)
+        private = load_pem_private_key(_read(options.private_key), None)
+        own: Any = private.public_key()
+        if public is not None and public != own:
+            raise ConfigError("auth.token: the public key does not belong to the private key")
+        _check_key_type(own, method, options.private_key)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise ConfigError(f"auth.token: a key file has no usable key: {error}") from error
+    return private, own
+
+
+def _read(path: str) -> bytes:
+    try:
+        with open(path, "rb") as file:  # noqa: PTH123 - the only file a gateway reads, once
+            return file.read()
+    except OSError as error:
+        raise ConfigError(f"auth.token: {path}: cannot be read: {error.strerror}") from error
+
+
+def _public_key(pem: bytes) -> Any:
+    if b"BEGIN CERTIFICATE" in pem:
+        return load_pem_x509_certificate(pem).public_key()
+    return load_pem_public_key(pem)
+
+
+def _check_key_type(key: Any, method: str, path: str) -> Any:
+    kind: type = {"RS": rsa.RSAPublicKey, "PS": rsa.RSAPublicKey, "ES": ec.EllipticCurvePublicKey}.get(
+        method[:2], ed25519.Ed25519PublicKey
+    )
+    if not isinstance(key, kind):
+        raise ConfigError(f"auth.token: the key in {path} does not fit the method {method}")
+    return key

@@ -1,1 +1,0 @@
-"""How clients share the limits and queues of a gateway (docs/limits.md)."""

@@ -1,1 +1,0 @@
-"""Checks of requests before they are proposed or read."""

@@ -1,0 +1,544 @@
+"""The raft actor: passes messages to the consensus core `raft.core` and turns its output into effects.
+
+It starts in phases: read the log, open the store, run. Per turn it emits at most one `PersistEntries` (more if the
+entries exceed `WRITE_BYTES_MAX`), one `ApplyEntries`, and one append per follower.
+
+A leader also needs a working gateway, applier and WAL actor (`NodeHealth`). The supervisor reports actors without
+progress. While one is stalled, a leader transfers its leadership, and a follower campaigns only if no other member
+does. An applier that works on a long entry makes progress: the next leader would have to apply the same entry.
+
+Invariants: no peer message leaves before the store is open; the applier gets entries and reads in log order; the
+gateway gets refusals before the `LeadershipChanged` that explains them.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Final
+
+from actors.raft import metrics
+from actors.raft.effects import ActorEffects
+from actors.raft.lost_data import LostData
+from actors.raft.members import MembershipRequests, OwnRemoval
+from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
+from actors.raft.snapshots import SnapshotScheduler
+from actors.raft.trace import RaftTrace
+from actors.runtime.actor import Source
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Effect, Halt, Send, SendPeer
+from config.cluster import RaftConfig
+from protocol import codec
+from protocol.entries import Entry
+from protocol.errors import Corruption, EntriesLost, ErrorCode, InvariantViolation, PeerFault
+from protocol.message import Message
+from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
+from protocol.messages.gateway_raft import BatchCommitted
+from protocol.messages.lifecycle import ActorStalled
+from protocol.node import NodeIdentity
+from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
+from raft import invariants, membership
+from raft.configuration import Configuration, founding_configuration
+from raft.core import Raft
+from raft.pending_writes import NOTHING_READY, Ready
+from raft.state import RecoveredState
+
+REPLAY_LOG_INTERVAL_MS: Final = 5000
+"""Time between two log lines about the progress."""
+
+RETRY_ELECTION_TIMEOUTS = 5
+"""Election timeouts between transfer attempts: if every node is slow, leadership must not move all the time."""
+WATCHED_ACTORS = ("gateway", "applier", "wal")
+
+
+class LogReplay:
+    """The log that the WAL actor has recovered, until all its entries are applied."""
+
+    def __init__(self, actor: ActorEffects, started: Callable[[], None]) -> None:
+        """`started` is called when the replay is complete."""
+        self._actor = actor
+        self._started = started
+        self._entries: list[Entry] = []
+        self._final_part: raft_wal.LogRecovered | None = None
+        self.is_running = False
+        """Whether entries that the log had at the start are not applied yet."""
+        self._last = Index(0)
+        self._logged_at = Millis(0)
+
+    def on_recovered(self, part: raft_wal.LogRecovered) -> None:
+        """Keep the next part of the log."""
+        self._entries.extend(part.entries)
+        if part.final:
+            self._final_part = part
+
+    def begin(self, applied: Index, now: Millis) -> RecoveredState | None:
+        """Return the state that the core starts with. Halt and return None if the store does not belong to the log."""
+        end = self._final_part
+        if end is None:
+            raise InvariantViolation("the store was opened before the log was complete")
+        entries, self._entries = tuple(self._entries), []
+        last = entries[-1].index if entries else end.mark.index
+        if not end.mark.index <= applied <= last:
+            reason = (
+                f"store and log do not belong together: the log holds {end.mark.index + 1}..{last}, the store has "
+                f"applied {applied}; restore the node's whole data directory, or remove it and re-join"
+            )
+            self._actor.halt(Halt(reason, failed=True, fatal=True))
+            return None
+        self._last = last
+        self._logged_at = now
+        self.is_running = True
+        return RecoveredState(end.mark, end.hard_state, entries, applied)
+
+    def log_progress(self, core: Raft, now: Millis) -> None:
+        """Log the progress every `REPLAY_LOG_INTERVAL_MS`; call `started` when the replay is complete."""
+        # A new leader may have truncated the log.
+        end = min(self._last, core.log.last.index)
+        if core.applied >= end:
+            self.is_running = False
+            self._started()
+        elif now - self._logged_at >= REPLAY_LOG_INTERVAL_MS:
+            self._logged_at = now
+            self._actor.log("log_being_applied", {"applied": core.applied, "last": end})
+
+
+class NodeHealth:
+    """The stalled actors of this node."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self._stalled: dict[str, bool] = {}
+        self._retry_at: Millis | None = None
+
+    @property
+    def avoids_leadership(self) -> bool:
+        """Whether another node should lead."""
+        return any(self._stalled.values())
+
+    def on_stalled(self, message: ActorStalled, core: Raft | None, now: Millis) -> None:
+        """Note that another actor of this node is stalled, or makes progress again."""
+        if message.actor not in WATCHED_ACTORS:
+            return
+        self._stalled[message.actor] = message.stalled
+        if core is None:
+            return
+        core.elections.avoids_leadership = self.avoids_leadership
+        if message.stalled:
+            self._transfer_leadership(core, now, message.actor)
+
+    def wake(self, core: Raft, now: Millis) -> None:
+        """Transfer leadership while an actor is stalled."""
+        if core.leading is not None and self.avoids_leadership:
+            self._transfer_leadership(core, now, next(name for name in WATCHED_ACTORS if self._stalled.get(name)))
+
+    def _transfer_leadership(self, core: Raft, now: Millis, stalled_actor: str) -> None:
+        if core.leading is None or core.transfer.target != NO_MEMBER:
+            return
+        if self._retry_at is not None and now < self._retry_at:
+            return
+        self._retry_at = Millis(now + RETRY_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        if core.transfer.start_to_best():
+            self._actor.log("stalled_leader_transfers", {"stalled": stalled_actor})
+
+
+class RaftActor(ActorEffects):
+    """The actor that runs consensus for one node."""
+
+    name = "raft"
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        config: RaftConfig,
+        rng: random.Random,
+        started: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Create the actor; it calls `started` when all entries that the log had at the start are applied."""
+        super().__init__(identity)
+        self.is_connected: Callable[[MemberId], bool] = lambda _member: False
+        """Returns whether there is a connection to a member, for the metrics only; set by the process."""
+        self.config = config
+        self.core: Raft | None = None
+        self.members = MembershipRequests(self)
+        self.addresses = PeerAddresses(self)
+        self.removal = OwnRemoval(self)
+        self.snapshots = SnapshotScheduler(self, self.addresses)
+        self.health = NodeHealth(self)
+        self.lost_data = LostData(self)
+        self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
+        self._trace = RaftTrace(identity)
+        self._is_traced = False
+        """Whether a client watches Raft at this member."""
+        self._rng = rng
+        self._replay = LogReplay(self, started)
+        self._leading_term: Term | None = None
+        """The term that the applier knows as led by this member; None: it knows that this member does not lead."""
+        self._last_leadership: tuple[int, MemberId, Configuration] | None = None
+        self._early_reply: BatchCommitted | None = None
+        """To be sent if the next entry for the applier has this index and term."""
+        self._previous_leader = NO_MEMBER
+        self._transfer_batch_number: int | None = None
+        self._stopping_until: Millis | None = None
+        self._handlers: Handlers[[Raft, Millis], None] = Handlers()
+        self._add_handlers(self._handlers)
+
+    def _add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(raft_wal.EntriesPersisted, self._on_persisted)
+        handlers.add(raft_applier.EntriesApplied, self._on_applied)
+        handlers.add(raft_applier.LeaseRequestsServed, self._on_lease_requests_served)
+        handlers.add(raft_applier.ProposeUpkeep, self._on_propose_upkeep)
+        handlers.add(gateway_raft.ProposeBatch, self._on_propose)
+        handlers.add(gateway_raft.RequestReads, self._on_request_reads)
+        handlers.add(gateway_raft.SendLeaseRequests, self._on_lease_requests)
+        handlers.add(gateway_raft.ServingClientsChanged, lambda _message, core, now: core.note_clients(now))
+        handlers.add(gateway_raft.TransferLeadership, self._on_transfer)
+        handlers.add(gateway_raft.TraceRaft, lambda message, _core, _now: self._on_trace_raft(message))
+        handlers.add(lifecycle.ActorStarted, self._on_actor_started)
+        handlers.add(lifecycle.ActorStalled, self.health.on_stalled)
+        handlers.add(lifecycle.StopActor, self._on_stop)
+        self.members.add_handlers(handlers)
+        self.snapshots.add_handlers(handlers)
+
+    # --- the actor interface ------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> Millis | None:
+        """Return when `wake` has something to do."""
+        core = self.core
+        if core is None or self._halted:
+            return None
+        snapshots = self.snapshots
+        due = core.now if core.can_apply_more() and not snapshots.installing else core.deadline
+        if snapshots.waiting:
+            due = min(due, snapshots.deadline)
+        if self.addresses.announce_at < due:
+            due = self.addresses.announce_at
+        if self.members.publish_at is not None:
+            due = min(due, self.members.publish_at)
+        if self.removal.stop_at is not None:
+            due = min(due, self.removal.stop_at)
+        if self._stopping_until is not None:
+            due = min(due, self._stopping_until)
+        return due
+
+    def start(self, now: Millis) -> list[Effect]:
+        """Request the log from the WAL actor."""
+        return [Send("wal", raft_wal.RecoverLog())]
+
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        """Process one message from a peer or another actor of this node."""
+        try:
+            if self._halted:
+                return []
+            if source.member != NO_MEMBER:
+                self._on_peer(message, source, now)
+            elif self.core is not None:
+                self._handlers.of(message)(message, self.core, now)
+            else:
+                self._on_local_while_starting(message, now)
+        except Corruption as error:
+            self.halt(Halt(str(error), failed=True, fatal=True))
+        return self._take_effects()
+
+    def wake(self, now: Millis) -> list[Effect]:
+        core = self.core
+        if core is None or self._halted:
+            return []
+        if now - core.deadline >= self.config.election_timeout_ms // 2:
+            core.process_was_paused(now)
+        core.tick(now)
+        self.health.wake(core, now)
+        self.members.wake(core, now)
+        self.removal.wake(core, now)
+        self.addresses.wake(core, now)
+        self.snapshots.wake(now)
+        if self._stopping_until is not None and now >= self._stopping_until:
+            self.halt(Halt("stopped"))
+        return self._take_effects()
+
+    def end_turn(self, now: Millis) -> list[Effect]:
+        """Emit the writes, messages and applier input of this turn."""
+        core = self.core
+        if core is None or self._halted:
+            return self._take_effects()
+        bindable = core.leading is not None and self.identity.store != NO_STORE
+        if bindable and membership.should_bind_store(core, core.member):
+            membership.bind_store(core, core.member, self.identity.store)
+        ready = core.end_turn(now)
+        if self._replay.is_running:
+            self._replay.log_progress(core, now)
+        self._send_to_gateway(core)
+        self.addresses.end_turn(core)
+        if ready is not NOTHING_READY:
+            self._emit_ready(ready)
+        if self.addresses.leaving:
+            self.admission.tell_leaving_members(core)
+        if self._is_traced:
+            self._report_trace(core, ready)
+        if not self.snapshots.installing:
+            self._emit_to_applier(core)
+        self.snapshots.end_turn(core, now)
+        if self._stopping_until is not None and core.leading is None:
+            self.halt(Halt("stopped"))
+        return self._take_effects()
+
+    def measure(self) -> None:
+        if self.core is not None:
+            metrics.measure(self.core, self.metrics, self.is_connected)
+
+    def check_invariants(self) -> None:
+        if self.core is not None:
+            invariants.check(self.core)
+            self.snapshots.check()
+
+    def log(self, event: str, fields: dict[str, object]) -> None:
+        """Queue a log line, and keep it for clients that watch Raft."""
+        super().log(event, fields)
+        if self.core is not None:
+            self._trace.add_event(event, fields, self.core.now)
+
+    # --- start -------------------------------------------------------------------------------------
+
+    def _on_local_while_starting(self, message: Message, now: Millis) -> None:
+        if isinstance(message, raft_wal.LogRecovered):
+            self._replay.on_recovered(message)
+            if message.final:
+                self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark)))
+            else:
+                self.emit(Send("wal", raft_wal.RecoverLog()))
+        elif isinstance(message, raft_applier.StoreOpened):
+            self._open(message, now)
+        elif isinstance(message, gateway_raft.ProposeBatch):
+            self._refuse(gateway_raft.ProposalRefused, message.batch_number, ErrorCode.NO_LEADER)
+        elif isinstance(message, gateway_raft.RequestReads):
+            self._refuse(gateway_raft.ReadsRefused, message.batch_number, ErrorCode.NO_LEADER)
+        elif isinstance(message, gateway_raft.SendLeaseRequests):
+            self._refuse(gateway_raft.LeaseRequestsRefused, message.batch_number, ErrorCode.NO_LEADER)
+        elif isinstance(message, gateway_raft.TransferLeadership):
+            self._transfer_batch_number = message.batch_number
+            self._end_transfer(ErrorCode.NOT_LEADER)
+        elif isinstance(message, gateway_raft.ChangeMembers | gateway_raft.ListMembers):
+            self.members.answer(message.batch_number, ErrorCode.NO_LEADER, ())
+        elif isinstance(message, gateway_raft.TraceRaft):
+            self._on_trace_raft(message)
+        elif isinstance(message, lifecycle.ActorStalled):
+            self.health.on_stalled(message, None, now)
+        elif isinstance(message, lifecycle.StopActor):
+            self.halt(Halt("stopped"))
+        else:
+            # Raises for an unknown kind. The known ones concern only a running core, and are repeated if they matter.
+            self._handlers.of(message)
+
+    def _open(self, opened: raft_applier.StoreOpened, now: Millis) -> None:
+        recovered = self._replay.begin(opened.applied, now)
+        if recovered is None:
+            return
+        founding = founding_configuration(self.identity.initial_members)
+        incarnation = self.identity.incarnation
+        core = Raft(self.identity.member, self.config, founding, recovered, self._rng, now, incarnation)
+        core.log_event = self.log
+        core.replication.observe_round_trip = self._observe_round_trip
+        core.elections.avoids_leadership = self.health.avoids_leadership
+        self.core = core
+        self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
+
+    def _observe_round_trip(self, member: MemberId, elapsed_ms: int) -> None:
+        self.metrics.observe(f'etcd_network_peer_round_trip_time_seconds{{To="{member:x}"}}', elapsed_ms / 1000)
+
+    # --- peers -------------------------------------------------------------------------------------
+
+    def _on_peer(self, message: Message, source: Source, now: Millis) -> None:
+        core = self.core
+        if core is None:
+            return
+        if type(message) is peer.ClusterDescription and message.store not in (NO_STORE, self.identity.store):
+            # Before the admission: the only member with the data may have been added later, and be unknown here.
+            self.lost_data.on_known_with_other_directory(core, source.member, now)
+        record = core.configuration.members.get(source.member)
+        # This cheap check is for the hot path: a member that sends from the data directory it is bound to.
+        known = record is not None and record.store == source.store and source.store != NO_STORE
+        if not known and not self.admission.admits(core, message, source, now):
+            return
+        try:
+            if isinstance(message, peer.PeerMessage):
+                if CHECKS.has(message):
+                    CHECKS.of(message)(message, source.member)
+                core.step(source.member, message, now)
+                if known and isinstance(message, peer.ConfirmMembership):
+                    self.addresses.on_announced(core, source.member, message.peer_urls)
+            elif isinstance(message, peer.OfferSnapshot):
+                self.snapshots.on_offer(core, source.member, message)
+            elif isinstance(message, peer.ProbeSnapshot):
+                self.snapshots.on_probe(source.member, message)
+            elif isinstance(message, peer.ClusterDescription):
+                self.addresses.on_described(core, source.member, message)
+            elif isinstance(message, peer.PeerRefused):
+                self.admission.on_refused(core, source.member, message, now)
+            else:
+                self.admission.on_fault(source.member, PeerFault(f"{message.kind} is not for raft"), now)
+        except PeerFault as error:
+            self.admission.on_fault(source.member, error, now)
+        except EntriesLost as lost:
+            self.lost_data.on_entries_lost(core, lost, now)
+
+    def is_known_member(self, member: MemberId, store: StoreId) -> bool:
+        """Whether `member` belongs to the cluster and uses the data directory `store`."""
+        return self.core is not None and self.admission.is_known_member(self.core, member, store)
+
+    # --- other actors of this node -----------------------------------------------------------------
+
+    def _on_persisted(self, message: raft_wal.EntriesPersisted, core: Raft, now: Millis) -> None:
+        core.persisted(message.ticket, message.last, now)
+
+    def _on_applied(self, message: raft_applier.EntriesApplied, core: Raft, now: Millis) -> None:
+        core.applied_to(message.applied, now)
+
+    def _on_propose(self, message: gateway_raft.ProposeBatch, core: Raft, now: Millis) -> None:
+        before = core.log.last.index
+        core.submit(message.batch_number, message.data, now)
+        term, index = core.log.last
+        # Raft's part of the condition in `actors.gateway.core.early_replies`: the batch directly follows `after`.
+        if message.after == before and index > before:
+            self._early_reply = BatchCommitted.make(batch_number=message.batch_number, term=term, index=index)
+
+    def _on_request_reads(self, message: gateway_raft.RequestReads, core: Raft, now: Millis) -> None:
+        core.read(message.batch_number, message.data, now)
+
+    def _on_lease_requests(self, message: gateway_raft.SendLeaseRequests, core: Raft, now: Millis) -> None:
+        core.submit_lease_requests(message.batch_number, message.data, now)
+
+    def _on_lease_requests_served(self, message: raft_applier.LeaseRequestsServed, core: Raft, now: Millis) -> None:
+        core.lease_requests_served(message.requester, message.context, message.results, now)
+
+    def _on_actor_started(self, message: lifecycle.ActorStarted, core: Raft, _now: Millis) -> None:
+        """Drop the requests of the previous gateway process; the new one gets the current leadership."""
+        if message.actor == "gateway":
+            core.forget_batches()
+            self._transfer_batch_number = None
+            self._last_leadership = None
+            self._early_reply = None
+            self._is_traced = False
+
+    def _on_trace_raft(self, message: gateway_raft.TraceRaft) -> None:
+        self._is_traced = message.enabled
+        self._trace.start()
+
+    def _on_propose_upkeep(self, message: raft_applier.ProposeUpkeep, core: Raft, now: Millis) -> None:
+        if core.propose_upkeep(message.term, message.data, now) is not ErrorCode.OK:
+            self.emit(Send("applier", raft_applier.UpkeepRefused(term=message.term)))
+
+    def _on_transfer(self, message: gateway_raft.TransferLeadership, core: Raft, _now: Millis) -> None:
+        self._end_transfer(ErrorCode.TIMEOUT)
+        self._transfer_batch_number = message.batch_number
+        if message.target == core.member and core.leading is not None:
+            self._end_transfer(ErrorCode.OK)
+        elif not core.transfer.start(message.target):
+            code = ErrorCode.NOT_LEADER if core.leading is None else ErrorCode.BAD_LEADER_TRANSFEREE
+            self._end_transfer(code)
+
+    def _on_stop(self, _message: lifecycle.StopActor, core: Raft, now: Millis) -> None:
+        if core.leading is not None and core.transfer.start_to_best():
+            self._stopping_until = Millis(now + self.config.election_timeout_ms)
+        else:
+            self.halt(Halt("stopped"))
+
+    # --- the end of a turn -------------------------------------------------------------------------
+
+    def _report_trace(self, core: Raft, ready: Ready) -> None:
+        report = self._trace.end_turn(core, ready)
+        if report is not None:
+            self.emit(Send("gateway", gateway_raft.RaftTraced(report=report)))
+
+    def _emit_ready(self, ready: Ready) -> None:
+        encoded_message: peer.PeerMessage | None = None
+        body = b""
+        for each in ready.messages:
+            # Consecutive messages to several followers are often the same object: encode it once.
+            if each.message is not encoded_message:
+                encoded_message, body = each.message, codec.encode(each.message)
+            self._effects.append(SendPeer(each.to, body, each.bulk))
+        for write in ready.writes:
+            held = [raft_wal.PeerOutbound(each.to, each.bulk, codec.encode(each.message)) for each in write.held]
+            persist = raft_wal.PersistEntries.make(
+                ticket=write.ticket,
+                hard_state=write.hard_state,
+                entries=write.entries,
+                last=write.last,
+                outbound=tuple(held),
+                answer_within_ms=write.answer_within_ms,
+            )
+            self._effects.append(Send("wal", persist))
+
+    def _emit_to_applier(self, core: Raft) -> None:
+        leading_term = core.term if core.leading is not None else None
+        if leading_term != self._leading_term:
+            self._send_own_leadership(core, leading_term)
+        entries = core.take_committed()
+        if entries:
+            early, self._early_reply = self._early_reply, None
+            answered = None
+            # With another term, a later leader has replaced the batch, and the gateway has given it up.
+            if early is not None and early.index == entries[0].index and early.term == entries[0].term:
+                answered = early.index
+                self.emit(Send("gateway", early))  # before the applier's message, because a client waits
+            apply = raft_applier.ApplyEntries.make(entries=entries, commit=core.commit, answered=answered)
+            self.emit(Send("applier", apply))
+        for _, number, data in core.take_reads() if core.reads.released else ():
+            self.emit(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
+        for _, requester, context, data, at in core.take_lease_requests() if core.reads.released_lease_requests else ():
+            serve = raft_applier.ServeLeaseRequests(requester=requester, context=context, data=data, confirmed_at=at)
+            self.emit(Send("applier", serve))
+
+    def _send_own_leadership(self, core: Raft, leading_term: Term | None) -> None:
+        """Tell the applier whether this member leads, and in which term: its lessor expires leases only as leader."""
+        self._leading_term = leading_term
+        self.emit(Send("applier", raft_applier.OwnLeadershipChanged(term=core.term, leads=leading_term is not None)))
+
+    def _send_to_gateway(self, core: Raft) -> None:
+        if core.proposals.refused:
+            for batch_number, code in core.proposals.take_refused():
+                self._refuse(gateway_raft.ProposalRefused, batch_number, code)
+        if core.reads.refused:
+            for batch_number, code in core.reads.take_refused():
+                self.metrics.count("etcd_server_read_indexes_failed_total")
+                self._refuse(gateway_raft.ReadsRefused, batch_number, code)
+        if core.lease_requests.answered or core.lease_requests.refused:
+            self._send_lease_answers(core)
+        if core.changes.answered or core.changes.refused:
+            self.members.send_answers(core)
+        if core.transfer.ended is not None:
+            self._end_transfer(ErrorCode.OK if core.transfer.take_ended() else ErrorCode.TIMEOUT)
+        last_leadership = self._last_leadership
+        # Clients see only committed members: the configuration in force may still be rolled back.
+        configuration = membership.committed_configuration(core)
+        if (
+            last_leadership is None
+            or last_leadership[0] != core.term
+            or last_leadership[1] != core.leader
+            or last_leadership[2] is not configuration
+        ):
+            self._send_leadership(core, configuration)
+
+    def _refuse(self, kind: type[gateway_raft.BatchRefused], batch_number: int, code: ErrorCode) -> None:
+        self.emit(Send("gateway", kind(batch_number=batch_number, code=code)))
+
+    def _send_lease_answers(self, core: Raft) -> None:
+        for batch_number, code in core.lease_requests.take_refused():
+            self._refuse(gateway_raft.LeaseRequestsRefused, batch_number, code)
+        for batch_number, results in core.lease_requests.take_answered():
+            self.emit(Send("gateway", gateway_raft.LeaseRequestsAnswered(batch_number=batch_number, results=results)))
+
+    def _send_leadership(self, core: Raft, configuration: Configuration) -> None:
+        self._last_leadership = (core.term, core.leader, configuration)
+        if core.leader not in (NO_MEMBER, self._previous_leader):
+            self._previous_leader = core.leader
+            self.metrics.count("etcd_server_leader_changes_seen_total")
+        members = configuration.views()
+        self.emit(Send("gateway", gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=members)))
+        self.members.publish(core, core.now)
+        if core.member in configuration.removed:
+            self.removal.stop_after_removal(core, core.now, "its own log has the removal")
+
+    def _end_transfer(self, code: ErrorCode) -> None:
+        if self._transfer_batch_number is not None:
+            ended = gateway_raft.LeadershipTransferEnded(batch_number=self._transfer_batch_number, code=code)
+            self.emit(Send("gateway", ended))
+            self._transfer_batch_number = None

@@ -1,0 +1,174 @@
+"""Membership in the raft actor: requests of the gateway, answers to joining nodes, and this member's own removal.
+
+A node publishes its name and client URLs when there is a leader and the member table differs. `raft.membership` has the
+rules for changes, `actors.raft.peers` those for peers.
+
+Invariants: every `ChangeMembers` and `ListMembers` is answered once, unless the gateway restarts; a node stops as
+removed only if its own log has the removal, or if its leader or a majority of the other known voters confirm it.
+"""
+
+from typing import Final
+
+from actors.links.peers import PEER_WARNING_INTERVAL_MS
+from actors.raft.effects import ActorEffects
+from actors.raft.lost_data import empty_directory
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import DialPeer, Halt, Log, Send, SendPeer
+from protocol import codec
+from protocol.errors import ErrorCode
+from protocol.messages import gateway_raft, membership, peer
+from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, Millis
+from raft import membership as raft_membership
+from raft.core import Raft
+from raft.quorum import majority
+
+JOIN_ANSWER_INTERVAL_MS: Final = 20
+"""Minimum time between answers to one joining node: anyone can send such requests."""
+
+
+class MembershipRequests:
+    """The state of this node's membership requests, and of its answers to joining nodes."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self.publish_at: Millis | None = None
+        """When to look whether the member table has what this node has published."""
+        self._join_answered_at: dict[MemberId, Millis] = {}
+        self._log_refusal_at: dict[MemberId, Millis] = {}
+
+    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(peer.JoinRequest, self._on_join_request)
+        handlers.add(gateway_raft.ChangeMembers, self._on_change)
+        handlers.add(gateway_raft.ListMembers, self._on_list)
+
+    def _on_join_request(self, request: peer.JoinRequest, core: Raft, _now: Millis) -> None:
+        """Tell a node without data its member id, or why it must not start. The answer goes to that member's URL.
+
+        Only the committed table is used: a node keeps its id even if the change that added it is rolled back.
+        """
+        configuration = raft_membership.committed_configuration(core)
+        peer_urls = {member: record.peer_urls for member, record in configuration.members.items()}
+        if request.founds is not None:
+            initial = self._actor.identity.initial_members
+            peer_urls |= {each.member: each.peer_urls for each in initial if each.member in configuration.removed}
+        found = [member for member, urls in peer_urls.items() if set(urls) == set(request.peer_urls)]
+        if not found or core.now < self._join_answered_at.get(found[0], core.now):
+            return
+        member = found[0]
+        self._join_answered_at[member] = Millis(core.now + JOIN_ANSWER_INTERVAL_MS)
+        refusal = self._refusal(core, member, request.founds)
+        if refusal and core.now >= self._log_refusal_at.get(member, core.now):
+            self._log_refusal_at[member] = Millis(core.now + PEER_WARNING_INTERVAL_MS)
+            self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": refusal}))
+        described = peer.ClusterDescription(members=configuration.views(), refusal=refusal)
+        self._actor.emit(DialPeer(member))
+        self._actor.emit(SendPeer(member, codec.encode(described), actor=peer.JOINER))
+
+    def _refusal(self, core: Raft, member: MemberId, founds: ClusterId | None) -> str:
+        """Return why a node without data must not start as `member`; "" if it can."""
+        # The latest table: after a restart this member may not know that it is committed.
+        members = core.configuration.members
+        if member in members and members[member].store:
+            return empty_directory(member)
+        if founds is None or core.log.last.index == 0:
+            return ""
+        if member not in members or founds != self._actor.identity.cluster:
+            return (
+                f"cluster {self._actor.identity.cluster:x} has started, and this node without data would found "
+                "another one. Start it with the initial cluster state `existing`, after `etcdctl member add` if "
+                "`etcdctl member list` does not show it"
+            )
+        if core.log.mark.index > 0 and {record.store for record in members.values()} == {NO_STORE}:
+            return (
+                f"member {core.member:x} was restored from a backup or taken over from etcd, and this node has no "
+                "data. Give every member its directory from the same source"
+            )
+        return ""
+
+    # --- requests of the gateway --------------------------------------------------------------------
+
+    def _on_change(self, message: gateway_raft.ChangeMembers, core: Raft, now: Millis) -> None:
+        core.request_membership_change(message.batch_number, message.change, now)
+
+    def _on_list(self, message: gateway_raft.ListMembers, core: Raft, _now: Millis) -> None:
+        self.answer(message.batch_number, ErrorCode.OK, raft_membership.committed_configuration(core).views())
+
+    def answer(self, batch_number: int, code: int, members: tuple[membership.MemberView, ...]) -> None:
+        answered = gateway_raft.MembersAnswered(batch_number=batch_number, code=code, members=members)
+        self._actor.emit(Send("gateway", answered))
+
+    def send_answers(self, core: Raft) -> None:
+        for batch_number, code in core.changes.take_refused():
+            self.answer(batch_number, code, ())
+        for batch_number, members in core.changes.take_answered():
+            self.answer(batch_number, ErrorCode.OK, members)
+
+    def wake(self, core: Raft, now: Millis) -> None:
+        """Publish again if that had no effect."""
+        if self.publish_at is not None and now >= self.publish_at:
+            self.publish_at = None
+            self.publish(core, now)
+
+    def publish(self, core: Raft, now: Millis) -> None:
+        """Request a change of the member table if this node's name or client URLs differ from it."""
+        identity = self._actor.identity
+        record = core.configuration.members.get(core.member)
+        wanted = (identity.name, identity.client_urls)
+        if record is None or not identity.client_urls or core.leader == NO_MEMBER:
+            return
+        if (record.name, record.client_urls) == wanted or record.store == NO_STORE:  # the leader would drop it
+            return
+        self.publish_at = Millis(now + core.config.election_timeout_ms)
+        change = MemberChange(ChangeKind.PUBLISH, core.member, name=identity.name, client_urls=identity.client_urls)
+        core.changes.ask_without_answer(change)
+
+
+class OwnRemoval:
+    """What this member knows about its removal."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self.stop_at: Millis | None = None
+        """When this node stops because it was removed."""
+        self._removal_reason = ""
+        """How this node knows that it was removed."""
+        self._removal_confirmed: set[MemberId] = set()
+        """Members that confirm the removal of this one."""
+
+    def on_confirmed(self, core: Raft, sender: MemberId, now: Millis) -> None:
+        """Note that `sender` refuses this member as removed; stop if that is enough, otherwise ask the others."""
+        new = sender not in self._removal_confirmed
+        self._removal_confirmed.add(sender)
+        others = [voter for voter in core.configuration.all_voters() if voter != core.member]
+        confirmed = len(self._removal_confirmed.intersection(others))
+        record = core.configuration.members.get(sender)
+        if sender == core.leader and record is not None and record.store != NO_STORE:
+            self.stop_after_removal(core, now, "its leader confirms it")
+        elif confirmed >= majority(len(others)):
+            self.stop_after_removal(core, now, f"{confirmed} of {len(others)} other voters confirm it")
+        elif new:
+            core.elections.ask_whether_removed()
+
+    def stop_after_removal(self, core: Raft, now: Millis, reason: str) -> None:
+        """Stop this member; `reason` tells the operator how the removal is known.
+
+        It waits an election timeout if a client may wait here for the response to the removal.
+        """
+        if self.stop_at is None:
+            self._actor.log("removed_from_cluster", {"member": f"{core.member:x}", "reason": reason})
+            changes = core.changes
+            has_requests = changes.pending or changes.answered or changes.refused
+            is_awaited = has_requests or core.member in core.configuration.removed
+            self.stop_at = Millis(now + core.config.election_timeout_ms) if is_awaited else now
+            self._removal_reason = reason
+
+    def wake(self, core: Raft, now: Millis) -> None:
+        """Halt the actor if `stop_at` has passed."""
+        if self.stop_at is None or now < self.stop_at:
+            return
+        reason = (
+            f"member {core.member:x} was removed from the cluster: {self._removal_reason}. To bring this machine back, "
+            "add it as a new member (`etcdctl member add`) and start it with a new data directory"
+        )
+        self._actor.halt(Halt(reason, fatal=True))

@@ -1,0 +1,448 @@
+"""The raft actor's peers: where they are, which of their messages it accepts, and which senders it refuses.
+
+`PeerAddresses` has the URLs in the log, and those that other members have sent. A member whose log is behind does not
+know new members or new addresses, so leaders and candidates send them. A member moves either before or after
+`member update`, and in between it is not where the member table says. So it announces where it is, and the others try
+those URLs after the table's.
+
+On a port without TLS anyone can put any member id into a packet. But outsiders do not know the id of a member's data
+directory: 62 random bits, which only the log and packets between members contain. Hence the rules:
+
+* A member is accepted if it sends from the data directory that the log binds it to.
+* A sender that is not in this log may still be the leader, because this member was down when the sender was added
+  (thesis, section 4.1). It must first send a `ClusterDescription` with the id of *this* member's data directory: a
+  leader or candidate has the log with that id. Other messages of unknown senders are dropped.
+* A member that is not bound to a directory yet has only its id, which every member list shows. So its requests are
+  dropped, and as a leader it must introduce itself like an unknown one. The leader binds it when it replies.
+* A removed member gets `PeerRefused` when its removal is committed, and its messages are dropped.
+
+A forwarded batch becomes an entry that every member applies, and every member connects to the URLs in the member table.
+So malformed requests are refused here; `raft/` decides whether a well-formed one is granted.
+
+Invariant: a refused message changes nothing except `PeerAdmission`, whose size is bounded.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from actors.links.peers import PEER_WARNING_INTERVAL_MS, Addresses
+from actors.raft.effects import ActorEffects
+from actors.raft.lost_data import LostData
+from actors.raft.members import OwnRemoval
+from actors.runtime.actor import Source
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Log, Send, SendPeer, UpdatePeers
+from protocol import codec
+from protocol.caller import decode_token_assignment, decode_with_identity
+from protocol.commands import COMMAND_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind, decode_kinds_and_bodies
+from protocol.entries import decode_hash_check, decode_member_hash
+from protocol.errors import ClientError, Corruption, PeerFault
+from protocol.message import Message
+from protocol.messages import peer, raft_wal
+from protocol.messages.membership import ChangeKind, MemberView
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, StoreId
+from protocol.urls import connect_urls, parse_peer_urls, parse_url
+from protocol.v2 import decode_v2_command
+from raft import membership
+from raft.configuration import Configuration, MemberRecord
+from raft.core import Raft
+from raft.state import FAR_FUTURE
+
+ANNOUNCED_ELECTION_TIMEOUTS: Final = 10
+"""How long a URL that is not in the member table is used, unless its member announces it again."""
+ANNOUNCED_URLS_MAX: Final = 16
+"""Limit of such URLs of one member."""
+
+REMOVAL_INTERVAL_MS: Final = 1000
+"""Minimum time between refusals to a removed member; shorter, because the member waits for them."""
+REASON_CHARS_MAX: Final = 500
+"""Limit of the logged part of another member's refusal."""
+_REQUESTS: Final = (peer.ForwardProposal, peer.ProbeProposal, peer.ForwardLeaseRequests, peer.ForwardMemberChange)
+"""The kinds with which a member acts in the name of users."""
+_OF_LEADERS: Final = (peer.AppendEntries, peer.Heartbeat, peer.OfferSnapshot)
+
+_COMMAND_AS_USER: Final = int(CommandKind.AS_USER)
+_AS_NODE: Final = int(CommandKind.AS_NODE)
+_COMMANDS_OF_NODES: Final = frozenset(map(int, CommandKind)) - {_COMMAND_AS_USER, _AS_NODE}
+_COMMANDS_OF_CLIENTS: Final = _COMMANDS_OF_NODES - {int(CommandKind.HASH_CHECK), int(CommandKind.MEMBER_HASH)}
+_DECODERS: Final[dict[int, Callable[[bytes], object]]] = {
+    CommandKind.ASSIGN_TOKEN: decode_token_assignment,
+    CommandKind.HASH_CHECK: decode_hash_check,
+    CommandKind.MEMBER_HASH: decode_member_hash,
+    CommandKind.V2: decode_v2_command,
+}
+"""The commands in formats of our own. A member halts at one that it cannot decode."""
+_READ_AS_USER: Final = int(ReadKind.AS_USER)
+_LEASE_REQUESTS: Final = frozenset((int(ReadKind.LEASE_KEEP_ALIVE), int(ReadKind.LEASE_TIME_TO_LIVE)))
+PUBLISHED_CHARS_MAX: Final = 65_536
+"""Limit of a member's name and client URLs together, because every member list contains them."""
+
+
+class PeerAddresses:
+    """The addresses of each member, and when to send addresses to other members."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self._describe_at = Millis(0)
+        """When this member next sends `ClusterDescription` to silent members, unless it follows a leader."""
+        self.announce_at = FAR_FUTURE
+        """When this member next tells the others where it is."""
+        self._described: Addresses = {}
+        """Addresses that other members have sent, for members whose address is not in this log."""
+        self._announced: dict[MemberId, dict[str, Millis]] = {}
+        """Further URLs of members, each with the end of its use."""
+        self.leaving: dict[MemberId, MemberRecord] = {}
+        """Members whose removal is not committed yet. Their links stay open for the notice."""
+        self._dialled = {each.member: connect_urls(each.peer_urls) for each in actor.identity.initial_members}
+        self._known: Configuration | None = None
+
+    def end_turn(self, core: Raft) -> None:
+        """Update the links if the configuration has changed; called before messages are sent under it."""
+        if core.configuration is self._known:
+            return
+        members = core.configuration.members
+        for member, before in (self._known.members if self._known is not None else {}).items():
+            if member not in members:
+                self.leaving[member] = before
+            elif before.peer_urls != members[member].peer_urls and before.store != NO_STORE:
+                # It must get the entry with its new URLs before it can know that it has to announce the old ones.
+                self._note_announced(core, member, before.peer_urls)
+        self._known = core.configuration
+        self._described = {member: urls for member, urls in self._described.items() if member not in members}
+        self._announced = {member: urls for member, urls in self._announced.items() if member in members}
+        own = members.get(core.member)
+        is_elsewhere = own is not None and not set(self._actor.identity.peer_urls).issubset(own.peer_urls)
+        self.announce_at = core.now if is_elsewhere else FAR_FUTURE
+        self.update_peers(core)
+
+    def wake(self, core: Raft, now: Millis) -> None:
+        """Describe the cluster to silent members unless this member follows a leader; announce where it is."""
+        if core.leader not in (NO_MEMBER, core.member):
+            self._describe_at = Millis(now + core.config.election_timeout_ms)
+        elif now >= self._describe_at:
+            self._describe(core, now)
+        if now >= self.announce_at:
+            self._announce(core, now)
+        if self._announced:
+            self.update_peers(core)
+
+    def update_peers(self, core: Raft) -> None:
+        """Connect this actor and the WAL actor to the current peer addresses."""
+        for member, urls in list(self._announced.items()):
+            self._announced[member] = {url: until for url, until in urls.items() if until > core.now}
+            if not self._announced[member]:
+                del self._announced[member]
+        peers = self.addresses(core)
+        if peers != self._dialled:
+            self._dialled = {**peers}
+            self._actor.emit(UpdatePeers(peers))
+            self._actor.emit(Send("wal", raft_wal.PeersChanged(peers=tuple(peers.items()))))
+
+    def addresses(self, core: Raft) -> Addresses:
+        """Return the URLs to try for each member."""
+        records = self.leaving | core.configuration.members
+        urls = {member: connect_urls(record.peer_urls) for member, record in sorted(records.items())} | self._described
+        taken = {url for each in urls.values() for url in each}
+        for member, announced in self._announced.items():
+            urls[member] = urls.get(member, ()) + tuple([url for url in announced if url not in taken])
+        return {member: each for member, each in urls.items() if each}
+
+    def address_of(self, core: Raft, member: MemberId) -> dict[str, object]:
+        """Return the `peer_urls` argument for a helper that connects to `member`; empty if none is known."""
+        urls = self.addresses(core).get(member)
+        return {} if urls is None else {"peer_urls": urls}
+
+    # --- members that are not where the table says --------------------------------------------------
+
+    def _announce(self, core: Raft, now: Millis) -> None:
+        config = core.config
+        pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
+        self.announce_at = Millis(now + pause_ms)
+        body = codec.encode(peer.ConfirmMembership(term=core.term, peer_urls=self._actor.identity.peer_urls))
+        for member in sorted(core.configuration.members):
+            if member != core.member:
+                self._actor.emit(SendPeer(member, body))
+
+    def on_announced(self, core: Raft, sender: MemberId, peer_urls: tuple[str, ...]) -> None:
+        """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
+        self._note_announced(core, sender, peer_urls)
+        self.update_peers(core)
+
+    def _note_announced(self, core: Raft, member: MemberId, peer_urls: tuple[str, ...]) -> None:
+        in_table = connect_urls(core.configuration.members[member].peer_urls)
+        # A member that was restarted without its initial flags advertises their default, which is localhost.
+        is_local = any(map(_is_local, in_table))
+        announced = self._announced.setdefault(member, {})
+        for url in connect_urls(peer_urls[:ANNOUNCED_URLS_MAX]):
+            has_room = url in announced or len(announced) < ANNOUNCED_URLS_MAX
+            if has_room and (is_local or not _is_local(url)):
+                announced[url] = Millis(core.now + ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+
+    # --- members whose log is behind ----------------------------------------------------------------
+
+    def _describe(self, core: Raft, now: Millis) -> None:
+        """Send the member list with all addresses to members that do not reply.
+
+        A member that was down during changes, or has just joined, does not know the new members. It would ignore them
+        (see `PeerAdmission`) and reply to old addresses. Its vote may be needed.
+        """
+        self._describe_at = Millis(now + core.config.election_timeout_ms)
+        since = Millis(now - core.config.election_timeout_ms)
+        views = core.configuration.views()
+        for member, record in sorted(core.configuration.members.items()):
+            progress = core.leading.progress.get(member) if core.leading is not None else None
+            if member != core.member and (progress is None or not progress.replied_since(since)):
+                described = peer.ClusterDescription(members=views, refusal="", store=record.store)
+                self._actor.emit(SendPeer(member, codec.encode(described)))
+
+    def on_described(self, core: Raft, sender: MemberId, described: peer.ClusterDescription) -> None:
+        """Use the leader's member addresses until the log has newer ones."""
+        if sender == core.leader and core.leading is None:
+            self._described = {}
+            self._add_peer_urls(core, described.members)
+
+    def on_introduced(self, core: Raft, members: Iterable[MemberView]) -> None:
+        """Use the addresses of members that are not in this log."""
+        self._add_peer_urls(core, [view for view in members if view.member not in core.configuration.members])
+
+    def _add_peer_urls(self, core: Raft, members: Iterable[MemberView]) -> None:
+        urls = {view.member: connect_urls(view.peer_urls) for view in members}
+        self._described |= {member: each for member, each in urls.items() if each}
+        self.update_peers(core)
+
+
+def _is_local(url: str) -> bool:
+    return parse_url(url).is_local
+
+
+class PeerAdmission:
+    """The senders that this member accepts or has refused."""
+
+    def __init__(self, actor: ActorEffects, addresses: PeerAddresses, removal: OwnRemoval, lost_data: LostData) -> None:
+        self._actor = actor
+        self._lost_data = lost_data
+        self._addresses = addresses
+        self._removal = removal
+        self._introduced: set[MemberId] = set()
+        """Accepted members that this log does not contain, or does not bind to a directory, yet."""
+        self._reported_at: dict[tuple[str, MemberId], Millis] = {}
+
+    # --- accepted senders ---------------------------------------------------------------------------
+
+    def is_known_member(self, core: Raft, member: MemberId, store: StoreId) -> bool:
+        """Whether `member` belongs to the cluster, as far as this member knows, and uses the data directory `store`."""
+        if member in membership.committed_configuration(core).removed:
+            return False
+        record = _record(core, member)
+        return member in self._introduced if record is None else record.store in (NO_STORE, store)
+
+    def admits(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
+        """Whether to process a message; a refused sender may get the reason."""
+        member = source.member
+        if member in membership.committed_configuration(core).removed:
+            self._tell_removed(core, member, message, now)
+            return False
+        record = _record(core, member)
+        can_bind = self._actor.identity.store != NO_STORE  # the nodes of scenario tests have no directories
+        if can_bind and (record is None or record.store == NO_STORE) and isinstance(message, _REQUESTS):
+            self._actor.metrics.count("actd_peer_refused_total")
+            return False
+        if record is None:
+            return member in self._introduced or self._introduces(core, member, message, now)
+        if record.store == NO_STORE:
+            return self._admits_unbound(core, message, source, now)
+        if record.store == source.store:
+            return True
+        self._refuse_store(member, source.store, now)
+        if isinstance(message, peer.Heartbeat) or (isinstance(message, peer.RequestVote) and message.last.index > 0):
+            self._lost_data.report_two_clusters(member, now)
+        return False
+
+    def _admits_unbound(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
+        member = source.member
+        if isinstance(message, peer.HeartbeatReply | peer.AppendEntriesReply):
+            can_bind = message.term == core.term and source.store != NO_STORE
+            # The leader comes first: a member that is bound refuses a leader that is not.
+            is_next = not membership.should_bind_store(core, core.member)
+            if can_bind and is_next and membership.should_bind_store(core, member):
+                membership.bind_store(core, member, source.store)
+        elif isinstance(message, peer.ClusterDescription) and message.store == self._actor.identity.store:
+            self._introduced.add(member)
+        elif isinstance(message, _OF_LEADERS) and member not in self._introduced and _is_bound(core):
+            return self._introduces(core, member, message, now)
+        return True
+
+    def _introduces(self, core: Raft, member: MemberId, message: Message, now: Millis) -> bool:
+        """Whether an unknown sender proves with this message that it has the cluster's log."""
+        if isinstance(message, peer.ClusterDescription) and self._is_own_store(core, message.store):
+            known = core.configuration.members
+            self._introduced = {view.member for view in message.members if view.member not in known}
+            self._addresses.on_introduced(core, message.members)
+            self._actor.log("peer_introduced", {"peer": f"{member:x}"})
+            return member in self._introduced
+        self._actor.metrics.count("actd_peer_refused_total")
+        if self._may_report("unknown", NO_MEMBER, now):
+            self._actor.emit(Log("warning", "peer_unknown", {"peer": f"{member:x}", "kind": message.kind}))
+        return False
+
+    def _is_own_store(self, core: Raft, store: StoreId) -> bool:
+        """Whether `store` is our data directory, or NO_STORE while no committed entry binds us to one."""
+        return store == self._actor.identity.store or (store == NO_STORE and not _is_bound(core))
+
+    def _refuse_store(self, member: MemberId, store: StoreId, now: Millis) -> None:
+        self._actor.metrics.count("actd_peer_refused_total")
+        if self._may_report("store", member, now):
+            reason = (
+                f"member {member:x} is bound to another data directory than {store:x}. If that was wiped or replaced, "
+                "remove the member and add it again, so that it gets a new id; otherwise another process uses its id"
+            )
+            self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": reason}))
+            self._actor.emit(SendPeer(member, codec.encode(peer.PeerRefused(reason=reason, store=store))))
+
+    # --- removed members ----------------------------------------------------------------------------
+
+    def _tell_removed(self, core: Raft, member: MemberId, message: Message, now: Millis) -> None:
+        # `ConfirmMembership` has an interval of its own, because it contains the address for the reply.
+        peer_urls = message.peer_urls if isinstance(message, peer.ConfirmMembership) else ()
+        if not self._may_report("removed, asked" if peer_urls else "removed", member, now, REMOVAL_INTERVAL_MS):
+            return
+        if urls := connect_urls(peer_urls):
+            # The member table has no address of a removed member any more.
+            self._actor.emit(UpdatePeers({**self._addresses.addresses(core), member: urls}))
+        self._send_removal(member)
+
+    def tell_leaving_members(self, core: Raft) -> None:
+        """Send the notice to members whose removal is committed now, and close their links."""
+        leaving, removed = self._addresses.leaving, membership.committed_configuration(core).removed
+        for member in list(leaving):
+            if member in removed and member != core.member:
+                self._send_removal(member)
+            if member in removed or member not in core.configuration.removed:
+                del leaving[member]
+                self._addresses.update_peers(core)
+
+    def _send_removal(self, member: MemberId) -> None:
+        refused = peer.PeerRefused(reason=f"member {member:x} was removed from this cluster", removed=True)
+        self._actor.emit(SendPeer(member, codec.encode(refused)))
+
+    def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:
+        """Log why another member refuses this one; stop this member if it was removed."""
+        if refused.store not in (NO_STORE, self._actor.identity.store):
+            return
+        if self._may_report("refused", sender, now):
+            fields: dict[str, object] = {"peer": f"{sender:x}", "reason": refused.reason[:REASON_CHARS_MAX]}
+            self._actor.emit(Log("error", "refused_by_peer", fields))
+        if refused.store != NO_STORE:
+            self._lost_data.on_known_with_other_directory(core, sender, now)
+        if refused.removed:
+            self._removal.on_confirmed(core, sender, now)
+
+    # --- invalid messages ---------------------------------------------------------------------------
+
+    def on_fault(self, member: MemberId, fault: PeerFault, now: Millis) -> None:
+        """Count and log an invalid message, which was dropped."""
+        self._actor.metrics.count("actd_peer_faults_total")
+        if self._may_report("fault", member, now):
+            fields: dict[str, object] = {"peer": f"{member:x}", "reason": str(fault)[:REASON_CHARS_MAX]}
+            self._actor.emit(Log("warning", "peer_fault", fields))
+
+    def _may_report(
+        self, topic: str, member: MemberId, now: Millis, interval_ms: int = PEER_WARNING_INTERVAL_MS
+    ) -> bool:
+        """Whether enough time has passed since the last report on `topic`. Unknown members share `NO_MEMBER`."""
+        reported_at = self._reported_at.get((topic, member))
+        if reported_at is not None and now - reported_at < interval_ms:
+            return False
+        self._reported_at[topic, member] = now
+        return True
+
+
+def _is_bound(core: Raft) -> bool:
+    """Whether a committed entry binds this member to its data directory: every later leader knows it."""
+    own = membership.committed_configuration(core).members.get(core.member)
+    return own is not None and own.store != NO_STORE
+
+
+def _record(core: Raft, member: MemberId) -> MemberRecord | None:
+    """Return the log's latest record of `member`, also while its removal is not committed."""
+    for _, configuration in reversed(core.configurations.entries):
+        record = configuration.members.get(member)
+        if record is not None:
+            return record
+    return None
+
+
+def _check_batch(data: bytes, sender: MemberId, check_command: Callable[[int, bytes], None]) -> None:
+    """Check a batch from another member.
+
+    Args:
+        data: the batch.
+        sender: the member that sent it. It must be the batch's origin, because duplicates are recognised by origin.
+        check_command: gets each kind and body; raises `PeerFault` or `Corruption`.
+
+    Raises:
+        PeerFault: the batch is invalid.
+    """
+    if len(data) > COMMAND_BYTES_MAX:
+        raise PeerFault(f"a batch of {len(data)} bytes is over {COMMAND_BYTES_MAX}")
+    try:
+        origin, kinds_and_bodies = decode_kinds_and_bodies(data)
+        if len(kinds_and_bodies) > 2 * COMMANDS_PER_BATCH_MAX:
+            raise PeerFault(f"a batch with over {COMMANDS_PER_BATCH_MAX} commands")
+        if origin.member != sender or min(origin) < 0:
+            raise PeerFault(f"a batch of {origin} came from {sender:x}")
+        for at in range(0, len(kinds_and_bodies), 2):
+            if type(kinds_and_bodies[at]) is not int or type(kinds_and_bodies[at + 1]) is not bytes:
+                raise PeerFault("a batch with a command that is not a kind and a body")
+            check_command(kinds_and_bodies[at], kinds_and_bodies[at + 1])
+    except Corruption as error:
+        raise PeerFault(str(error)) from error
+
+
+def _check_command(kind: int, body: bytes) -> None:
+    """Unwrap and decode a command as the store does. The store itself refuses a request with invalid protobuf."""
+    kinds = _COMMANDS_OF_CLIENTS
+    if kind == _COMMAND_AS_USER:
+        _, kind, body = decode_with_identity(body)
+    if kind == _AS_NODE and body:
+        kind, body, kinds = body[0], body[1:], _COMMANDS_OF_NODES
+    if kind not in kinds:
+        raise PeerFault(f"a batch with a command of kind {kind}")
+    decode = _DECODERS.get(kind)
+    if decode is not None:
+        try:
+            decode(body)
+        except ClientError:
+            return  # all members refuse the command, and apply the others
+
+
+def _check_lease_request(kind: int, body: bytes) -> None:
+    if kind == _READ_AS_USER:
+        kind = decode_with_identity(body).kind
+    if kind not in _LEASE_REQUESTS:
+        raise PeerFault(f"a lease request of kind {kind}")
+
+
+def _check_proposal(message: peer.ForwardProposal, sender: MemberId) -> None:
+    _check_batch(message.data, sender, _check_command)
+
+
+def _check_lease_requests(message: peer.ForwardLeaseRequests, sender: MemberId) -> None:
+    _check_batch(message.data, sender, _check_lease_request)
+
+
+def _check_change(message: peer.ForwardMemberChange, sender: MemberId) -> None:
+    change = message.change
+    if change.kind in (ChangeKind.ADD, ChangeKind.UPDATE) and parse_peer_urls(change.peer_urls) != change.peer_urls:
+        raise PeerFault(f"{sender:x} requests a member with invalid peer URLs {change.peer_urls!r:.200}")
+    if change.kind == ChangeKind.PUBLISH and change.member != sender:
+        raise PeerFault(f"{sender:x} publishes data of {change.member:x}")
+    if change.member == NO_MEMBER or len(change.name) + sum(map(len, change.client_urls)) > PUBLISHED_CHARS_MAX:
+        raise PeerFault(f"{sender:x} requests a member without an id, or with too long a name")
+
+
+CHECKS: Final["Handlers[[MemberId], None]"] = Handlers()
+"""A check gets the message and its sender, and raises `PeerFault` for a malformed request."""
+CHECKS.add(peer.ForwardProposal, _check_proposal)
+CHECKS.add(peer.ForwardLeaseRequests, _check_lease_requests)
+CHECKS.add(peer.ForwardMemberChange, _check_change)

@@ -1,0 +1,301 @@
+"""Which follower gets a snapshot and when, which offers are accepted, and the steps of an installation.
+
+Helper processes transfer the data; at most one sender and one receiver run at a time. The cuts that `raft.snapshot`
+asks for also start here, because they wait for transfers. Invariants: the WAL mark is durable before the store is
+replaced; while a snapshot is installed the applier gets no entries.
+"""
+
+from typing import Final, NamedTuple
+
+from actors.raft.effects import ActorEffects
+from actors.raft.metrics import Direction, SnapshotTransferMetrics
+from actors.raft.peers import PeerAddresses
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Send, SendPeer, SpawnHelper
+from protocol import codec
+from protocol.entries import LogMark, LogPosition
+from protocol.errors import PeerFault
+from protocol.messages import lifecycle, peer, raft_applier, raft_wal
+from protocol.types import NO_MEMBER, MemberId, Millis
+from raft import snapshot
+from raft.configuration import Configuration
+from raft.core import Raft
+from raft.progress import ProgressState
+
+RETRY_ELECTION_TIMEOUTS: Final = 2
+"""Election timeouts until the next snapshot for a follower after a failed transfer."""
+SILENT_ELECTION_TIMEOUTS: Final = 10
+"""Election timeouts after which the transfer to a silent follower gives way to that for another one."""
+INSTALLING_METRIC: Final = "etcd_server_snapshot_apply_in_progress_total"
+INSTALL_ELECTION_TIMEOUTS: Final = 10
+"""Election timeouts until the next snapshot after a successful transfer: the follower needs time to install it."""
+
+
+class OutgoingSnapshot(NamedTuple):
+    """A snapshot that is built for `to`, or sent if `spawned`."""
+
+    to: MemberId
+    name: str
+    spawned: bool
+
+
+class SnapshotScheduler:
+    """The state of cuts, transfers and installations."""
+
+    def __init__(self, actor: ActorEffects, addresses: PeerAddresses) -> None:
+        self._actor = actor
+        self._addresses = addresses
+        self.installing = False
+        self._staged: raft_applier.SnapshotStaged | None = None
+        self._outgoing: OutgoingSnapshot | None = None
+        self._sender_runs = False
+        self._receiving: tuple[MemberId, int] | None = None
+        """The transfer (sender, number) of the running receiver."""
+        self._send_metrics: SnapshotTransferMetrics | None = None
+        self._receive_metrics: SnapshotTransferMetrics | None = None
+        self._retry_at: dict[MemberId, Millis] = {}
+        self._delivered: dict[MemberId, None] = {}
+        """Followers that have received their last snapshot and may still install it."""
+        self._flushing = False
+        self._cut_ticket = 0
+        self._install_ticket = 0
+        self._snapshots_named = 0
+
+    @property
+    def waiting(self) -> bool:
+        """Whether there is a `deadline`."""
+        return bool(self._retry_at)
+
+    @property
+    def deadline(self) -> Millis:
+        """Return when the next follower can get another snapshot."""
+        return min(self._retry_at.values())
+
+    def wake(self, now: Millis) -> None:
+        """Drop the retry delays that are over."""
+        if self._retry_at:
+            self._retry_at = {member: at for member, at in self._retry_at.items() if at > now}
+
+    def end_turn(self, core: Raft, now: Millis) -> None:
+        """Start a snapshot for a follower, or a cut, if one is needed."""
+        if self.installing:
+            return
+        if self._delivered:
+            self._forget_installed(core)
+        if self._outgoing is not None and self._outgoing.spawned and _is_in_the_way(core, self._outgoing.to):
+            # Its files are dropped when it has ended, so that it never lists a part of them.
+            self._actor.emit(Send("snapshot_sender", lifecycle.StopActor()))
+        if self._outgoing is None and not self._sender_runs and core.leading is not None:
+            for member in _followers_needing_snapshot(core):
+                if member not in self._retry_at:
+                    self._begin_sending(core, member)
+                    break
+        if not self._flushing and snapshot.should_cut(core, hold=self._keeps_log_for_follower(core)):
+            self._flushing = True
+            self._actor.emit(Send("applier", raft_applier.FlushStore()))
+
+    def _forget_installed(self, core: Raft) -> None:
+        """Drop the retry delay of followers that have installed their snapshot: they can get another one now."""
+        for member in list(self._delivered):
+            if not _needs_snapshot(core, member):
+                del self._delivered[member]
+                self._retry_at.pop(member, None)
+
+    def _keeps_log_for_follower(self, core: Raft) -> bool:
+        """Whether a follower with an unfinished snapshot will need the current log after it."""
+        if self._outgoing is not None:
+            return True
+        if not self._delivered:
+            return False
+        return any(_needs_snapshot(core, member) for member in self._delivered if member in self._retry_at)
+
+    def check(self) -> None:
+        assert self.installing == (self._staged is not None), "only a staged snapshot is installed"
+        assert self._outgoing is None or not self._outgoing.spawned or self._sender_runs, "a spawned sender runs"
+
+    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(raft_applier.StoreFlushed, self._on_flushed)
+        handlers.add(raft_wal.LogCut, self._on_log_cut)
+        handlers.add(raft_applier.SnapshotBuilt, self._on_built)
+        handlers.add(raft_applier.SnapshotSendEnded, self._on_send_ended)
+        handlers.add(raft_applier.SnapshotStaged, self._on_staged)
+        handlers.add(raft_applier.SnapshotInstalled, self._on_installed)
+        handlers.add(lifecycle.HelperEnded, self._on_helper_ended)
+
+    # --- log cuts ----------------------------------------------------------------------------------
+
+    def _on_flushed(self, message: raft_applier.StoreFlushed, core: Raft, _now: Millis) -> None:
+        self._flushing = False
+        if self.installing:
+            return
+        mark = snapshot.cut(core, message.durable)
+        if mark is not None:
+            self._emit_cut(mark)
+            self._actor.log("log_cut", {"index": mark.index, "durable": message.durable})
+
+    def _emit_cut(self, mark: LogMark) -> None:
+        self._cut_ticket += 1
+        self._actor.emit(Send("wal", raft_wal.CutLog(ticket=self._cut_ticket, mark=mark)))
+
+    def _on_log_cut(self, message: raft_wal.LogCut, core: Raft, _now: Millis) -> None:
+        staged = self._staged
+        if staged is not None and message.ticket == self._install_ticket:
+            snapshot.mark_durable(core)
+            install = raft_applier.InstallSnapshot(stage=staged.stage, index=staged.index, term=staged.term)
+            self._actor.emit(Send("applier", install))
+
+    # --- sent snapshots ----------------------------------------------------------------------------
+
+    def _begin_sending(self, core: Raft, to: MemberId) -> None:
+        self._snapshots_named += 1
+        name = f"{core.term}-{core.applied}-{self._actor.identity.incarnation}-{self._snapshots_named}"
+        self._outgoing = OutgoingSnapshot(to, name, spawned=False)
+        self._send_metrics = SnapshotTransferMetrics(Direction.SENT, to, core.now, self._actor.metrics)
+        self._actor.log("snapshot_requested", {"peer": f"{to:x}", "name": name})
+        self._actor.emit(Send("applier", raft_applier.BuildSnapshot(name=name)))
+
+    def _on_built(self, message: raft_applier.SnapshotBuilt, core: Raft, now: Millis) -> None:
+        outgoing = self._outgoing
+        if outgoing is None or outgoing.name != message.name:
+            self._actor.emit(Send("applier", raft_applier.DropSnapshot(name=message.name)))
+            return
+        index = message.index
+        configuration = None if index is None else snapshot.configuration_for(core, index, message.term)
+        if configuration is None or core.leading is None:
+            self._end_sending(core, now, delivered=False)
+            return
+        self._outgoing = outgoing._replace(spawned=True)
+        self._sender_runs = True
+        arguments: dict[str, object] = {
+            "to": outgoing.to,
+            "name": outgoing.name,
+            "index": message.index,
+            "term": message.term,
+            "configuration": configuration,
+        }
+        self._actor.emit(SpawnHelper("snapshot_sender", arguments | self._addresses.address_of(core, outgoing.to)))
+
+    def _on_send_ended(self, message: raft_applier.SnapshotSendEnded, core: Raft, now: Millis) -> None:
+        self._end_sending(core, now, delivered=message.delivered)
+
+    def _end_sending(self, core: Raft, now: Millis, *, delivered: bool) -> None:
+        outgoing, self._outgoing = self._outgoing, None
+        if outgoing is None:
+            return
+        if self._send_metrics is not None:
+            self._send_metrics.ended(now, succeeded=delivered)
+        if delivered:
+            self._delivered[outgoing.to] = None
+        else:
+            self._delivered.pop(outgoing.to, None)
+        timeouts = INSTALL_ELECTION_TIMEOUTS if delivered else RETRY_ELECTION_TIMEOUTS
+        self._retry_at[outgoing.to] = Millis(now + timeouts * core.config.election_timeout_ms)
+        self._actor.log("snapshot_sent", {"peer": f"{outgoing.to:x}", "delivered": delivered})
+        self._actor.emit(Send("applier", raft_applier.DropSnapshot(name=outgoing.name)))
+
+    def _on_helper_ended(self, message: lifecycle.HelperEnded, core: Raft, now: Millis) -> None:
+        if message.helper == "snapshot_sender":
+            self._sender_runs = False
+            if self._outgoing is not None and self._outgoing.spawned:
+                self._end_sending(core, now, delivered=False)
+        elif message.helper == "snapshot_receiver":
+            self._receiving = None
+            self._end_receiving(now, succeeded=False)
+
+    # --- received snapshots ------------------------------------------------------------------------
+
+    def _end_receiving(self, now: Millis, *, succeeded: bool) -> None:
+        metrics, self._receive_metrics = self._receive_metrics, None
+        if metrics is not None:
+            metrics.ended(now, succeeded=succeeded)
+
+    def on_offer(self, core: Raft, sender: MemberId, offer: peer.OfferSnapshot) -> None:
+        """Start a receiver if this member needs the leader's snapshot.
+
+        Raises:
+            PeerFault: the offer has an invalid configuration or a term above ours.
+        """
+        Configuration.received(offer.configuration)
+        if offer.term > core.term:
+            raise PeerFault(f"snapshot {offer.name} is of term {offer.term}, this member is in {core.term}")
+        if offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index)):
+            # The log needs no snapshot: report our position to the leader and end the transfer.
+            snapshot.report_position(core)
+            refusal = peer.SnapshotProgress(transfer=offer.transfer, next_chunk=0, state="refused")
+            self._actor.emit(SendPeer(sender, codec.encode(refusal), actor="snapshot_sender"))
+            return
+        if self.installing or sender != core.leader:
+            # A snapshot replaces all data of this member, so only the leader's is accepted. The leader repeats its
+            # offer.
+            return
+        if self._receiving == (sender, offer.transfer):
+            # The reply was lost: the receiver repeats it.
+            self._actor.emit(Send("snapshot_receiver", offer))
+        elif self._receiving is not None:
+            # End an older transfer; the leader repeats its offer.
+            self._actor.emit(Send("snapshot_receiver", lifecycle.StopActor()))
+        else:
+            self._receiving = (sender, offer.transfer)
+            self._receive_metrics = SnapshotTransferMetrics(Direction.RECEIVED, sender, core.now, self._actor.metrics)
+            self._actor.log("snapshot_offered", {"peer": f"{sender:x}", "index": offer.index, "name": offer.name})
+            arguments = {**offer.__dict__, "sender": sender} | self._addresses.address_of(core, sender)
+            self._actor.emit(SpawnHelper("snapshot_receiver", arguments))
+
+    def on_probe(self, sender: MemberId, probe: peer.ProbeSnapshot) -> None:
+        """Pass a probe on to the receiver of its transfer."""
+        if self._receiving == (sender, probe.transfer):
+            self._actor.emit(Send("snapshot_receiver", probe))
+
+    def _on_staged(self, message: raft_applier.SnapshotStaged, core: Raft, _now: Millis) -> None:
+        self._end_receiving(core.now, succeeded=True)
+        if self.installing:
+            return
+        position = LogPosition(message.term, message.index)
+        mark = snapshot.install(core, message.stage, position, message.configuration)
+        if mark is None:
+            snapshot.report_position(core)
+            return
+        self.installing = True
+        self._actor.metrics.gauge(INSTALLING_METRIC, 1)
+        self._staged = message
+        self._emit_cut(mark)
+        self._install_ticket = self._cut_ticket
+        self._actor.log("snapshot_install_started", {"index": message.index, "term": message.term})
+
+    def _on_installed(self, message: raft_applier.SnapshotInstalled, core: Raft, _now: Millis) -> None:
+        if self._staged is None or message.index != self._staged.index:
+            return
+        self.installing = False
+        self._actor.metrics.gauge(INSTALLING_METRIC, 0)
+        self._staged = None
+        self._actor.log("snapshot_installed", {"index": message.index})
+        snapshot.report_position(core)
+
+
+def _followers_needing_snapshot(core: Raft) -> list[MemberId]:
+    """Return the active followers that need a snapshot, sorted."""
+    if core.leading is None:
+        return []
+    waiting = [progress for progress in core.leading.progress.values() if progress.state is ProgressState.SNAPSHOT]
+    since = Millis(core.now - core.config.election_timeout_ms)
+    return sorted(progress.member for progress in waiting if progress.replied_since(since))
+
+
+def _is_in_the_way(core: Raft, to: MemberId) -> bool:
+    """Whether the transfer to `to` must end now: another leader needs the link, or another follower the sender.
+
+    Otherwise it outlasts an outage, also one in which this member loses its leadership and is elected again.
+    """
+    if core.leading is None:
+        return core.leader != NO_MEMBER
+    progress = core.leading.progress.get(to)
+    if progress is None:
+        return True
+    since = Millis(core.now - SILENT_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+    return not progress.replied_since(since) and bool(_followers_needing_snapshot(core))
+
+
+def _needs_snapshot(core: Raft, member: MemberId) -> bool:
+    """Whether `member` needs entries that were cut."""
+    progress = core.leading.progress.get(member) if core.leading is not None else None
+    return progress is not None and progress.state is ProgressState.SNAPSHOT

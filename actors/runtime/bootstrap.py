@@ -1,0 +1,276 @@
+"""What a node without data asks other members before its actors start: whether to found a cluster, or how to join.
+
+An initial member asks the others whether their cluster has started (`inquire`). Its flags or its cluster file cannot
+tell a first start from a lost disk, and a majority of such nodes would elect a leader with an empty store. But a new
+cluster must start without the members that are late, so the node waits for each member only as long as something seems
+to be at its address (`Reach`). Nodes that ask at the same time need no answer from each other, because the question
+shows that its sender has no data. `actors.raft.lost_data` handles a member that is met later.
+
+A node that was added at runtime cannot compute its member id from its configuration. It asks for this id, the cluster
+id and the member list (`ask_members`).
+
+Members answer to the node's peer URL, so an answer also proves that they can reach it there. Both questions are asked
+in a forked process, so that the supervisor has no threads.
+"""
+
+import json
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from enum import IntEnum
+from functools import partial
+from typing import Final
+
+from actors.links.peers import PEER_RETRY_MS, listen_to_peers
+from actors.links.poller import SocketPoller
+from actors.links.pull import PullSocket
+from actors.links.push import PushSocket
+from actors.links.sockets import Connection, connect
+from actors.links.zmtp import pack_packet, unpack_packet
+from actors.tls.peers import PeerTls
+from protocol import codec
+from protocol.codec import MESSAGE_BYTES_MAX
+from protocol.errors import PeerFault, StartRefused
+from protocol.messages import peer
+from protocol.node import InitialCluster, InitialMember
+from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, MemberId
+from protocol.urls import Address, parse_url
+
+ANONYMOUS_HEADER: Final = PeerHeader(
+    PEER_WIRE_VERSION, ClusterId(0), NO_MEMBER, NO_MEMBER, NO_STORE, Incarnation(0), "raft"
+).pack()
+JOIN_RETRY_INTERVAL_MS: Final = 300
+JOIN_POLL_MS: Final = 50
+"""Longest pause until a request is sent on a new connection."""
+JOIN_TIMEOUT_S: Final = 30.0
+"""Time after which a joining node gives up."""
+
+ASK_INTERVAL_MS: Final = 25
+RETRY_MS: Final = (75, 300)
+"""First and longest pause between attempts to connect."""
+
+
+class JoinedCluster:
+    """The answer to a join request: this node's member id, the cluster id and the members."""
+
+    def __init__(self, founding: InitialCluster, member: MemberId) -> None:
+        self.founding = founding
+        self.member = member
+
+    @classmethod
+    def from_reply(cls, header: PeerHeader, description: peer.ClusterDescription) -> "JoinedCluster":
+        """Return the content of an answer. The joining node itself is a learner until its log promotes it."""
+        initial_members = tuple(
+            InitialMember(
+                view.member,
+                view.name,
+                view.peer_urls,
+                view.client_urls,
+                is_learner=view.is_learner or view.member == header.receiver,
+                auto_promote=view.member == header.receiver and not view.is_learner,
+            )
+            for view in description.members
+        )
+        return cls(InitialCluster(header.cluster, initial_members), header.receiver)
+
+    def pack(self) -> bytes:
+        return json.dumps([self.founding.cluster, self.member, self.founding.initial_members]).encode()
+
+    @classmethod
+    def unpack(cls, data: bytes) -> "JoinedCluster":
+        cluster, member, initial_members = json.loads(data)
+        members = tuple(
+            InitialMember(MemberId(each), name, tuple(peers), tuple(clients), is_learner, auto_promote)
+            for each, name, peers, clients, is_learner, auto_promote in initial_members
+        )
+        return cls(InitialCluster(ClusterId(cluster), members), MemberId(member))
+
+
+@contextmanager
+def open_peer_port(sockets: SocketPoller, listeners: Sequence[Address], tls: PeerTls) -> Iterator[PullSocket]:
+    """Return a context with the peer port of a node whose actors do not run yet.
+
+    Raises:
+        StartRefused: an address cannot be used.
+    """
+    port = PullSocket(sockets, MESSAGE_BYTES_MAX, message_bytes_min=PEER_HEADER_BYTES, accept_tls=tls.accept_from)
+    with closing(port):
+        for listener in listeners:
+            listen_to_peers(port, listener.peer_listen())
+        yield port
+
+
+def ask_members(
+    peer_urls: tuple[str, ...],
+    listeners: Sequence[Address],
+    contacts: Sequence[str],
+    tls: PeerTls,
+    timeout_s: float = JOIN_TIMEOUT_S,
+) -> JoinedCluster:
+    """Send join requests until a member answers; return its answer.
+
+    Args:
+        peer_urls: this node's peer URLs, as given to `member add`.
+        listeners: the addresses on which this node listens for peers.
+        contacts: peer URLs of members.
+        tls: encrypts connections for https URLs.
+        timeout_s: the time limit.
+
+    Raises:
+        StartRefused: no member answers in time, or a member refuses; the text says what to do.
+    """
+    request = pack_packet(ANONYMOUS_HEADER, [codec.encode(peer.JoinRequest(peer_urls=peer_urls))])
+    with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as pull_socket:
+        push_sockets = [
+            PushSocket(sockets, parse_url(url).peer_connect(), 1, PEER_RETRY_MS, connect_to=tls.connect)
+            for url in contacts
+        ]
+        until = time.monotonic() + timeout_s
+        ask_at = 0.0
+        while (now := time.monotonic()) < until:
+            if now >= ask_at:
+                accepted = [push_socket.send([request]) for push_socket in push_sockets]
+                ask_at = now + JOIN_RETRY_INTERVAL_MS / 1000 if any(accepted) else now
+            sockets.wait(JOIN_POLL_MS)
+            for packet in pull_socket.take():
+                joined = parse_join_reply(packet)
+                if joined is not None:
+                    return joined
+    raise StartRefused(
+        f"no member at {', '.join(contacts) or 'any address'} knows a new member at {', '.join(peer_urls)}: add it "
+        "first, `etcdctl member add` with exactly these peer URLs, and see that members can reach them"
+    )
+
+
+def parse_join_reply(packet: bytes) -> JoinedCluster | None:
+    """Return the answer in a packet; None for other packets, such as the leader's first appends.
+
+    Raises:
+        StartRefused: the member refuses the request.
+    """
+    try:
+        header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
+        if header.version != PEER_WIRE_VERSION or header.actor != peer.JOINER:
+            return None
+        for body in unpack_packet(packet, PEER_HEADER_BYTES):
+            description = codec.decode(body, ("ClusterDescription",))
+            assert isinstance(description, peer.ClusterDescription), "other kinds are not decoded"
+            if description.refusal:
+                raise StartRefused(description.refusal)
+            return JoinedCluster.from_reply(header, description)
+    except (PeerFault, ValueError):
+        return None
+    return None
+
+
+class ClusterStarted(StartRefused):
+    """A member has answered that its cluster has started."""
+
+
+class Reach(IntEnum):
+    """What is at a peer URL. The value is how many milliseconds after its start a node stops waiting for it."""
+
+    NOTHING = 0
+    """The connection has failed, or was closed."""
+    UNKNOWN = 1000
+    """The first attempt to connect has not ended: the machine may be off."""
+    LISTENER = 5000
+    """Something accepts connections and says nothing: a stalled member, or a proxy."""
+    NODE = 30_000
+    """A node of actd. It may still be reading its log. If it stays silent, the start is refused."""
+
+
+class Inquiry:
+    """The question of one node and the answers so far. No IO."""
+
+    def __init__(self, founding: InitialCluster, member: MemberId, earlier_refusal: str | None = None) -> None:
+        """After an `earlier_refusal` all members must answer, because the one with the data may be down now."""
+        own = next(each for each in founding.initial_members if each.member == member)
+        self.request = codec.encode(peer.JoinRequest(peer_urls=own.peer_urls, founds=founding.cluster))
+        self.unanswered = [each for each in founding.initial_members if each is not own]
+        self._earlier_refusal = earlier_refusal
+
+    def receive(self, packet: bytes) -> None:
+        """Note the answer or the question in a packet; ignore other packets.
+
+        Raises:
+            ClusterStarted: a member knows the cluster as started; the text says what to do.
+        """
+        try:
+            header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
+            if header.version != PEER_WIRE_VERSION:
+                return
+            for body in unpack_packet(packet, PEER_HEADER_BYTES):
+                message = codec.decode(body, ("JoinRequest", "ClusterDescription"))
+                if isinstance(message, peer.JoinRequest):
+                    self._answered(header.sender, message.peer_urls)
+                elif isinstance(message, peer.ClusterDescription) and header.actor == peer.JOINER:
+                    if message.refusal:
+                        raise ClusterStarted(message.refusal)
+                    urls = [url for view in message.members if view.member == header.sender for url in view.peer_urls]
+                    self._answered(header.sender, urls)
+        except (PeerFault, ValueError):
+            return
+
+    def _answered(self, member: MemberId, peer_urls: Sequence[str]) -> None:
+        """The URLs count too: a node that asks sends no id, and a member can have taken the address of another."""
+        self.unanswered = [
+            each for each in self.unanswered if each.member != member and set(each.peer_urls).isdisjoint(peer_urls)
+        ]
+
+    def allows_start(self, elapsed_ms: float, reach: Mapping[str, Reach]) -> bool:
+        """Return whether the node can start now; `reach` has the peer URLs of the members that have not answered.
+
+        Raises:
+            StartRefused: a member whose answer is needed has not answered in time.
+        """
+        furthest = {each: max(reach[url] for url in each.peer_urls) for each in self.unanswered}
+        needed = [each for each in furthest if furthest[each] is Reach.NODE or self._earlier_refusal is not None]
+        if needed and elapsed_ms >= Reach.NODE:
+            raise StartRefused(self._earlier_refusal or _silence(needed[0]))
+        return not needed and elapsed_ms >= max(furthest.values(), default=0)
+
+
+def _silence(member: InitialMember) -> str:
+    return (
+        f"this node has no data, and {member.name} at {', '.join(member.peer_urls)} runs but does not say whether its "
+        "cluster has started: it cannot reach this node, or has no member at this node's peer URL. See that it can; or "
+        "add this node (`etcdctl member add`) and start it with the initial cluster state `existing`"
+    )
+
+
+def inquire(inquiry: Inquiry, listeners: Sequence[Address], tls: PeerTls) -> None:
+    """Ask the other members until the node can start. `listeners` are the addresses of its peer port.
+
+    Raises:
+        StartRefused: the node must not start; the text says what to do.
+    """
+    dialled = {url: Reach.UNKNOWN for each in inquiry.unanswered for url in each.peer_urls}
+
+    def dial(url: str, address: str) -> Connection:
+        is_first = dialled[url] is Reach.UNKNOWN
+        try:
+            dialled[url] = Reach.UNKNOWN if is_first else Reach.NOTHING
+            connection = connect(address, tls.source_ip)
+            dialled[url] = Reach.LISTENER if is_first else Reach.NOTHING
+            return tls.secure(connection, address)
+        except OSError:
+            dialled[url] = Reach.NOTHING
+            raise
+
+    request = pack_packet(ANONYMOUS_HEADER, [inquiry.request])
+    with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as port:
+        links = {
+            url: PushSocket(sockets, parse_url(url).peer_connect(), 1, RETRY_MS, connect_to=partial(dial, url))
+            for url in dialled
+        }
+        began = ask_at = time.monotonic()
+        greeted: dict[str, Reach] = {}
+        while not inquiry.allows_start((time.monotonic() - began) * 1000, dialled | greeted):
+            sockets.wait(ASK_INTERVAL_MS)
+            for packet in port.take():
+                inquiry.receive(packet)
+            if time.monotonic() >= ask_at:
+                ask_at = time.monotonic() + ASK_INTERVAL_MS / 1000
+                greeted = {url: Reach.NODE for url, link in links.items() if link.send([request])}

@@ -1,0 +1,232 @@
+"""The entry points of a node's processes: create the actor of a role and its links, and run it until it halts.
+
+The gateway's entry point is in `actors.gateway`, which this module does not import.
+"""
+
+import os
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+import zmq
+
+from actors.links.local import LocalLinks
+from actors.links.peers import PeerLinks, PeerListener
+from actors.links.poller import SocketPoller
+from actors.links.sockets import Connect
+from actors.runtime.actor import Actor
+from actors.runtime.loop import ActorLoop, now_ms
+from actors.supervisor.data_dir import remember_refusal
+from actors.supervisor.link import SupervisorLink
+from actors.tls.peers import PeerTls
+from config.cluster import ClusterConfig
+from config.node import NodeConfig
+from protocol.node import NodeIdentity
+from protocol.types import Incarnation, MemberId, Millis, StoreId
+from protocol.urls import connect_urls, parse_url
+
+if TYPE_CHECKING:
+    from storage.engine.disk import PosixDisk
+    from storage.engine.rocksdb import RocksEngine
+
+
+@dataclass(frozen=True)
+class ProcessContext:
+    """The arguments of a process's entry point."""
+
+    identity: NodeIdentity
+    config: ClusterConfig
+    node: NodeConfig
+    data_dir: Path
+    sockets_dir: Path
+    """The directory of the sockets between the node's processes."""
+    supervisor_link: SupervisorLink
+    siblings: dict[str, Incarnation]
+    """The actors to connect to, with their incarnations."""
+    arguments: dict[str, object]
+    """The arguments of a helper, from `SpawnHelper`."""
+    umask: int
+    """For files that other users need. The umask of this process allows access only to its own user."""
+    start_directory: Path
+    """The working directory in which the node was started. The socket files in peer URLs are relative to it."""
+
+    def peer_addresses(self) -> dict[MemberId, tuple[str, ...]]:
+        """Return the addresses of the initial members, and of the member that a helper sends to."""
+        urls = {each.member: connect_urls(each.peer_urls) for each in self.identity.initial_members}
+        if "peer_urls" in self.arguments:
+            other = cast("MemberId", self.arguments["to"] if "to" in self.arguments else self.arguments["sender"])
+            urls[other] = cast("tuple[str, ...]", self.arguments["peer_urls"])
+        return {member: tuple(map(self.dial, each)) for member, each in urls.items() if each}
+
+    def dial(self, peer_url: str) -> str:
+        """Return the address of a peer URL for links: `tls://` for https, `tcp://` for http, `ipc://` for a file."""
+        address = parse_url(peer_url)
+        if address.is_unix:
+            address = address._replace(host=str(self.start_directory / address.host))
+        return address.peer_connect()
+
+    def connect_to_peers(self, connect: Connect) -> Connect:
+        """Return the function that connects to other members: `connect`."""
+        return connect
+
+    def clock(self) -> Callable[[], Millis]:
+        return now_ms
+
+    def disk(
+        self,
+        observe_sync: Callable[[float], None] | None = None,
+        observe_write: Callable[[float], None] | None = None,
+    ) -> "PosixDisk":
+        """Return the disk of the data directory. The observers receive the seconds that each sync and write takes."""
+        from storage.engine.disk import PosixDisk
+
+        return PosixDisk(self.data_dir, observe_sync, observe_write)
+
+    def open_store(self, path: str) -> "RocksEngine":
+        """Return the applier's engine in the directory `path` of the data directory."""
+        from storage.engine.rocksdb import RocksEngine
+
+        return RocksEngine(self.data_dir, path, self.config.storage)
+
+    def open_links(self, sockets: SocketPoller, context: "zmq.Context[zmq.Socket[bytes]]", actor: str) -> LocalLinks:
+        """Return the links of this process's actor, connected to the node's other actors."""
+        with_pyzmq = self.config.links.sockets == "pyzmq"
+        incarnation = self.identity.incarnation
+        links = LocalLinks(sockets, actor, incarnation, context if with_pyzmq else None, self.sockets_dir)
+        for sibling, incarnation in self.siblings.items():
+            links.connect(sibling, incarnation)
+        return links
+
+
+Role = Callable[[ProcessContext], int]
+"""A role's entry point; returns the exit status."""
+
+
+def run_actor_loop(
+    context: ProcessContext,
+    actor: Actor,
+    *,
+    connects_to_peers: bool,
+    listens_to_peers: bool,
+    is_known_member: Callable[[MemberId, StoreId], bool] = lambda _member, _store: False,
+    on_peer_links: Callable[[PeerLinks], None] = lambda _links: None,
+) -> int:
+    """Run `actor` in this process until it halts; return the exit status, 0 unless it failed.
+
+    Args:
+        context: the process's arguments.
+        actor: the actor.
+        connects_to_peers: whether it sends to other members.
+        listens_to_peers: whether it receives from other members.
+        is_known_member: whether a member with this data directory belongs to the cluster.
+        on_peer_links: is called with the links to other members, before the actor starts.
+    """
+    sockets = SocketPoller()
+    zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()  # it starts its threads with the first socket
+    links = context.open_links(sockets, zmq_context, actor.name)
+    node = context.node
+    tls = PeerTls(node.peer_transport_security, context.data_dir, actor.metrics, node.peer_source_address or None)
+    peer_links = None
+    if connects_to_peers:
+        addresses = context.peer_addresses()
+        connect = context.connect_to_peers(tls.connect)
+        peer_links = PeerLinks(sockets, context.identity, addresses, actor.metrics, context.dial, connect)
+        peer_links.connect_all()
+        on_peer_links(peer_links)
+    peer_listener = None
+    if listens_to_peers:
+        listeners = [address.peer_listen() for address in context.node.peer_listeners]
+        peer_listener = PeerListener(
+            sockets, context.identity, listeners[0], actor.metrics, is_known_member, tls.accept_from
+        )
+        for more in listeners[1:]:
+            peer_listener.listen(more)
+    halt = ActorLoop(actor, context.supervisor_link, links, peer_links, peer_listener, context.clock()).run()
+    zmq_context.term()
+    sockets.close()
+    return 1 if halt.failed else 0
+
+
+def run_raft(context: ProcessContext) -> int:
+    from actors.raft.actor import RaftActor
+
+    rng = random.Random(os.urandom(16))
+    actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
+    status = run_actor_loop(
+        context,
+        actor,
+        connects_to_peers=True,
+        listens_to_peers=True,
+        is_known_member=actor.is_known_member,
+        on_peer_links=lambda links: setattr(actor, "is_connected", links.is_connected),
+    )
+    if actor.lost_data.reason is not None:
+        remember_refusal(context.data_dir, context.identity.store, actor.lost_data.reason)
+    return status
+
+
+def run_wal(context: ProcessContext) -> int:
+    from actors.wal import WalActor
+
+    disk = context.disk(
+        lambda seconds: actor.metrics.observe(FSYNC_SECONDS, seconds),
+        lambda seconds: actor.metrics.observe(WRITE_SECONDS, seconds),
+    )
+    actor = WalActor(disk, context.config.storage, context.identity, context.supervisor_link.progress.step)
+    return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
+
+
+FSYNC_SECONDS = "etcd_disk_wal_fsync_duration_seconds"
+WRITE_SECONDS = "etcd_disk_wal_write_duration_seconds"
+
+
+def run_applier(context: ProcessContext) -> int:
+    from actors.applier.actor import ApplierActor
+
+    on_progress = context.supervisor_link.progress.step
+    actor = ApplierActor(context.identity, context.disk(), context.open_store, context.config, on_progress)
+    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
+
+
+def run_snapshot_sender(context: ProcessContext) -> int:
+    """Send one snapshot to one follower."""
+    from actors.snapshot_transfer import SnapshotSender
+
+    actor = SnapshotSender(context.identity, context.disk(), context.arguments)
+    return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
+
+
+def run_snapshot_receiver(context: ProcessContext) -> int:
+    """Receive one snapshot."""
+    from actors.snapshot_transfer import SnapshotReceiver
+
+    actor = SnapshotReceiver(context.identity, context.disk(), context.arguments)
+    return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
+
+
+def run_snapshot_exporter(context: ProcessContext) -> int:
+    """Write one snapshot file for a client, at low CPU priority."""
+    from actors.snapshot_export import SnapshotExporter
+    from storage.engine.rocksdb import RocksEngine
+
+    def open_engine(path: str) -> RocksEngine:
+        engine = RocksEngine(context.data_dir, path, context.config.storage, read_only=True)
+        engine.on_progress = context.supervisor_link.progress.step  # the export skips compacted rows without a turn
+        return engine
+
+    os.nice(EXPORTER_NICENESS)
+    actor = SnapshotExporter(context.disk(), open_engine, context.arguments)
+    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
+
+
+EXPORTER_NICENESS = 10
+ROLES: dict[str, Role] = {
+    "raft": run_raft,
+    "wal": run_wal,
+    "applier": run_applier,
+    "snapshot_sender": run_snapshot_sender,
+    "snapshot_receiver": run_snapshot_receiver,
+    "snapshot_exporter": run_snapshot_exporter,
+}

@@ -1,0 +1,344 @@
+"""The two helper processes that transfer one snapshot from the leader to a follower.
+
+The sender hashes the files, offers them, streams chunks and repeats lost ones. The receiver writes the chunks in order,
+checks and syncs every file, and stages the result. They are processes of their own, so that raft and the applier do not
+wait for files.
+
+Invariants:
+- At most `WINDOW_CHUNKS` chunks are unacknowledged. A chunk is sent again only when a probe has shown that it is lost,
+  never because it is late. The sender gives up after `PROGRESS_TIMEOUT_MS` without progress.
+- The receiver writes only to its own stage directory, which gets its final name when all files are checked and on disk.
+  Duplicate chunks and chunks out of order do no harm.
+"""
+
+from bisect import bisect_right
+from typing import Final, cast
+
+import google_crc32c
+
+from actors.runtime.actor import ActorMetrics, Source
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
+from protocol import codec
+from protocol.errors import DiskFailed, PeerFault
+from protocol.message import Message
+from protocol.messages import lifecycle, peer, raft_applier
+from protocol.node import NodeIdentity
+from protocol.types import Index, MemberId, Millis, Term
+from storage.engine.disk import Disk, DiskFile
+from storage.snapshot_dirs import STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
+
+CHUNK_BYTES: Final = 256 * 1024
+WINDOW_CHUNKS: Final = 32
+PROBE_MS: Final = 500
+"""Time without progress after which the follower gets a probe, and the offer again: its receiver may be gone."""
+PROGRESS_TIMEOUT_MS: Final = 60_000
+"""A transfer continues after a shorter outage of the link."""
+
+SENDER_TIMEOUT_MS: Final = 60_000
+LINGER_MS: Final = 2_000
+EARLY_CHUNKS_MAX: Final = 32
+"""Chunks that are kept if they arrive before the next one; the sender's window is no larger."""
+CHUNK_BYTES_MAX: Final = 1 << 20
+"""Limit of the data in one chunk: four times the sender's `CHUNK_BYTES`."""
+
+
+class SnapshotSender:
+    """The sender of one transfer."""
+
+    name = "snapshot_sender"
+
+    def __init__(self, identity: NodeIdentity, disk: Disk, arguments: dict[str, object]) -> None:
+        self.metrics = ActorMetrics()
+        self.deadline: Millis | None = None
+        self._disk = disk
+        self._to = cast("MemberId", arguments["to"])
+        self._snapshot = str(arguments["name"])
+        self._index = cast("Index", arguments["index"])
+        self._term = cast("Term", arguments["term"])
+        self._configuration = cast("bytes", arguments["configuration"])
+        self._transfer = (identity.incarnation << 20) | (self._index & 0xFFFFF)
+        self._to_hash: list[str] = []
+        self._files: list[tuple[str, int, int]] = []
+        self._first_chunks: list[int] = []
+        self._chunk_count = 0
+        self._acknowledged = 0
+        self._sent = 0
+        self._accepted = False
+        self._progress_at = Millis(0)
+        self._probes = 0
+        self._sent_before_probe: dict[int, int] = {}
+        """The number of chunks that were sent before each unanswered probe."""
+        self._ended = False
+        self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
+        self._handlers.add(lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
+        self._handlers.add(peer.SnapshotProgress, self._on_progress)
+        self._handlers.add(peer.ProbeSnapshotReply, self._on_probe_reply)
+
+    def start(self, now: Millis) -> list[Effect]:
+        """List the files of the snapshot; `wake` hashes them."""
+        self._to_hash = self._disk.list(snapshot_path(self._snapshot))
+        self._progress_at = now
+        self.deadline = now
+        return []
+
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        return self._handlers.of(message)(message, now)
+
+    def _on_progress(self, message: peer.SnapshotProgress, now: Millis) -> list[Effect]:
+        if message.transfer != self._transfer:
+            return []
+        if message.state == "staged":
+            return self._end(delivered=True, reason="staged")
+        if message.state == "refused":
+            return self._end(delivered=False, reason="refused")
+        received = min(message.next_chunk, self._chunk_count)
+        if self._accepted and received <= self._acknowledged:
+            return []
+        self._accepted = True
+        self._progress_at = now
+        self._acknowledged = received
+        self._sent = max(self._sent, received)
+        self.deadline = Millis(now + PROBE_MS)
+        return self._stream_or_end()
+
+    def _on_probe_reply(self, reply: peer.ProbeSnapshotReply, _now: Millis) -> list[Effect]:
+        """Go back to the first missing chunk. That is the very first one if the receiver was started again."""
+        if reply.transfer != self._transfer or reply.next_chunk >= self._sent_before_probe.pop(reply.number, 0):
+            return []
+        self._sent_before_probe.clear()  # the other probes would report the same loss
+        self._acknowledged = self._sent = reply.next_chunk
+        return self._stream_or_end()
+
+    def wake(self, now: Millis) -> list[Effect]:
+        """Hash the next file, or send the offer; once that is accepted, with a probe."""
+        if self._ended or self.deadline is None or now < self.deadline:
+            return []
+        if self._to_hash:
+            try:
+                self._hash_one()
+            except DiskFailed as error:
+                return self._end(delivered=False, reason=str(error))
+            self._progress_at = now
+            self.deadline = now
+            return []
+        if now - self._progress_at >= PROGRESS_TIMEOUT_MS:
+            return self._end(delivered=False, reason="no progress")
+        self.deadline = Millis(now + PROBE_MS)
+        if not self._accepted:
+            return [self._offer()]
+        self._probes += 1
+        self._sent_before_probe[self._probes] = self._sent
+        probe = peer.ProbeSnapshot(transfer=self._transfer, number=self._probes)
+        return [self._offer(), SendPeer(self._to, codec.encode(probe), bulk=True)]
+
+    def end_turn(self, now: Millis) -> list[Effect]:
+        """Do nothing: `handle` and `wake` have returned all effects."""
+        return []
+
+    def measure(self) -> None:
+        """Do nothing: this actor has no gauges."""
+
+    def check_invariants(self) -> None:
+        assert self._acknowledged <= self._sent <= self._acknowledged + WINDOW_CHUNKS, "too many unacknowledged chunks"
+
+    def _hash_one(self) -> None:
+        name = self._to_hash.pop(0)
+        file = self._disk.open(f"{snapshot_path(self._snapshot)}/{name}")
+        size = file.size()
+        crc = 0
+        for offset in range(0, size, CHUNK_BYTES):
+            crc = int(google_crc32c.extend(crc, file.read_at(offset, min(CHUNK_BYTES, size - offset))))
+        file.close()
+        self._first_chunks.append(self._chunk_count)
+        self._files.append((name, size, crc))
+        self._chunk_count += max(1, -(-size // CHUNK_BYTES))
+
+    def _offer(self) -> Effect:
+        offer = peer.OfferSnapshot(
+            transfer=self._transfer,
+            name=self._snapshot,
+            index=self._index,
+            term=self._term,
+            configuration=self._configuration,
+            files=tuple(self._files),
+        )
+        return SendPeer(self._to, codec.encode(offer), bulk=True)
+
+    def _stream_or_end(self) -> list[Effect]:
+        """Send the next chunks; end the transfer if a file is missing, because raft may have dropped the snapshot."""
+        try:
+            return self._stream()
+        except DiskFailed as error:
+            return self._end(delivered=False, reason=str(error))
+
+    def _stream(self) -> list[Effect]:
+        effects: list[Effect] = []
+        while self._sent < min(self._chunk_count, self._acknowledged + WINDOW_CHUNKS):
+            effects.append(self._chunk(self._sent))
+            self._sent += 1
+        return effects
+
+    def _chunk(self, chunk_number: int) -> Effect:
+        number = bisect_right(self._first_chunks, chunk_number) - 1
+        name, size, _ = self._files[number]
+        offset = (chunk_number - self._first_chunks[number]) * CHUNK_BYTES
+        file = self._disk.open(f"{snapshot_path(self._snapshot)}/{name}")
+        data = file.read_at(offset, min(CHUNK_BYTES, size - offset))
+        file.close()
+        chunk = peer.SnapshotChunk(
+            transfer=self._transfer, chunk_number=chunk_number, file=number, offset=offset, data=data
+        )
+        return SendPeer(self._to, codec.encode(chunk), bulk=True, actor="snapshot_receiver")
+
+    def _end(self, *, delivered: bool, reason: str) -> list[Effect]:
+        if self._ended:
+            return []
+        self._ended = True
+        self.deadline = None
+        ended = raft_applier.SnapshotSendEnded(to=self._to, name=self._snapshot, delivered=delivered)
+        return [Log("info", "snapshot_send_ended", {"reason": reason}), Send("raft", ended), Halt("done")]
+
+
+class SnapshotReceiver:
+    """The receiver of one transfer."""
+
+    name = "snapshot_receiver"
+
+    def __init__(self, identity: NodeIdentity, disk: Disk, arguments: dict[str, object]) -> None:
+        self.metrics = ActorMetrics()
+        self.deadline: Millis | None = None
+        self._disk = disk
+        self._sender = cast("MemberId", arguments["sender"])
+        self._transfer = cast("int", arguments["transfer"])
+        self._snapshot = str(arguments["name"])
+        self._index = cast("Index", arguments["index"])
+        self._term = cast("Term", arguments["term"])
+        self._configuration = cast("bytes", arguments["configuration"])
+        files = cast("tuple[tuple[str, int, int], ...]", arguments["files"])
+        self._files = [(str(name), int(size), int(crc)) for name, size, crc in files]
+        self._next_chunk = 0
+        self._file_number = 0
+        self._file_offset = 0
+        self._crc = 0
+        self._open_file: DiskFile | None = None
+        self._early_chunks: dict[int, peer.SnapshotChunk] = {}
+        self._staged = False
+        self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
+        self._handlers.add(lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
+        self._handlers.add(peer.OfferSnapshot, self._on_offer)
+        self._handlers.add(peer.ProbeSnapshot, self._on_probe)
+        self._handlers.add(peer.SnapshotChunk, self._on_chunk)
+
+    def start(self, now: Millis) -> list[Effect]:
+        """Create an empty stage directory and accept the offer."""
+        try:
+            for name, _, _ in self._files:
+                safe_name(name)
+            self._disk.remove_tree(partial_path(self._snapshot))
+            self._disk.remove_tree(stage_path(self._snapshot))
+            self._disk.make_dir(partial_path(self._snapshot))
+        except (PeerFault, DiskFailed) as error:
+            return self._fail(str(error))
+        self.deadline = Millis(now + SENDER_TIMEOUT_MS)
+        return [self._progress("receiving")]
+
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        return self._handlers.of(message)(message, now)
+
+    def _on_offer(self, message: peer.OfferSnapshot, _now: Millis) -> list[Effect]:
+        return [self._progress("staged" if self._staged else "receiving")] if message.transfer == self._transfer else []
+
+    def _on_probe(self, message: peer.ProbeSnapshot, _now: Millis) -> list[Effect]:
+        if message.transfer != self._transfer:
+            return []
+        reply = peer.ProbeSnapshotReply(transfer=self._transfer, number=message.number, next_chunk=self._next_chunk)
+        return [SendPeer(self._sender, codec.encode(reply), actor="snapshot_sender")]
+
+    def _on_chunk(self, message: peer.SnapshotChunk, now: Millis) -> list[Effect]:
+        if message.transfer != self._transfer:
+            return []
+        if self._staged:
+            return [self._progress("staged")]
+        self.deadline = Millis(now + SENDER_TIMEOUT_MS)
+        ahead = message.chunk_number - self._next_chunk
+        if 0 <= ahead < EARLY_CHUNKS_MAX and len(message.data) <= CHUNK_BYTES_MAX:
+            self._early_chunks[message.chunk_number] = message
+        try:
+            while (chunk := self._early_chunks.pop(self._next_chunk, None)) is not None:
+                self._write(chunk)
+                self._next_chunk += 1
+            if self._file_number == len(self._files):
+                return self._finish(now)
+        except (PeerFault, DiskFailed) as error:
+            return self._fail(str(error))
+        return [self._progress("receiving")]
+
+    def wake(self, now: Millis) -> list[Effect]:
+        """Fail if the sender is silent; end `LINGER_MS` after the snapshot is staged."""
+        if self.deadline is None or now < self.deadline:
+            return []
+        if self._staged:
+            return [Halt("done")]
+        return self._fail("the sender is silent")
+
+    def end_turn(self, now: Millis) -> list[Effect]:
+        """Do nothing: `handle` and `wake` have returned all effects."""
+        return []
+
+    def measure(self) -> None:
+        """Do nothing: this actor has no gauges."""
+
+    def check_invariants(self) -> None:
+        assert all(chunk_number >= self._next_chunk for chunk_number in self._early_chunks), "a written chunk is kept"
+
+    def _write(self, chunk: peer.SnapshotChunk) -> None:
+        name, size, crc = self._files[self._file_number]
+        if (
+            chunk.file != self._file_number
+            or chunk.offset != self._file_offset
+            or chunk.offset + len(chunk.data) > size
+        ):
+            raise PeerFault(f"chunk {chunk.chunk_number} does not fit {name} at {self._file_offset}")
+        if self._open_file is None:
+            self._open_file = self._disk.open(f"{partial_path(self._snapshot)}/{name}", create=True)
+        self._open_file.write_at(chunk.offset, chunk.data)
+        self._crc = int(google_crc32c.extend(self._crc, chunk.data))
+        self._file_offset += len(chunk.data)
+        if self._file_offset < size:
+            if not chunk.data:
+                raise PeerFault(f"empty chunk in {name}")
+            return
+        if self._crc != crc:
+            raise PeerFault(f"{name} arrived damaged: CRC {self._crc:08x}, offered {crc:08x}")
+        self._open_file.sync()
+        self._open_file.close()
+        self._open_file = None
+        self._file_number += 1
+        self._file_offset = 0
+        self._crc = 0
+
+    def _finish(self, now: Millis) -> list[Effect]:
+        partial = partial_path(self._snapshot)
+        self._disk.sync_dir(partial)
+        self._disk.rename(partial, stage_path(self._snapshot))
+        self._disk.sync_dir(STAGE_DIR)
+        self._disk.sync_dir("")
+        self._staged = True
+        self.deadline = Millis(now + LINGER_MS)
+        staged = raft_applier.SnapshotStaged(
+            stage=self._snapshot,
+            index=self._index,
+            term=self._term,
+            configuration=self._configuration,
+            sender=self._sender,
+        )
+        return [Send("raft", staged), self._progress("staged")]
+
+    def _progress(self, state: peer.TransferState) -> Effect:
+        progress = peer.SnapshotProgress(transfer=self._transfer, next_chunk=self._next_chunk, state=state)
+        return SendPeer(self._sender, codec.encode(progress), actor="snapshot_sender")
+
+    def _fail(self, reason: str) -> list[Effect]:
+        self.deadline = None
+        return [Log("warning", "snapshot_receive_failed", {"reason": reason}), self._progress("refused"), Halt(reason)]

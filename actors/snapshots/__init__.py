@@ -1,1 +1,0 @@
-"""Helper processes that send, receive and export snapshots."""

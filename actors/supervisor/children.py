@@ -1,0 +1,217 @@
+"""The processes of a node's actors: how one is started, killed and reaped, and how long a restart waits.
+
+Invariant: an actor is gone before its next incarnation starts.
+"""
+
+import os
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import structlog
+from setproctitle import setproctitle
+
+from actors.runtime.loop import REASON_CHARS_MAX
+from actors.runtime.main import ProcessContext, Role
+from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.link import SupervisorGone, SupervisorLink
+from actors.supervisor.process import EXIT_FAILED, die_with_parent
+from actors.supervisor.watchdog import Watchdog
+from config.cluster import ClusterConfig, SupervisionConfig
+from config.node import NodeConfig
+from protocol.errors import PeerFault
+from protocol.message import Message
+from protocol.messages import lifecycle
+from protocol.messages.peer import HELPER_KINDS
+from protocol.node import NodeIdentity
+from protocol.types import Incarnation
+
+HELPERS: Final = (*HELPER_KINDS, "snapshot_exporter")
+"""All helpers: actors that run for one task."""
+HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
+"""The actor that starts a helper and receives `HelperEnded`, if it is not raft."""
+
+RESTART_GROUP: tuple[str, ...] = ("wal", "applier", "raft")
+"""Actors that are restarted together."""
+
+
+@dataclass(slots=True)
+class ActorProcess:
+    """One running actor."""
+
+    role: str
+    pid: int
+    incarnation: Incarnation
+    supervisor_link: SupervisorLink
+    watchdog: Watchdog
+    halted: lifecycle.ActorHalted | None = None
+    stalled: bool = False
+
+
+class ActorProcesses:
+    """The running actors of one node."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: NodeConfig,
+        directory: DataDirectory,
+        roles: dict[str, Role],
+        launcher: SupervisorLink | None,
+    ) -> None:
+        """`launcher` is a link of this process that the actors do not use."""
+        self.running: dict[int, ActorProcess] = {}
+        """By process id."""
+        self._config = config
+        self._node = node
+        self._directory = directory
+        self._roles = roles
+        self._launcher = launcher
+        self._start_directory = Path.cwd()
+        self._log = structlog.get_logger().bind(node=node.name, actor="supervisor")
+
+    def find(self, role: str) -> ActorProcess | None:
+        """Return the process of an actor, or None if it does not run."""
+        return next((child for child in self.running.values() if child.role == role), None)
+
+    def send(self, role: str, message: Message) -> None:
+        """Send a message to an actor if it runs."""
+        child = self.find(role)
+        if child is not None:
+            child.supervisor_link.send(message)
+
+    # --- start -------------------------------------------------------------------------------------
+
+    def fork(
+        self, role: str, incarnation: Incarnation, siblings: dict[str, Incarnation], arguments: dict[str, object]
+    ) -> None:
+        """Start an actor. `siblings` are the incarnations of the actors that it exchanges messages with."""
+        ours, theirs = SupervisorLink.pair()
+        parent = os.getpid()
+        pid = os.fork()
+        if pid == 0:
+            status = EXIT_FAILED
+            try:
+                die_with_parent(parent, signal.SIGKILL)
+                ours.close()
+                self._enter_child(role)
+                others = {name: number for name, number in siblings.items() if name != role}
+                context = self._context(incarnation, theirs, others, arguments)
+                status = self._roles[role](context)
+            except BaseException as error:  # noqa: BLE001 - a forked child never returns into the supervisor's frames
+                self._log.exception("actor_failed", actor=role)
+                reason = f"{type(error).__name__}: {error}"[:REASON_CHARS_MAX]
+                theirs.send(
+                    lifecycle.ActorHalted(actor=role, reason=reason, failed=True, fatal=False, recent_events=())
+                )
+            finally:
+                os._exit(status)
+        theirs.close()
+        watchdog = Watchdog(pid, ours.progress, self._config.supervision.watchdog_timeout_ms / 1000)
+        self.running[pid] = ActorProcess(role, pid, incarnation, ours, watchdog)
+
+    def _enter_child(self, role: str) -> None:
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        # Ctrl-C in a terminal reaches the whole process group. Only the supervisor handles it, and stops them in order.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        for child in self.running.values():
+            child.supervisor_link.close()
+        if self._launcher is not None:
+            self._launcher.close()
+        os.chdir(self._directory.path)
+        setproctitle(f"actd: {self._node.name} {role}")
+        structlog.contextvars.bind_contextvars(node=self._node.name)
+
+    def _context(
+        self,
+        incarnation: Incarnation,
+        supervisor_link: SupervisorLink,
+        siblings: dict[str, Incarnation],
+        arguments: dict[str, object],
+    ) -> ProcessContext:
+        identity = NodeIdentity(
+            self._directory.founding.cluster,
+            self._directory.member,
+            self._node.name,
+            self._directory.store,
+            incarnation,
+            self._directory.founding.initial_members,
+            self._node.client_urls,
+            self._node.served_peer_urls,
+        )
+        directory = self._directory
+        return ProcessContext(
+            identity,
+            self._config,
+            self._node,
+            directory.path,
+            directory.sockets,
+            supervisor_link,
+            siblings,
+            arguments,
+            directory.umask,
+            self._start_directory,
+        )
+
+    # --- end ---------------------------------------------------------------------------------------
+
+    def kill(self, child: ActorProcess) -> None:
+        """Kill and reap an actor."""
+        if self.running.pop(child.pid, None) is None:
+            return
+        os.kill(child.pid, signal.SIGKILL)
+        os.waitpid(child.pid, 0)
+        self._read_last_messages(child)
+
+    def reap(self, pid: int, *, wait: bool = False) -> tuple[ActorProcess, str] | None:
+        """Return a process that has ended and the reason; None if it runs or was reaped before."""
+        if pid not in self.running:
+            return None
+        done, status = os.waitpid(pid, 0 if wait else os.WNOHANG)
+        if done == 0:
+            return None
+        child = self.running.pop(pid)
+        self._read_last_messages(child)
+        code = os.waitstatus_to_exitcode(status)
+        if child.halted is not None:
+            return child, child.halted.reason
+        return child, f"killed by signal {-code}" if code < 0 else f"exit status {code}"
+
+    def _read_last_messages(self, child: ActorProcess) -> None:
+        """Read the remaining messages of a dead child and remove its socket."""
+        try:
+            for message in child.supervisor_link.receive():
+                if isinstance(message, lifecycle.ActorHalted):
+                    child.halted = message
+        except (SupervisorGone, PeerFault):
+            pass
+        child.supervisor_link.close()
+        self._directory.clear_socket(child.role, child.incarnation)
+
+
+class RestartPolicy:
+    """The deaths of a node's actors. raft, wal and applier die and start together, and count as raft."""
+
+    def __init__(self, supervision: SupervisionConfig) -> None:
+        self._supervision = supervision
+        self._deaths: list[float] = []
+        """The times of deaths within `restart_window_ms`."""
+        self._deaths_in_a_row = {"gateway": 0, "raft": 0}
+        """Deaths since the last successful start."""
+
+    def pause_after_death(self, role: str, now: float, *, has_started: bool) -> float | None:
+        """Return how many seconds to wait before the restart of "gateway" or "raft"; None: the node must stop.
+
+        `has_started`: the start before this death was successful.
+        """
+        supervision = self._supervision
+        self._deaths = [at for at in self._deaths if now - at < supervision.restart_window_ms / 1000]
+        self._deaths.append(now)
+        self._deaths_in_a_row[role] = 1 if has_started else self._deaths_in_a_row[role] + 1
+        if self._deaths_in_a_row[role] > supervision.max_restarts:
+            return None
+        doublings = min(len(self._deaths) - 1, 30)
+        return min(supervision.initial_backoff_ms << doublings, supervision.max_backoff_ms) / 1000

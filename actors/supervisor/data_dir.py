@@ -1,0 +1,476 @@
+"""A node's data directory: its lock, its identity file, its permissions, and the directory of its sockets.
+
+The sockets are outside of the data directory, because programs that copy files fail on them. The lock file names their
+directory, so that the next start can remove what a killed node has left.
+
+Two files prevent a start with an empty store (docs/decisions/0035):
+
+- `DATA_DIR/member`, where tools for etcd look for its data, is a note. Because that is a file, `member/snap` gives the
+  error "not a directory" instead of "not found". The tools then stop, where they would otherwise take the directory for
+  empty or damaged, and replace it.
+- A node remembers that it has lost data. Only other members can tell it so, and a node that is restarted again and
+  again would otherwise succeed as soon as they are down.
+
+Invariants: one node at a time uses the directory; the lock is free when the last process of the node has ended; an
+incarnation number is on disk before it is used; only the user who runs the node can read the files.
+"""
+
+import fcntl
+import json
+import os
+import secrets
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, Final
+
+import structlog
+
+from actors.links.local import RUN_DIR
+from actors.runtime.bootstrap import JoinedCluster
+from config.cluster import ClusterConfig
+from protocol.errors import Corruption, DiskFailed, StartRefused
+from protocol.node import InitialCluster, InitialMember
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
+from storage.engine.disk import PosixDisk
+from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
+from storage.wal.reader import WAL_DIR
+from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
+
+MEMBER_PATH: Final = "member"
+NESTED_DIR: Final = "actd"
+"""The node's directory inside a data directory of etcd whose log is where a node has its own."""
+MEMBER_NOTE: Final = """This is a data directory of actd, not of etcd. The data is in the files beside this one.
+To save it: `etcdctl snapshot save FILE`, or `actd snapshot DATA_DIR FILE` while the member is stopped.
+To reset the member: stop it, and remove all files of this directory.
+This file makes tools for etcd's directories stop before they do harm. Keep it.
+"""
+
+REFUSAL_FILE: Final = "refused"
+
+IDENTITY_FILE = "identity.json"
+LOCK_FILE = "lock"
+NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
+NODE_FILE_NAMES: Final = frozenset(
+    (IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR)
+) | {REFUSAL_FILE, "fixtures", "lost+found"}
+"""Files and folders that a node creates. The permissions of other files do not change."""
+LOG_SUBDIRECTORY: Final = "actd"
+"""The directory in `wal_dir` for the log of actd."""
+PRIVATE_UMASK: Final = 0o077
+SOCKET_PATH_BYTES_MAX: Final = 107
+LONGEST_SOCKET_NAME: Final = f"/snapshot_exporter.{1 << 31}"
+
+
+class MemberPath(StrEnum):
+    """What was at `DATA_DIR/member` at the last start."""
+
+    NOTHING = "nothing"
+    NOTE = "note"
+    ETCD_DATA = "etcd"
+
+
+def check_member_path(data_dir: Path) -> None:
+    """Check that `member` in a directory without a node's data does not show that there should be some.
+
+    Raises:
+        StartRefused: it does; the text says what to do.
+    """
+    member = data_dir / MEMBER_PATH
+    if member.is_dir() and any(path.is_file() for path in member.rglob("*")):
+        raise StartRefused(
+            f"{member}: has data of etcd that cannot be taken over as it is. Start `actd` with etcd's flags, and with "
+            "--wal-dir if the log is elsewhere. If the log is lost, or snap/db is a backup, add --force-new-cluster "
+            "once. To start with an empty store, move this directory away"
+        )
+    if not member.is_dir() and (member.exists() or member.is_symlink()):
+        raise StartRefused(
+            f"{member}: is no directory, and the rest of this member's data is missing. Restore the whole data "
+            "directory; or empty it to start without its data"
+        )
+
+
+def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
+    """Write the note if nothing is in its place, or warn of etcd's data there. Return what is there now.
+
+    Raises:
+        StartRefused: the note was removed, which is how a member of etcd is reset.
+        OSError, DiskFailed: the note cannot be written.
+    """
+    log = structlog.get_logger()
+    member = data_dir / MEMBER_PATH
+    if data_dir.name == NESTED_DIR and (data_dir.parent / MEMBER_PATH).is_dir():
+        member = data_dir.parent / MEMBER_PATH
+    if member.is_file():
+        return MemberPath.NOTE
+    if before is MemberPath.NOTE:
+        raise StartRefused(
+            f"{member} was removed or replaced. That resets a member of etcd, but the data of actd is still in "
+            f"{data_dir}. To reset this member, empty that directory; to keep its data, put an empty file at {member}"
+        )
+    if member.exists():
+        reason = "actd does not update these files: a copy of them is no backup, and etcdbrctl can delete all data"
+        remedy = "move this directory away when you no longer want to return to etcd"
+        log.warning("etcd_data_is_outdated", path=str(member), reason=reason, remedy=remedy)
+        return MemberPath.ETCD_DATA
+    if before is MemberPath.ETCD_DATA:
+        remedy = f"if this member was to be reset, stop it and empty {data_dir}"
+        log.warning("etcd_data_was_removed", reason="actd continues with its own data", remedy=remedy)
+    member.write_text(MEMBER_NOTE)
+    PosixDisk(data_dir).sync_dir(".")
+    return MemberPath.NOTE
+
+
+def remember_refusal(data_dir: Path, store: StoreId, reason: str) -> None:
+    """Store why the node with the data directory `store` must not start. NO_STORE: it has no identity yet."""
+    with (data_dir / REFUSAL_FILE).open("w") as file:
+        file.write(f"{store:x}\n{reason}\n")
+        file.flush()
+        os.fsync(file.fileno())
+    PosixDisk(data_dir).sync_dir(".")
+
+
+def earlier_refusal(data_dir: Path, store: StoreId) -> str | None:
+    """Return the stored reason with a way out. None if there is none, or if other data was copied here since."""
+    file = data_dir / REFUSAL_FILE
+    refused, _, reason = file.read_text(errors="replace").partition("\n") if file.exists() else ("", "", "")
+    if refused != f"{store:x}":
+        return None
+    return f"{reason.strip()}. (So said an earlier start. If that no longer holds, remove {file})"
+
+
+def sockets_directory(data_dir: Path) -> Path:
+    """Return the directory of a node's sockets, which its lock file names if it is outside of the data directory.
+
+    The lock file of a copied data directory names the sockets of the original node, and so does not count.
+    """
+    lock = data_dir / LOCK_FILE
+    owner, _, directory = lock.read_text().partition(" ")
+    return Path(directory) if directory and owner == _file_id(lock) else data_dir / RUN_DIR
+
+
+@contextmanager
+def stopped_member(data_dir: Path) -> Iterator[None]:
+    """Return a context in which no node can use a member's data directory.
+
+    Raises:
+        StartRefused: a node runs, or it is not the directory of a member.
+    """
+    if not (data_dir / IDENTITY_FILE).is_file():
+        raise StartRefused(f"{data_dir}: is not a data directory of actd")
+    lock = os.open(data_dir / LOCK_FILE, os.O_RDONLY | os.O_CREAT, 0o600)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    except BlockingIOError:
+        raise StartRefused(f"{data_dir}: in use by a running node; stop it first") from None
+    finally:
+        os.close(lock)
+
+
+def _file_id(path: Path) -> str:
+    status = path.stat()
+    return f"{status.st_dev}:{status.st_ino}"
+
+
+class DataDirectory:
+    """The data directory of a node; `open` locks it."""
+
+    def __init__(
+        self,
+        path: Path,
+        config: ClusterConfig,
+        name: str,
+        founding: InitialCluster | None = None,
+        join: Callable[[], JoinedCluster] | None = None,
+        inquire: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Create the object; no file is touched before `open`.
+
+        Args:
+            path: the directory.
+            config: the configuration. Without `founding` and `join` its initial cluster must match the directory's.
+            name: the node's name.
+            founding: the initial cluster of a new directory. An existing one keeps its own, as with etcd's flags.
+            join: returns the initial cluster and member id of a new directory. An existing one keeps its own.
+            inquire: called before a new directory founds a cluster; raises `StartRefused` if it must not.
+        """
+        self.path = path
+        self.founding = founding or config.founding()
+        """The initial cluster; after `open`, the one of the directory."""
+        self._prefers_stored_identity = founding is not None or join is not None
+        self._join = join
+        self._inquire = inquire
+        self._segment_bytes = config.storage.wal_segment_bytes
+        self._name = name
+        self._wal_dir = next((node.wal_dir for node in config.nodes if node.name == name), "")
+        self.member: MemberId = NO_MEMBER if join is not None else self.founding.member_id(name)
+        self.store = StoreId(0)
+        self._incarnation = 0
+        self._member_path = MemberPath.NOTHING
+        self._lock: int | None = None
+        self.sockets = Path(RUN_DIR)
+        """After `open`: the directory of the sockets between the node's processes, which run in the data directory."""
+        self.umask = PRIVATE_UMASK
+        """After `open`: the original umask of the process, for files that other users need."""
+
+    def open(self) -> None:
+        """Lock the directory and read its identity file; create both if they do not exist.
+
+        Raises:
+            StartRefused: the directory cannot be used; the text says why and what to do.
+        """
+        try:
+            self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            # For all files that this process and its children create, such as RocksDB's files and sockets.
+            self.umask = os.umask(PRIVATE_UMASK)
+            self._lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._unlock()
+            raise StartRefused(
+                f"{self.path}: in use by another running node; stop that one first, or give this one its own data_dir"
+            ) from None
+        except OSError as error:
+            raise StartRefused(f"{self.path}: cannot be used: {error.strerror}") from error
+        self._restrict_permissions()
+        identity = self.path / IDENTITY_FILE
+        if identity.exists():
+            self._read(identity)
+            self._check_complete()
+            self._check_log_place()
+        else:
+            self._check_empty()
+            if self._join is None:
+                self._inquire()
+            else:
+                joined = self._join()
+                self.founding, self.member = joined.founding, joined.member
+            self.store = StoreId(secrets.randbits(62) | 1)
+            self._link_log()
+            self._write()
+        (self.path / REFUSAL_FILE).unlink(missing_ok=True)
+        if not (self.path / WAL_DIR).exists():
+            self._create_log()
+        self._remove_sockets()
+        self._make_sockets_directory()
+
+    def _check_empty(self) -> None:
+        """Refuse a directory without an identity if it has other parts of a member."""
+        check_member_path(self.path)
+        if left := [name for name in (WAL_DIR, STORE_DIR) if (self.path / name).exists()]:
+            raise StartRefused(
+                f"{self.path}: has {' and '.join(left)} but no {IDENTITY_FILE}, so a part of this member's data is "
+                "missing. Restore the whole directory; or empty it to start without its data"
+            )
+
+    def _check_complete(self) -> None:
+        """Refuse a directory with an identity if the member has lost its log, or other members have said so."""
+        if (refusal := earlier_refusal(self.path, self.store)) is not None:
+            raise StartRefused(refusal)
+        if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
+            raise StartRefused(
+                f"{(self.path / WAL_DIR).resolve()} is missing, so this member has lost its votes and entries. Mount "
+                "or restore it; or remove the member and add it again with an empty directory"
+            )
+
+    def _create_log(self) -> None:
+        """Create the log before the first incarnation, so that a missing log is a lost one from then on."""
+        owner = WalOwner(self.founding.cluster, self.member, self.store)
+        try:
+            Wal.open(PosixDisk(self.path), owner, self._segment_bytes).close()
+        except (Corruption, DiskFailed) as error:
+            raise StartRefused(f"{self.path}: {error}") from error
+
+    @property
+    def _log_parent(self) -> Path:
+        """The directory in which the log of a new member is created."""
+        if not self._wal_dir or Path(self._wal_dir).resolve() == self.path.resolve() / WAL_DIR:
+            return self.path
+        return Path(self._wal_dir, LOG_SUBDIRECTORY)
+
+    def _link_log(self) -> None:
+        """Let the log of a new member be created in `wal_dir`."""
+        parent = self._log_parent
+        if parent == self.path:
+            return
+        try:
+            parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            if (parent / WAL_DIR).exists():
+                raise StartRefused(
+                    f"{parent}: has the log of another data directory; remove it, or use another wal_dir"
+                )
+            for name in (PARTIAL_DIR, WAL_DIR):
+                (self.path / name).unlink(missing_ok=True)
+                (self.path / name).symlink_to(parent / name)
+        except OSError as error:
+            raise StartRefused(f"{parent}: cannot be used for the log: {error.strerror}") from error
+
+    def _check_log_place(self) -> None:
+        """Warn if the log is not in `wal_dir`: only a new member chooses its place."""
+        place = (self.path / WAL_DIR).resolve()
+        if self._wal_dir and place != (self._log_parent / WAL_DIR).resolve():
+            structlog.get_logger().warning(
+                "wal_dir_has_no_effect",
+                node=self._name,
+                log=str(place),
+                remedy="to move the log, stop the node, move this directory and leave a link in its place",
+            )
+
+    def _read(self, identity: Path) -> None:
+        try:
+            known = json.loads(identity.read_text())
+            cluster, member = ClusterId(int(known["cluster"], 16)), MemberId(int(known["member"], 16))
+            initial_members = tuple(_founder(entry) for entry in known.get("founders", ()))
+            self.store = StoreId(int(known["store"], 16))
+            self._incarnation = int(known["incarnation"])
+            self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
+        except (ValueError, KeyError, TypeError, OSError) as error:
+            raise StartRefused(f"{identity}: not readable as an identity: {error}; restore it from a backup") from error
+        if self._prefers_stored_identity and initial_members:
+            self.founding, self.member = InitialCluster(cluster, initial_members), member
+        elif cluster != self.founding.cluster or member != self.member:
+            raise StartRefused(
+                f"{self.path}: holds the data of member {member:x} of cluster {cluster:x}; the cluster file says "
+                f"{self._name} is member {self.member:x} of cluster {self.founding.cluster:x}. Use the file this "
+                "directory was made with, or another data_dir"
+            )
+
+    def guard_member_path(self) -> None:
+        """Protect the directory from tools for etcd, or warn of them. `next_incarnation` stores the result.
+
+        Raises:
+            StartRefused: such a tool has tried to reset the member, or the directory cannot be written.
+        """
+        try:
+            self._member_path = place_note(self.path, self._member_path)
+        except (OSError, DiskFailed) as error:
+            raise StartRefused(f"{self.path}: cannot be written: {error}") from error
+
+    def next_incarnation(self) -> Incarnation:
+        """Return a new incarnation number. It is on disk when this returns."""
+        self._incarnation += 1
+        self._write()
+        return Incarnation(self._incarnation)
+
+    def _write(self) -> None:
+        text = json.dumps(
+            {
+                "cluster": f"{self.founding.cluster:x}",
+                "member": f"{self.member:x}",
+                "name": self._name,
+                "store": f"{self.store:x}",
+                "incarnation": self._incarnation,
+                "member_path": self._member_path,
+                "founders": [
+                    {
+                        "member": f"{initial_member.member:x}",
+                        "name": initial_member.name,
+                        "peer_urls": initial_member.peer_urls,
+                        "client_urls": initial_member.client_urls,
+                        "is_learner": initial_member.is_learner,
+                        "promised": initial_member.auto_promote,
+                    }
+                    for initial_member in self.founding.initial_members
+                ],
+            },
+            indent=2,
+        )
+        fresh = self.path / NEW_IDENTITY_FILE
+        try:
+            with fresh.open("w") as file:
+                file.write(text)
+                file.flush()
+                os.fsync(file.fileno())
+            fresh.rename(self.path / IDENTITY_FILE)
+            directory = os.open(self.path, os.O_RDONLY)
+            os.fsync(directory)
+            os.close(directory)
+        except OSError as error:
+            raise StartRefused(f"{self.path}: cannot be written: {error.strerror}") from error
+
+    def clear_socket(self, actor: str, incarnation: Incarnation) -> None:
+        """Remove the socket file of a dead actor."""
+        (self.path / self.sockets / f"{actor}.{incarnation}").unlink(missing_ok=True)
+
+    def _make_sockets_directory(self) -> None:
+        """Create a directory in the system's directory for temporary files, or in ours if that is not possible."""
+        lock = self.path / LOCK_FILE
+        try:
+            self.sockets = Path(tempfile.mkdtemp(prefix="actd-")).absolute()
+            if len(os.fsencode(self.sockets)) + len(LONGEST_SOCKET_NAME) <= SOCKET_PATH_BYTES_MAX:
+                lock.write_text(f"{_file_id(lock)} {self.sockets}")
+                return
+            self.sockets.rmdir()
+        except OSError:
+            pass  # a container can have a read-only file system
+        # Relative to the working directory of the actors, because the path of the data directory can be long.
+        (self.path / RUN_DIR).mkdir(exist_ok=True, mode=0o700)
+        self.sockets = Path(RUN_DIR)
+
+    def _remove_sockets(self) -> None:
+        for directory in {self.path / RUN_DIR, sockets_directory(self.path)}:
+            shutil.rmtree(directory, ignore_errors=True)
+        os.truncate(self.path / LOCK_FILE, 0)
+
+    def close(self) -> None:
+        """Remove the socket files and release the lock. Do nothing if another node has the lock."""
+        if self._lock is None:
+            return
+        self._remove_sockets()
+        self._unlock()
+
+    def _unlock(self) -> None:
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+            os.umask(self.umask)
+
+    def _restrict_permissions(self) -> None:
+        """Remove the access of other users to the node's files, and log the change or the reason why it fails."""
+        log = structlog.get_logger().bind(node=self._name, actor="supervisor")
+        try:
+            open_paths = [path for path in self._node_paths() if path.stat().st_mode & PRIVATE_UMASK]
+            foreign = sorted({path.name for path in self.path.iterdir()} - self._own_names)
+            if foreign and self.path in open_paths:
+                # It can be a home directory or /tmp.
+                open_paths.remove(self.path)
+                reason = f"it contains other files: {', '.join(foreign[:5])}"
+                log.warning("data_dir_accessible_to_others", path=str(self.path), reason=reason)
+            for path in reversed(open_paths):  # the directory last: it can belong to another user
+                path.chmod(path.stat().st_mode & 0o7777 & ~PRIVATE_UMASK)
+        except OSError as error:
+            log.warning("data_dir_accessible_to_others", path=str(error.filename), reason=error.strerror)
+        else:
+            if open_paths:
+                log.warning("data_dir_permissions_restricted", path=str(self.path), files=len(open_paths))
+
+    @property
+    def _own_names(self) -> frozenset[str]:
+        """The node's files and folders. A folder `member` is etcd's."""
+        return NODE_FILE_NAMES | {MEMBER_PATH} if (self.path / MEMBER_PATH).is_file() else NODE_FILE_NAMES
+
+    def _node_paths(self) -> Iterator[Path]:
+        """Yield the directory and all files of the node. Symbolic links are followed on the top level only."""
+        yield self.path
+        for top in sorted(self._own_names):
+            if not (self.path / top).exists():
+                continue
+            yield self.path / top
+            for directory, directories, files in os.walk(self.path / top):
+                yield from (path for name in directories + files if not (path := Path(directory, name)).is_symlink())
+
+
+def _founder(entry: dict[str, Any]) -> InitialMember:
+    """Return an initial member from its entry in the identity file."""
+    return InitialMember(
+        MemberId(int(entry["member"], 16)),
+        entry["name"],
+        tuple(entry["peer_urls"]),
+        tuple(entry["client_urls"]),
+        is_learner=bool(entry.get("is_learner", False)),
+        auto_promote=bool(entry.get("promised", False)),
+    )

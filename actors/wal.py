@@ -1,0 +1,167 @@
+"""The WAL actor: writes all `PersistEntries` of a turn as one frame with one sync.
+
+It also sends the peer messages that must wait for the sync. Invariants: the writes up to a ticket are on disk before
+the messages of that ticket leave; tickets are acknowledged in order, each within its `answer_within_ms`.
+"""
+
+from collections import deque
+from collections.abc import Callable
+
+from actors.runtime.actor import ActorMetrics, Source
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
+from config.cluster import StorageConfig
+from protocol.entries import Entry, HardState
+from protocol.errors import Corruption, DiskFailed, StartRefused
+from protocol.message import Message
+from protocol.messages import lifecycle, raft_wal
+from protocol.node import NodeIdentity
+from protocol.types import Millis
+from storage.engine.disk import Disk
+from storage.engine.engine import ProgressCallback, no_report
+from storage.wal.writer import Wal, WalOwner
+
+RECOVERED_BYTES_MAX = 4 * 1024 * 1024
+"""Bytes of entries in one `LogRecovered`."""
+
+
+class WalActor:
+    """The actor that owns the log on disk."""
+
+    name = "wal"
+
+    def __init__(
+        self,
+        disk: Disk,
+        config: StorageConfig,
+        identity: NodeIdentity,
+        on_progress: ProgressCallback = no_report,
+    ) -> None:
+        """Create the actor; it calls `on_progress` while it reads the log."""
+        self.metrics = ActorMetrics()
+        self.deadline: Millis | None = None
+        self.durable_ticket = 0
+        """The last ticket whose write is on disk, even if raft has no acknowledgement yet."""
+        self._disk = disk
+        self._config = config
+        self._on_progress = on_progress
+        self._owner = WalOwner(identity.cluster, identity.member, identity.store)
+        self._wal: Wal | None = None
+        self._pending: list[raft_wal.PersistEntries] = []
+        self._delayed_answer: raft_wal.EntriesPersisted | None = None
+        """The acknowledgement that raft has not received yet; it must be sent at `deadline`."""
+        self._unsent_entries: deque[Entry] = deque()
+        """Recovered entries that raft has not requested yet."""
+        self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
+        self._handlers.add(raft_wal.PersistEntries, self._on_persist)
+        self._handlers.add(raft_wal.CutLog, self._on_cut)
+        self._handlers.add(raft_wal.RecoverLog, lambda _message, _now: self._send_recovered())
+        self._handlers.add(raft_wal.PeersChanged, lambda message, _now: [UpdatePeers(dict(message.peers))])
+        self._handlers.add(raft_wal.PeerReached, lambda message, _now: [DialPeer(message.member)])
+        self._handlers.add(lifecycle.ActorStarted, lambda _message, _now: [])
+        self._handlers.add(lifecycle.StopActor, self._on_stop)
+
+    def start(self, now: Millis) -> list[Effect]:
+        """Recover the log; halt with the reason if that fails."""
+        try:
+            self._wal = Wal.open(self._disk, self._owner, self._config.wal_segment_bytes, self._on_progress)
+        except (Corruption, StartRefused, DiskFailed) as error:
+            return [Halt(str(error), failed=True, fatal=True)]
+        self._unsent_entries.extend(self._wal.recovered)
+        self._wal.recovered = ()
+        if self._wal.torn_bytes:
+            return [Log("warning", "wal_tail_cut", {"bytes": self._wal.torn_bytes, "where": self._wal.torn_at})]
+        return []
+
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        return self._handlers.of(message)(message, now)
+
+    def wake(self, now: Millis) -> list[Effect]:
+        """Send a delayed acknowledgement when it is due."""
+        return self._answer() if self.deadline is not None and now >= self.deadline else []
+
+    def end_turn(self, now: Millis) -> list[Effect]:
+        """Write the turn's entries as one frame, sync once, and send the messages that waited."""
+        return self._halt_on_disk_failure(lambda: self._write_pending(now)) if self._pending else []
+
+    def measure(self) -> None:
+        """Do nothing: this actor has no gauges."""
+
+    def check_invariants(self) -> None:
+        tickets = [message.ticket for message in self._pending]
+        assert tickets == sorted(tickets), f"tickets are not in order: {tickets}"
+
+    def _on_persist(self, message: raft_wal.PersistEntries, _now: Millis) -> list[Effect]:
+        self._pending.append(message)
+        return []
+
+    def _on_cut(self, message: raft_wal.CutLog, now: Millis) -> list[Effect]:
+        return self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer(), *self._cut(message)])
+
+    def _on_stop(self, _message: lifecycle.StopActor, now: Millis) -> list[Effect]:
+        effects = self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer()])
+        if self._wal is not None:
+            self._wal.close()
+        return [*effects, Halt("stopped")]
+
+    def _halt_on_disk_failure(self, work: Callable[[], list[Effect]]) -> list[Effect]:
+        try:
+            return work()
+        except DiskFailed as error:
+            # No retry: after a failed sync the page cache can contain data that is not on disk.
+            self._pending = []
+            return [Halt(str(error), failed=True, fatal=True)]
+
+    def _write_pending(self, now: Millis) -> list[Effect]:
+        pending, self._pending = self._pending, []
+        if not pending:
+            return []
+        wal = self._wal
+        assert wal is not None, "the log is open before the first write"
+        hard_state: HardState | None = None
+        entries: tuple[Entry, ...] = ()
+        for message in pending:
+            if message.hard_state is not None:
+                hard_state = message.hard_state
+            entries = entries + message.entries if entries else message.entries
+        if hard_state is not None or entries:
+            size = wal.append(hard_state, entries)
+            self.metrics.count("etcd_disk_wal_write_bytes_total", size)
+        newest = pending[-1]
+        self.durable_ticket = newest.ticket
+        effects: list[Effect] = [
+            SendPeer(held.to, held.body, held.bulk) for message in pending for held in message.outbound
+        ]
+        self._delayed_answer = raft_wal.EntriesPersisted.make(ticket=newest.ticket, last=newest.last)
+        answer_within_ms = min(message.answer_within_ms for message in pending)
+        if not answer_within_ms:
+            return effects + self._answer()
+        due = Millis(now + answer_within_ms)
+        self.deadline = due if self.deadline is None else min(self.deadline, due)
+        return effects
+
+    def _answer(self) -> list[Effect]:
+        answer, self._delayed_answer = self._delayed_answer, None
+        self.deadline = None
+        return [] if answer is None else [Send("raft", answer)]
+
+    def _cut(self, message: raft_wal.CutLog) -> list[Effect]:
+        wal = self._wal
+        assert wal is not None, "the log is open before the first cut"
+        self.metrics.count("etcd_disk_wal_write_bytes_total", wal.set_mark(message.mark))
+        return [Send("raft", raft_wal.LogCut(ticket=message.ticket))]
+
+    def _send_recovered(self) -> list[Effect]:
+        """Send the next part of the recovered log and drop it here: a long log must not be in memory several times."""
+        wal = self._wal
+        assert wal is not None, "the log is open"
+        part: list[Entry] = []
+        size = 0
+        while self._unsent_entries and (not part or size + len(self._unsent_entries[0].data) <= RECOVERED_BYTES_MAX):
+            entry = self._unsent_entries.popleft()
+            part.append(entry)
+            size += len(entry.data)
+        recovered = raft_wal.LogRecovered(
+            mark=wal.mark, hard_state=wal.hard_state, entries=tuple(part), final=not self._unsent_entries
+        )
+        return [Send("raft", recovered)]

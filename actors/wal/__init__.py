@@ -1,1 +1,0 @@
-"""The WAL actor: writes the log to disk."""

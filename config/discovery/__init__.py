@@ -1,1 +1,0 @@
-"""Finds the initial members of a new cluster: by DNS, or by another cluster."""

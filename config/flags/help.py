@@ -1,0 +1,73 @@
+"""The output of `actd --version` and `actd --help`."""
+
+import platform
+from importlib.metadata import version
+from typing import Final
+
+from config.flags.table import GROUPS, Flag, FlagSupport
+from protocol.node import ETCD_VERSION
+
+USAGE: Final = """Usage:
+
+  actd [flags]
+    Start a node. Flags, ETCD_* variables and the configuration file are etcd's.
+
+  actd launch CLUSTER_FILE
+    Start the nodes of a cluster file on this machine.
+
+  actd keygen ca|server|peer|client|curve|revoke
+    Create keys and certificates.
+
+  actd snapshot DATA_DIR FILE
+    Save the data of a stopped member as a snapshot.
+
+  actd restore SNAPSHOT CLUSTER_FILE
+    Create the data directories of a new cluster from a snapshot.
+
+  actd inspect wal|db DATA_DIR
+    Print the data of a node. Never writes.
+
+  actd skip-entry DATA_DIR INDEX
+    Make a stopped member skip a log entry that no member can apply: a last resort (docs/operations.md).
+
+  actd --version
+    Print the version of etcd whose API is served, and actd's own.
+
+  actd -h | --help
+    Print this help.
+
+  actd --config-file FILE
+    Start a node with the settings in a YAML or JSON file; all other flags and variables are ignored.
+
+A flag takes precedence over its variable (--data-dir over ETCD_DATA_DIR). Flags that only actd has use
+variables that begin with ACTD_. SIGTERM and SIGINT stop the node cleanly.
+
+Exit status: 0 stopped by a signal, 1 error (see the last lines of the log), 2 invalid command line.
+"""
+_SUPPORT_LABELS: Final = {
+    FlagSupport.SUPPORTED: "",
+    FlagSupport.IGNORED: "[no effect] ",
+    FlagSupport.REFUSED: "[refused] ",
+}
+
+
+def version_text() -> str:
+    machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+    return (
+        f"etcd Version: {ETCD_VERSION}\n"
+        "Git SHA: Not provided (actd)\n"
+        f"Go Version: none (Python {platform.python_version()})\n"
+        f"Go OS/Arch: {platform.system().lower()}/{machine}\n"
+        f"actd Version: {version('actd')}\n"
+    )
+
+
+def _lines_of(flag: Flag) -> list[str]:
+    return [f"  --{flag.name} '{flag.default}'", f"    {_SUPPORT_LABELS[flag.support]}{flag.note}"]
+
+
+def help_text() -> str:
+    lines = [USAGE]
+    for group in GROUPS:
+        lines += [f"{group.title}:", *(line for flag in group.flags for line in _lines_of(flag)), ""]
+    return "\n".join(lines)

@@ -1,1 +1,0 @@
-"""Checks of the values of flags, and their translation into a configuration; one module for each topic."""

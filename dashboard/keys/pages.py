@@ -1,0 +1,174 @@
+"""The API of the view "Keys"."""
+
+from typing import Any, Final
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from actd import KeyValue, RequestRefused
+from dashboard.keys import search as keys_search
+from dashboard.keys import writes
+from dashboard.keys.history import oldest_revision, read_events, read_versions
+from dashboard.keys.permitted_entries import permitted_entries
+from dashboard.keys.text import key_bytes, key_text
+from dashboard.keys.tree import Entry, read_level
+from dashboard.keys.value_formats import formats_of
+from dashboard.logins import client_of, clients_of, user_of
+from dashboard.responses import BadRequest, answer, json_body, live
+from dashboard.view_definition import View
+from protocol.errors import ErrorCode
+
+TTL_S_MAX: Final = 9_000_000_000
+
+
+def _number(request: Request, name: str) -> int:
+    text = request.query_params.get(name, "0")
+    if not text.isascii() or not text.isdigit() or len(text) > 18:
+        raise BadRequest(f"{name} must be a number")
+    return int(text)
+
+
+def _key(request: Request, name: str = "key") -> bytes:
+    return key_bytes(request.query_params.get(name, ""))
+
+
+def _entries(entries: list[Entry]) -> list[dict[str, Any]]:
+    return [{"key": key_text(entry.name), "is_folder": entry.is_folder} for entry in entries]
+
+
+async def tree(request: Request) -> Response:
+    """Return the entries directly below a prefix."""
+    client, prefix = client_of(request), _key(request, "prefix")
+    try:
+        level = await read_level(client, prefix, start=_key(request, "start"), revision=_number(request, "revision"))
+    except RequestRefused as error:
+        if prefix or error.code != ErrorCode.PERMISSION_DENIED:
+            raise
+        entries = await permitted_entries(client, user_of(request))
+        return answer({"entries": _entries(entries), "following": None, "is_restricted": True})
+    following = None if level.following is None else key_text(level.following)
+    return answer({"entries": _entries(level.entries), "following": following, "revision": level.revision})
+
+
+async def count(request: Request) -> Response:
+    """Return the number of keys below a prefix."""
+    found = await client_of(request).get_prefix(
+        _key(request, "prefix"), count_only=True, revision=_number(request, "revision")
+    )
+    return answer({"count": found.count, "revision": found.revision})
+
+
+def _described(pair: KeyValue) -> dict[str, Any]:
+    return {
+        "key": key_text(pair.key),
+        "size": len(pair.value),
+        "create_revision": pair.create_revision,
+        "mod_revision": pair.mod_revision,
+        "version": pair.version,
+        "lease": f"{pair.lease:x}" if pair.lease else "",
+        "formats": [{"name": found.name, "text": found.text} for found in formats_of(pair.value)],
+    }
+
+
+async def value(request: Request) -> Response:
+    """Return one key with its value in all formats, and the remaining time of its lease."""
+    client, key, revision = client_of(request), _key(request), _number(request, "revision")
+    pair = await client.get(key, revision=revision)
+    if pair is None:
+        return answer({"key": key_text(key), "is_missing": True})
+    described = _described(pair)
+    if pair.lease and not revision:
+        described["ttl_s"] = (await client.lease_time_to_live(pair.lease)).ttl_s
+    return answer(described)
+
+
+async def history(request: Request) -> Response:
+    """Return versions of a key, newest first."""
+    versions = await read_versions(client_of(request), _key(request), _number(request, "revision"))
+    return answer(
+        {
+            "versions": [_described(pair) for pair in versions.pairs],
+            "following": versions.following,
+            "end": versions.end,
+        }
+    )
+
+
+async def events(request: Request) -> Response:
+    """Return the events of a key before a revision, also those before it was deleted and created again."""
+    found, start = await read_events(client_of(request), _key(request), _number(request, "until"))
+    return answer(
+        {
+            "events": [
+                _described(event.pair) | {"kind": event.kind, "key": key_text(event.key)} for event in reversed(found)
+            ],
+            "oldest_revision": start,
+        }
+    )
+
+
+async def oldest(request: Request) -> Response:
+    """Return the oldest revision that can be read."""
+    return answer({"revision": await oldest_revision(client_of(request))})
+
+
+async def search(request: Request) -> Response:
+    """Stream the keys whose names contain a text."""
+    text = _key(request, "text")
+    if not text:
+        raise BadRequest("enter a part of a key")
+    prefix, revision = _key(request, "prefix"), _number(request, "revision")
+    return live(keys_search.search(client_of(request), prefix, text, revision))
+
+
+async def changes(request: Request) -> Response:
+    """Stream the changes of a key, or else below a prefix."""
+    client, key = await clients_of(request).at_leader(), _key(request)
+    return live(keys_search.changes(client, key or _key(request, "prefix"), is_prefix=not key))
+
+
+def _field(body: dict[str, Any], name: str, kind: type) -> Any:
+    found = body.get(name)
+    if type(found) is not kind:
+        raise BadRequest(f"{name} is missing or has the wrong type")
+    return found
+
+
+async def put(request: Request) -> Response:
+    """Store a value, given as text or in hex."""
+    body = await json_body(request)
+    try:
+        content = bytes.fromhex(body["hex"]) if "hex" in body else _field(body, "text", str).encode()
+    except (ValueError, TypeError) as error:
+        raise BadRequest("the value is not valid hex or text") from error
+    ttl_s = None if body.get("ttl_s") is None else _field(body, "ttl_s", int)
+    if ttl_s is not None and not 0 <= ttl_s <= TTL_S_MAX:
+        raise BadRequest("the time to live must be a number of seconds")
+    key, seen = key_bytes(_field(body, "key", str)), _field(body, "seen_revision", int)
+    return answer({"revision": await writes.put(client_of(request), key, content, seen, ttl_s)})
+
+
+async def delete(request: Request) -> Response:
+    """Delete a key."""
+    body = await json_body(request)
+    key, seen = key_bytes(_field(body, "key", str)), _field(body, "seen_revision", int)
+    return answer({"revision": await writes.delete(client_of(request), key, seen)})
+
+
+async def restore(request: Request) -> Response:
+    """Store the value that a key had at an earlier revision."""
+    body = await json_body(request)
+    key, seen = key_bytes(_field(body, "key", str)), _field(body, "seen_revision", int)
+    revision = _field(body, "revision", int)
+    return answer({"revision": await writes.restore(client_of(request), key, revision, seen)})
+
+
+VIEW: Final = View(
+    "keys",
+    "Keys",
+    (
+        *(Route(f"/{page.__name__}", page) for page in (tree, count, value, history, events, oldest, search, changes)),
+        *(Route(f"/{page.__name__}", page, methods=["POST"]) for page in (put, delete, restore)),
+    ),
+)

@@ -1,0 +1,218 @@
+"""The parts of the replicated log: entries with their kinds and positions, the hard state, and the mark of a cut.
+
+`protocol.commands` has the format of clients' entries. Those that members write themselves are here. Logs keep them, so
+each is msgpack that begins with a version:
+
+- LEASE_UPKEEP has expired leases and the remaining time of others:
+  `[1, term, [id, granted, ...], [id, granted, remaining_ms, ...]]`. Only a leader writes it, in its own term, and never
+  forwards it. Members ignore an entry whose raft term differs from `term`, so only the current leader's clock can end a
+  lease (etcd#15247).
+- A hash check, `[1, revisions]`, comes from the leader's gateway. Every member hashes this part of its history as of
+  the check's entry, and proposes `[1, number, member, crc]`. Both are commands within `CommandKind.AS_NODE`.
+"""
+
+from collections.abc import Iterable
+from enum import IntEnum
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
+
+import msgpack
+from pydantic import GetCoreSchemaHandler
+from pydantic_core import CoreSchema, core_schema
+
+from protocol.errors import Corruption
+from protocol.packer import unpack_fields
+from protocol.types import Index, LeaseId, MemberId, Term
+
+Named = TypeVar("Named", bound=tuple[Any, ...])
+
+
+UPKEEP_FORMAT_VERSION: Final = 1
+UPKEEP_ITEMS_MAX: Final = 500
+"""Limit for the leases in one entry. The next entry has the rest."""
+
+HASH_CHECK_FORMAT_VERSION: Final = 1
+INCONSISTENT_STORE: Final = -1
+"""Value of `crc` if the member's own tables contradict each other."""
+
+
+def validated_by_position(cls: type[Named]) -> type[Named]:
+    """Class decorator: pydantic accepts a tuple or list with exactly the items of this named tuple, in order."""
+
+    def schema(_source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
+        items = [handler.generate_schema(kind) for kind in get_type_hints(cls).values()]
+        make = partial(tuple.__new__, cls)
+        return core_schema.no_info_after_validator_function(make, core_schema.tuple_schema(items))
+
+    cls.__get_pydantic_core_schema__ = staticmethod(schema)  # type: ignore[attr-defined]  # pydantic's own hook
+    return cls
+
+
+@validated_by_position
+class LogPosition(NamedTuple):
+    """A position in the log. Positions compare as in the Raft paper (section 5.4.1): term first, then index."""
+
+    term: Term
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which is not used
+
+
+LOG_START: Final = LogPosition(Term(0), Index(0))
+"""The position before the first entry."""
+
+
+class EntryKind(IntEnum):
+    """What an entry's data is. An unknown kind halts the node, because members that skip it would differ from the
+    others.
+    """
+
+    NOOP = 0
+    COMMANDS = 1
+    CONFIGURATION = 2
+    LEASE_UPKEEP = 3
+    """Expired leases and remaining times, written by the leader: `LeaseUpkeep`."""
+
+
+_KIND_NAMES: Final[dict[int, str]] = {kind.value: kind.name.lower() for kind in EntryKind}
+
+
+def entry_kind_name(kind: int) -> str:
+    """Return the name of an entry's kind for people."""
+    return _KIND_NAMES.get(kind, f"kind {kind}")
+
+
+@validated_by_position
+class Entry(NamedTuple):
+    """One entry of the replicated log."""
+
+    term: Term
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which is not used
+    kind: int
+    data: bytes
+
+    @property
+    def position(self) -> LogPosition:
+        """Term and index of the entry."""
+        return LogPosition(self.term, self.index)
+
+
+@validated_by_position
+class HardState(NamedTuple):
+    """What a member must have on disk before it replies (Raft thesis, section 3.8)."""
+
+    term: Term
+    voted_for: MemberId
+    commit: Index
+
+
+@validated_by_position
+class LogMark(NamedTuple):
+    """The last entry that was cut from the log, and the configuration at that entry.
+
+    Only `raft/` decodes `configuration`. `stage` names the staged snapshot that is about to be installed; it is empty
+    for an ordinary cut.
+    """
+
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which is not used
+    term: Term
+    configuration: bytes
+    stage: str
+
+
+class GrantedLease(NamedTuple):
+    """One grant of a lease: `granted` is the index of its entry, because an id can be granted again after the lease
+    ended.
+    """
+
+    lease: LeaseId
+    granted: Index
+
+
+class RemainingTtl(NamedTuple):
+    """The remaining time of a lease; -1 removes the recorded time, because the lease was kept alive."""
+
+    lease: LeaseId
+    granted: Index
+    remaining_ms: int
+
+
+class LeaseUpkeep(NamedTuple):
+    """The decoded data of a LEASE_UPKEEP entry."""
+
+    term: Term
+    expired: tuple[GrantedLease, ...]
+    recorded: tuple[RemainingTtl, ...]
+
+
+def encode_upkeep(upkeep: LeaseUpkeep) -> bytes:
+    items = len(upkeep.expired) + len(upkeep.recorded)
+    assert items <= UPKEEP_ITEMS_MAX, f"{items} leases in one entry, the limit is {UPKEEP_ITEMS_MAX}"
+    packed: bytes = msgpack.packb((UPKEEP_FORMAT_VERSION, upkeep.term, _flat(upkeep.expired), _flat(upkeep.recorded)))
+    return packed
+
+
+def decode_upkeep(data: bytes) -> LeaseUpkeep:
+    """Return the lease upkeep in `data`.
+
+    Raises:
+        Corruption: `data` has no known version; the node must halt, because a member that skips it would differ.
+    """
+    try:
+        version, term, expired, recorded = msgpack.unpackb(data)
+        if version != UPKEEP_FORMAT_VERSION:
+            raise Corruption(f"lease upkeep of format {version}, this build knows {UPKEEP_FORMAT_VERSION}")
+        expired_leases = tuple(GrantedLease(*expired[at : at + 2]) for at in range(0, len(expired), 2))
+        remaining_times = tuple(RemainingTtl(*recorded[at : at + 3]) for at in range(0, len(recorded), 3))
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise Corruption(f"undecodable lease upkeep of {len(data)} bytes") from error
+    return LeaseUpkeep(term, expired_leases, remaining_times)
+
+
+def _flat(items: Iterable[tuple[int, ...]]) -> list[int]:
+    return [number for item in items for number in item]
+
+
+class MemberHash(NamedTuple):
+    """A member's hash for the check in entry `number`."""
+
+    number: Index
+    member: MemberId
+    crc: int
+
+
+def encode_hash_check(revisions: int) -> bytes:
+    """Return the body of a `HASH_CHECK` command."""
+    packed: bytes = msgpack.packb((HASH_CHECK_FORMAT_VERSION, revisions))
+    return packed
+
+
+def decode_hash_check(data: bytes) -> int:
+    """Return the number of revisions to check.
+
+    Raises:
+        Corruption: `data` has no known version; the node must halt, because a member that skips it would differ.
+    """
+    (revisions,) = _fields(data, 1)
+    return revisions
+
+
+def encode_member_hash(member_hash: MemberHash) -> bytes:
+    """Return the body of a `MEMBER_HASH` command."""
+    packed: bytes = msgpack.packb((HASH_CHECK_FORMAT_VERSION, *member_hash))
+    return packed
+
+
+def decode_member_hash(data: bytes) -> MemberHash:
+    """Return the member's hash in `data`.
+
+    Raises:
+        Corruption: as `decode_hash_check`.
+    """
+    number, member, crc = _fields(data, 3)
+    return MemberHash(Index(number), MemberId(member), crc)
+
+
+def _fields(data: bytes, count: int) -> list[int]:
+    version, *fields = unpack_fields(data, (int,) * (1 + count), "hash check")
+    if version != HASH_CHECK_FORMAT_VERSION:
+        raise Corruption(f"hash check of format {version}, this build knows {HASH_CHECK_FORMAT_VERSION}")
+    return fields

@@ -1,1 +1,0 @@
-"""Formats of the entries in the replicated log."""

@@ -1,0 +1,282 @@
+"""Messages between gateway and applier: responses, watch events, v2 waits, authentication and maintenance.
+
+The gateway subscribes to events while a client watches, and grants credit for what it has handled. It reads all events
+that it did not get, for example for lack of credit, from the store with `ReadEvents`. When it requests a snapshot file,
+a helper process writes it.
+"""
+
+from protocol.message import LocalMessage
+from protocol.types import Incarnation, Index, MemberId, Revision
+
+Ticket = tuple[Incarnation, int, int]
+"""Names a call: the incarnation of its gateway, the number of its batch, and its position in that."""
+
+
+class CommandsApplied(LocalMessage):
+    """Responses to this gateway's batch `batch_number`: one `(code, body)` per command, in order.
+
+    `code` is an `ErrorCode`. With OK, `body` is the complete protobuf response with its header, otherwise empty.
+    With `PENDING` or `QUEUED`, the response follows in `CallAnswered`.
+    `applied` and `revision` are those of the store after the batch.
+    """
+
+    incarnation: Incarnation
+    batch_number: int
+    results: tuple[tuple[int, bytes], ...]
+    applied: Index
+    revision: Revision
+
+
+class CallAnswered(LocalMessage):
+    """The response to a command or read whose result in its batch was `PENDING` or `QUEUED`.
+
+    A large response is not in `body` but in the file `spool` of the data directory, which the gateway takes.
+    `applied` and `revision` are those of the store now.
+    """
+
+    ticket: Ticket
+    code: int
+    body: bytes
+    spool: str | None
+    applied: Index
+    revision: Revision
+
+
+class ResumeCall(LocalMessage):
+    """From gateway to applier: it is the turn of a call whose result was `QUEUED`; answered by `CallAnswered`.
+
+    `read` has the kind and body of a read again, because the applier does not keep them. A command has None.
+    """
+
+    ticket: Ticket
+    read: tuple[int, bytes] | None
+
+
+class DropCalls(LocalMessage):
+    """From gateway to applier: nobody waits for the responses of these calls any more."""
+
+    tickets: tuple[Ticket, ...]
+
+
+class ReadsServed(LocalMessage):
+    """Responses to the reads of the batch `batch_number`; the fields are those of `CommandsApplied`."""
+
+    incarnation: Incarnation
+    batch_number: int
+    results: tuple[tuple[int, bytes], ...]
+    applied: Index
+    revision: Revision
+
+
+class StoreProgressed(LocalMessage):
+    """State of the store: sent after it opened, after an installation, and at most once a second while entries are
+    applied.
+
+    `alarms` are `(AlarmType, member)`; a change of them is sent immediately.
+    `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.
+    """
+
+    applied: Index
+    revision: Revision
+    compacted: Revision
+    logical_bytes: int
+    alarms: tuple[tuple[int, MemberId], ...] = ()
+    v2_expiry_ns: int = 0
+
+
+class AuthChanged(LocalMessage):
+    """State of authentication as of entry `applied`; sent before any response that depends on it.
+
+    `root_users` are not subject to permissions. `token_changes` are the changes to tokens by this entry, in order, as
+    `(user, token)`. An empty token removes all tokens of the user; an empty user removes all tokens.
+    """
+
+    applied: Index
+    enabled: bool
+    revision: int
+    root_users: tuple[str, ...]
+    token_changes: tuple[tuple[str, str], ...]
+
+
+class PasswordHashFinished(LocalMessage):
+    """From the gateway's worker thread to the gateway: a password is hashed or checked."""
+
+    job_number: int
+    code: int
+    result: bytes
+
+
+class SubscribeEvents(LocalMessage):
+    """From gateway to applier: publish events from now on; answered by `EventsSubscribed`.
+
+    Sent again with the same session, it only changes `previous`: whether events include the replaced pairs.
+    """
+
+    incarnation: Incarnation
+    session: int
+    previous: bool
+
+
+class UnsubscribeEvents(LocalMessage):
+    """From gateway to applier: no client watches any more, so publish no events."""
+
+    session: int
+
+
+class EventsSubscribed(LocalMessage):
+    """All events after `revision` will be published; `previous` says whether with the replaced pairs."""
+
+    session: int
+    previous: bool
+    revision: Revision
+
+
+class EventsApplied(LocalMessage):
+    """The events of all revisions after `after` up to `through`, in order.
+
+    `records` are records of the store's revision log, as in `storage.mvcc.records`. `previous` is empty, or has
+    for each record the framed pair that it replaced (b"": none). If `after` is higher than the last revision that the
+    gateway got, the events in between were not sent; the gateway reads them with `ReadEvents`.
+    """
+
+    session: int
+    after: Revision
+    through: Revision
+    records: tuple[bytes, ...]
+    previous: tuple[bytes, ...]
+
+
+class EventsConsumed(LocalMessage):
+    """From gateway to applier: `size` bytes of `EventsApplied` were handled, so as many more can be sent."""
+
+    session: int
+    size: int
+
+
+class EventsCaughtUp(LocalMessage):
+    """From gateway to applier: the events up to `revision` that were not published have been read."""
+
+    session: int
+    revision: Revision
+
+
+class ReadEvents(LocalMessage):
+    """From gateway to applier: read a part of the revision log from revision (main, sub) on, for these keys and ranges.
+
+    `ranges` are (key, range end) pairs as in requests.
+    """
+
+    read_number: int
+    main: Revision
+    sub: int
+    ranges: tuple[tuple[bytes, bytes], ...]
+    previous: bool
+
+
+class EventsUnreadable(LocalMessage):
+    """Response to `ReadEvents` if reading failed because of a bug."""
+
+    read_number: int
+
+
+class EventsRead(LocalMessage):
+    """Response to `ReadEvents`: matching records before revision (next_main, next_sub).
+
+    It has no revision that was not published on this link before. With `next_sub` above 0 the part ends inside a
+    revision. With `kept_from` above the requested revision, the history there is incomplete and nothing was read.
+    `kept_from` is `compacted`, or lower while the compaction waits for `EventsCaughtUp`.
+    While the store is not open, nothing is read either.
+    """
+
+    read_number: int
+    records: tuple[bytes, ...]
+    previous: tuple[bytes, ...]
+    next_main: Revision
+    next_sub: int
+    compacted: Revision
+    kept_from: Revision
+
+
+class BeginV2Wait(LocalMessage):
+    """From gateway to applier: find the first event for `path` from `first_index` on; 0 means the next change.
+
+    Answered by two `V2WaitAnswered`: immediately, and with the event.
+    """
+
+    wait_number: int
+    path: bytes
+    recursive: bool
+    first_index: int
+
+
+class EndV2Wait(LocalMessage):
+    """From gateway to applier: the client does not wait any more."""
+
+    wait_number: int
+
+
+class V2WaitAnswered(LocalMessage):
+    """A packed `V2Response` for some waits.
+
+    The first one of a wait has the index at which it began, and no text unless it is an error.
+    """
+
+    wait_numbers: tuple[int, ...]
+    response: bytes
+
+
+class ExportSnapshot(LocalMessage):
+    """From gateway to applier: write the store as one file; answered by `SnapshotExported`."""
+
+    incarnation: Incarnation
+    export_number: int
+
+
+class ExportWritten(LocalMessage):
+    """From helper to applier: the checkpoint `name` is now one file of `size` bytes, or `failure` says why not."""
+
+    name: str
+    size: int
+    failure: str
+    is_bug: bool = False
+
+
+class SnapshotExported(LocalMessage):
+    """From applier to gateway: the file `export_number` is `spool` in the data directory; None: the export failed."""
+
+    export_number: int
+    spool: str | None
+    is_bug: bool = False
+
+
+class DropExport(LocalMessage):
+    """From gateway to applier: the file `export_number` is not wanted any more."""
+
+    export_number: int
+
+
+# --- hash checks -----------------------------------------------------------------------------------
+
+
+class HashComputed(LocalMessage):
+    """From applier to gateway: this member's hash for the check in entry `number`
+    (`protocol.entries`).
+    """
+
+    number: Index
+    crc: int
+
+
+class MemberHashLogged(LocalMessage):
+    """From applier to the leader's gateway: the hash that a member reported through the log."""
+
+    number: Index
+    member: MemberId
+    crc: int
+
+
+# --- defragmentation -------------------------------------------------------------------------------
+
+
+class TableDefragmented(LocalMessage):
+    """From the applier's background thread to the applier: one table is rewritten."""

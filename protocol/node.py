@@ -1,0 +1,68 @@
+"""The identity of a running node, the versions that it reports, and what it knows of its cluster without its log."""
+
+import hashlib
+from typing import Final, NamedTuple
+
+from protocol.types import ClusterId, Incarnation, MemberId, StoreId
+
+ETCD_VERSION: Final = "3.7.1"
+"""The version of etcd that actd behaves like; clients use it to decide which requests they can send."""
+STORAGE_VERSION: Final = "3.7.0"
+"""etcd's name for the format of its data."""
+
+
+class InitialMember(NamedTuple):
+    """A member as in the cluster file or the flags. Later changes are in the log."""
+
+    member: MemberId
+    name: str
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...]
+    is_learner: bool = False
+    """True only in the member list that a joining node receives. Initial members of a cluster vote."""
+    auto_promote: bool = False
+    """The learner becomes a voter when it has caught up."""
+
+
+class InitialCluster(NamedTuple):
+    """A cluster as it was created; the same on all its initial members, and never changed."""
+
+    cluster: ClusterId
+    initial_members: tuple[InitialMember, ...]
+
+    def member_id(self, name: str) -> MemberId:
+        """Return the id of the initial member with this name.
+
+        Raises:
+            StopIteration: there is none.
+        """
+        return next(initial_member.member for initial_member in self.initial_members if initial_member.name == name)
+
+
+class NodeIdentity(NamedTuple):
+    """Every actor of a node gets this when it is created."""
+
+    cluster: ClusterId
+    member: MemberId
+    name: str
+    store: StoreId
+    incarnation: Incarnation
+    """That of this actor's group (raft, wal, applier), or of the gateway."""
+    initial_members: tuple[InitialMember, ...]
+    """The members while the log is empty: from the cluster file or flags, or as a joining node received them."""
+    client_urls: tuple[str, ...] = ()
+    """The client URLs that this node publishes in the membership."""
+    peer_urls: tuple[str, ...] = ()
+    """Where this node is reached according to its own settings. The member table can say something else."""
+
+
+def member_id_of(peer_urls: list[str], token: str) -> MemberId:
+    """Return etcd's id of an initial member: SHA-1 of the sorted peer URLs and the cluster token, first 8 bytes."""
+    digest = hashlib.sha1("".join(sorted(peer_urls)).encode() + token.encode(), usedforsecurity=False).digest()
+    return MemberId(int.from_bytes(digest[:8], "big"))
+
+
+def cluster_id_of(members: list[MemberId]) -> ClusterId:
+    """Return etcd's id of a cluster: SHA-1 of the sorted ids of its initial members, first 8 bytes."""
+    joined = b"".join(member.to_bytes(8, "big") for member in sorted(members))
+    return ClusterId(int.from_bytes(hashlib.sha1(joined, usedforsecurity=False).digest()[:8], "big"))

@@ -1,1 +1,0 @@
-"""What gateway and store share of the v2 API: commands, paths and errors."""

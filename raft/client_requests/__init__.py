@@ -1,1 +1,0 @@
-"""Proposals, linearizable reads and lease requests, and how a follower forwards them to the leader."""

@@ -1,0 +1,152 @@
+"""The part of the log that is in memory: all entries after the mark of the last cut.
+
+Invariants: the entries are contiguous after `mark.index`; terms never decrease; `mark.index <= durable <= last.index`.
+"""
+
+from bisect import bisect_right
+from collections.abc import Sequence
+
+from protocol.entries import LOG_START, Entry, LogPosition
+from protocol.types import Index, Term
+
+
+class Log:
+    """Contiguous entries after a mark; `durable` is the last index that is on this node's disk."""
+
+    def __init__(self, mark: LogPosition = LOG_START, entries: Sequence[Entry] = ()) -> None:
+        self.mark = mark
+        self.last = mark
+        """The position of the last entry, durable or not."""
+        self._entries: list[Entry] = []
+        self._ends: list[int] = []
+        """Running total of data bytes at the end of each entry; the size of a range is a difference."""
+        self._begin = 0
+        self.durable = mark.index
+        self.append(entries)
+        self.durable = self.last.index
+
+    @property
+    def first_index(self) -> Index:
+        """Return the index of the first entry in memory."""
+        return Index(self.mark.index + 1)
+
+    @property
+    def bytes_in_memory(self) -> int:
+        """Return the data bytes of all entries in memory."""
+        return self._ends[-1] - self._begin if self._ends else 0
+
+    def bytes_between(self, after: Index, last: Index) -> int:
+        """Return the data bytes of the entries `after < index <= last` that are in memory; `last` must exist."""
+        return self._end(last) - self._end(after) if last > after else 0
+
+    def _end(self, index: Index) -> int:
+        offset = index - self.mark.index
+        return self._ends[offset - 1] if offset > 0 else self._begin
+
+    def term_at(self, index: Index) -> Term | None:
+        """Return the term at `index`; None if the log does not contain it."""
+        offset = index - self.mark.index
+        if offset == 0:
+            return self.mark.term
+        if offset < 0 or offset > len(self._entries):
+            return None
+        return self._entries[offset - 1].term
+
+    def holds(self, position: LogPosition) -> bool:
+        """Whether the log has an entry, or its mark, at `position`."""
+        return self.term_at(position.index) == position.term
+
+    def slice(self, first: Index, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
+        """Return the entries from `first` on within both limits, but at least one if there is one."""
+        assert first > self.mark.index, f"entry {first} was cut at {self.mark.index}"
+        start = first - self.mark.index - 1
+        if start == len(self._entries) - 1:
+            return tuple(self._entries[start:])
+        begin = self._ends[start - 1] if start else self._begin
+        fitting = bisect_right(self._ends, begin + bytes_max, start) - start
+        return tuple(self._entries[start : start + min(max(fitting, 1), entries_max)])
+
+    def between(self, first: Index, last: Index) -> tuple[Entry, ...]:
+        """Return the entries `first..last`, both included."""
+        assert first >= self.first_index, f"entry {first} was cut at {self.mark.index}"
+        return tuple(self._entries[first - self.first_index : last - self.mark.index])
+
+    def append(self, entries: Sequence[Entry]) -> None:
+        """Append entries after the last one."""
+        term, index = self.last
+        end = self._ends[-1] if self._ends else self._begin
+        for entry in entries:
+            assert entry.index == index + 1, f"entry {entry.index} does not follow {index}"
+            assert entry.term >= term, f"the term decreases from {term} to {entry.term}"
+            term, index = entry.term, entry.index
+            end += len(entry.data)
+            self._entries.append(entry)
+            self._ends.append(end)
+        self.last = LogPosition(term, index)
+
+    def truncate(self, first_dropped: Index) -> None:
+        """Remove `first_dropped` and all later entries."""
+        assert first_dropped > self.mark.index, "entries up to the mark are committed"
+        keep = first_dropped - self.first_index
+        del self._entries[keep:]
+        del self._ends[keep:]
+        self.last = self._entries[-1].position if self._entries else self.mark
+        self.durable = min(self.durable, self.last.index)
+
+    def persisted(self, last: LogPosition) -> bool:
+        """Note that the disk has the log up to `last`; return whether `durable` advanced.
+
+        The term is compared because an index can be rewritten while its first write is in flight. Then the disk
+        confirms another entry than the one in memory.
+        """
+        if last.index <= self.durable or not self.holds(last):
+            return False
+        self.durable = last.index
+        return True
+
+    def cut(self, mark: LogPosition) -> None:
+        """Drop the entries up to and including `mark`."""
+        assert mark.index <= self.durable, "only durable entries can be cut"
+        assert self.holds(mark), "the mark is in the log"
+        dropped = mark.index - self.mark.index
+        if dropped > 0:
+            self._begin = self._ends[dropped - 1]
+            del self._entries[:dropped]
+            del self._ends[:dropped]
+        self.mark = mark
+
+    def restart(self, mark: LogPosition) -> None:
+        """Replace the log by a snapshot that ends at `mark`."""
+        assert mark.index > self.mark.index, "a snapshot only moves a log forward"
+        self.mark = self.last = mark
+        self._entries.clear()
+        self._ends.clear()
+        self._begin = 0
+        self.durable = mark.index
+
+    def kept_within(self, last: Index, entries_max: int, bytes_max: int) -> Index:
+        """Return the lowest index after which the entries up to `last` are within both limits."""
+        end = self._end(last)
+        count = bisect_right(self._ends, end - bytes_max - 1) + 1 if end - self._begin > bytes_max else 0
+        return Index(max(self.mark.index + count, last - entries_max, self.mark.index))
+
+    def find_conflict_by_term(self, position: LogPosition) -> LogPosition:
+        """Return the last position up to `position.index` whose term is not above `position.term`.
+
+        Two logs cannot match after it, so the leader skips the entries in between (thesis, section 3.5).
+        """
+        offset = min(position.index, self.last.index) - self.mark.index
+        while offset > 0:
+            entry = self._entries[offset - 1]
+            if entry.term <= position.term:
+                return entry.position
+            offset -= 1
+        return self.mark
+
+    def check(self) -> None:
+        assert self.mark.index <= self.durable, f"durable {self.durable} is below the mark {self.mark.index}"
+        assert self.durable <= self.last.index, f"durable {self.durable} exceeds the last index {self.last.index}"
+        assert self.last.index == self.mark.index + len(self._entries), "`last` is the last entry"
+        assert len(self._ends) == len(self._entries), "every entry has a size"
+        expected = self._entries[-1].position if self._entries else self.mark
+        assert self.last == expected, f"last {self.last}, but the entries end at {expected}"

@@ -1,1 +1,0 @@
-"""The log in memory, its writes to disk, and its cuts."""

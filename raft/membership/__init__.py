@@ -1,1 +1,0 @@
-"""The members of the cluster, and changes of the membership."""

@@ -1,0 +1,172 @@
+"""How a batch of commands gets into the log, directly or through the leader, at most once.
+
+Invariants: a refused batch is in no log, and never will be unless the owner submits it again. A follower sends a
+forwarded batch to the same leader again until the batch is in the follower's log, because links lose messages. So the
+leader may receive copies: it decides once per context, and only in the term for which the batch was sent. A leader that
+cannot know whether it has decided does not reply. A large batch is sent again only if the leader says that it is
+missing: on a slow link it is probably still on its way.
+"""
+
+from collections.abc import Iterable
+from typing import ClassVar, Final
+
+from protocol.entries import Entry, EntryKind
+from protocol.errors import ErrorCode
+from protocol.messages.peer import ForwardProposal, ForwardProposalReply, ProbeProposal, ProposalMissing
+from protocol.types import NO_MEMBER, MemberId, Term
+from raft.forwarding import Request, RequestTable
+from raft.state import MemberState
+from raft.transfer import LeadershipTransfer
+
+SEEN_CONTEXTS: Final = 4096
+"""A forwarded batch is recognised as new while fewer than this many later ones have overtaken it."""
+REPEATED_BYTES_MAX: Final = 1024
+"""A batch up to this size is sent again without a probe, which would take a packet as well."""
+ORIGIN_BYTES: Final = 32
+"""The first bytes of a batch contain its origin, so they identify the batch."""
+
+
+class SeenWindow:
+    """The decided contexts of one member, as a bitmap that ends at the highest one."""
+
+    def __init__(self) -> None:
+        self._highest = -1
+        self._bits = 0
+
+    def is_new(self, context: int) -> bool:
+        """Return False if `context` was noted or is too old to tell."""
+        behind = self._highest - context
+        return behind < 0 or (behind < SEEN_CONTEXTS and not self._bits & (1 << behind))
+
+    def first_time(self, context: int) -> bool:
+        """Note `context`; return whether it was new."""
+        if not self.is_new(context):
+            return False
+        ahead = context - self._highest
+        if ahead > 0:
+            self._bits = ((self._bits << ahead) | 1) & ((1 << SEEN_CONTEXTS) - 1) if ahead < SEEN_CONTEXTS else 1
+            self._highest = context
+        else:
+            self._bits |= 1 << -ahead
+        return True
+
+
+class ProposalQueue(RequestTable[bytes]):
+    """This member's forwarded batches that are not in its log yet, and the contexts that it decided as leader."""
+
+    is_bound_to_term: ClassVar[bool] = True
+
+    def __init__(self, state: MemberState, transfer: LeadershipTransfer, first_context: int) -> None:
+        super().__init__(state, first_context)
+        self._transfer = transfer
+        self._led_term = Term(0)
+        self._decided: dict[MemberId, SeenWindow] = {}
+
+    def became_leader(self, term: Term) -> None:
+        """Start without decided contexts in the new `term`."""
+        self._led_term = term
+        self._decided = {}
+
+    def _first_time(self, sender: MemberId, message: ForwardProposal) -> bool:
+        """Whether this member has certainly not decided this batch before.
+
+        A batch is only sent to the leader of `message.term`. If that is not the last term we led, it is an earlier one,
+        perhaps from before a restart, whose decisions are forgotten.
+        """
+        if message.term != self._led_term:
+            return False
+        return self._decided.setdefault(sender, SeenWindow()).first_time(message.context)
+
+    # --- batches of this member -------------------------------------------------------------------
+
+    def submit(self, batch_number: int, data: bytes) -> None:
+        """Append a batch, forward it to the leader, or refuse it."""
+        state = self._state
+        if state.leading is None and state.leader != NO_MEMBER:
+            self._add([batch_number], data)
+            return
+        code = self._propose(data)
+        if code is not ErrorCode.OK:
+            self.refused.append((batch_number, code))
+
+    def appended(self, entries: Iterable[Entry]) -> None:
+        """End the requests whose batches are in the log now: the leader replies only to refuse one."""
+        origins = {entry.data[:ORIGIN_BYTES] for entry in entries}
+        for request in list(self.pending.values()):
+            if request.body[:ORIGIN_BYTES] in origins:
+                self._end(request.context)
+
+    def _give_up(self, context: int, code: ErrorCode) -> None:
+        # No refusal: the batch may be in the leader's log, and the owner would submit it again.
+        self._end(context)
+
+    def _retry_delay_ms(self, request: Request[bytes]) -> int:
+        return super()._retry_delay_ms(request) << request.retries
+
+    def _send(self, request: Request[bytes]) -> None:
+        if request.retries and len(request.body) > REPEATED_BYTES_MAX:
+            probe = ProbeProposal(term=request.term, context=request.context, copies=request.copies)
+            self._state.send(self._state.leader, probe, bulk=True)
+        else:
+            self._send_copy(request)
+
+    def _send_copy(self, request: Request[bytes]) -> None:
+        request.copies += 1
+        message = ForwardProposal(term=request.term, context=request.context, data=request.body)
+        self._state.send(self._state.leader, message, bulk=True)
+
+    def on_proposal_missing(self, sender: MemberId, message: ProposalMissing) -> None:
+        """Forward a lost batch again, unless that was done since the probe."""
+        request = self.pending.get(message.context)
+        is_current = sender == self._state.leader and message.term == self._state.term
+        if is_current and request is not None and request.copies == message.copies:
+            self._send_copy(request)
+
+    def on_forward_proposal_reply(self, _sender: MemberId, message: ForwardProposalReply) -> None:
+        self._refuse(message.context, ErrorCode(message.code))
+
+    # --- the leader's log -------------------------------------------------------------------------
+
+    def propose_upkeep(self, term: Term, data: bytes) -> ErrorCode:
+        """Append lease upkeep of this node's lessor if this member leads `term`; it is never forwarded."""
+        if self._state.leading is None or self._state.term != term:
+            return ErrorCode.NOT_LEADER
+        return self._propose(data, EntryKind.LEASE_UPKEEP)
+
+    def _propose(self, data: bytes, kind: EntryKind = EntryKind.COMMANDS) -> ErrorCode:
+        """Append one batch as one entry.
+
+        Returns:
+            OK, NO_LEADER (also during a leadership transfer), or TOO_MANY_REQUESTS if a limit of the log is reached.
+        """
+        state = self._state
+        if state.leading is None or self._transfer.target != NO_MEMBER:
+            return ErrorCode.NO_LEADER
+        config, log = state.config, state.log
+        uncommitted = log.bytes_between(state.commit, log.last.index)
+        if uncommitted and uncommitted + len(data) > config.max_uncommitted_bytes:
+            return ErrorCode.TOO_MANY_REQUESTS
+        if state.commit - state.applied >= config.max_unapplied_entries:
+            return ErrorCode.TOO_MANY_REQUESTS
+        if log.bytes_between(state.applied, state.commit) >= config.max_unapplied_bytes:
+            return ErrorCode.TOO_MANY_REQUESTS
+        state.append(kind, data)
+        return ErrorCode.OK
+
+    def on_probe_proposal(self, sender: MemberId, message: ProbeProposal) -> None:
+        """Tell a follower that its batch has not arrived; do not reply if it has."""
+        if message.term == self._led_term and self._decided.setdefault(sender, SeenWindow()).is_new(message.context):
+            self._state.send(sender, ProposalMissing(term=message.term, context=message.context, copies=message.copies))
+
+    def on_forward_proposal(self, sender: MemberId, message: ForwardProposal) -> None:
+        """Propose a follower's batch; reply only to refuse it. Copies get no reply."""
+        if not self._first_time(sender, message):
+            return
+        state = self._state
+        code = self._propose(message.data) if message.term == state.term else ErrorCode.NO_LEADER
+        if code is ErrorCode.OK:
+            # A client of that follower waits until the follower applies this entry.
+            assert state.leading is not None, "only a leader accepts proposals"
+            state.leading.expect_commit(sender, state.log.last.index)
+        else:
+            state.send(sender, ForwardProposalReply(term=state.term, context=message.context, code=code))

@@ -1,0 +1,104 @@
+"""Snapshots in place of entries: when the log is cut, and how a snapshot replaces the log of a follower.
+
+Invariants: a cut never exceeds the durable index of the store; an installed snapshot only moves a member forward, and
+never removes acknowledged entries that it does not contain.
+"""
+
+from protocol.entries import LogMark, LogPosition
+from protocol.types import NO_MEMBER, Index, Millis, Term
+from raft.configuration import Configuration
+from raft.core import Raft
+from raft.follower import acknowledge
+from raft.progress import ProgressState
+from raft.roles import Cause
+from raft.state import MemberState
+
+SLOW_CUTS_MAX = 4
+"""The number of cuts that an active follower can be behind before it needs a snapshot."""
+SLOW_ENTRIES_MIN = 128
+"""The number of entries that an active follower can always be behind. With very small cuts it would otherwise need the
+next snapshot before it has caught up after the last one."""
+
+
+def should_cut(state: MemberState, *, hold: bool) -> bool:
+    """Whether a cut would drop `snapshot_count` entries, or the log takes too much memory.
+
+    With `hold` the log waits for a follower that gets a snapshot, and may take twice the memory.
+    """
+    config = state.config
+    bytes_max = 2 * config.max_log_bytes if hold else config.max_log_bytes
+    if state.log.bytes_in_memory > bytes_max:
+        # Only if a cut frees half of it: most entries may not be applied yet.
+        return 2 * state.log.bytes_between(state.log.mark.index, state.applied) >= bytes_max
+    # This cheap check is for the hot path: a cut never exceeds the applied index.
+    if hold or state.applied - state.log.mark.index < config.snapshot_count + config.snapshot_catchup_entries:
+        return False
+    return _cut_index(state, state.applied) - state.log.mark.index >= config.snapshot_count
+
+
+def _cut_index(state: MemberState, last: Index) -> Index:
+    """Return where to cut if the store has durably applied everything up to `last`.
+
+    Within the memory limit the log keeps `snapshot_catchup_entries` for followers with a short outage, and the entries
+    that a slow but active follower still needs: it would otherwise need a snapshot.
+    """
+    config = state.config
+    index = state.log.kept_within(last, config.snapshot_catchup_entries, config.max_log_bytes // 4)
+    if state.leading is None or state.log.bytes_in_memory > config.max_log_bytes:
+        return index
+    since = Millis(state.now - config.election_timeout_ms)
+    furthest = last - max(SLOW_ENTRIES_MIN, SLOW_CUTS_MAX * (config.snapshot_count + config.snapshot_catchup_entries))
+    for progress in state.leading.progress.values():
+        gets_appends = progress.state is not ProgressState.SNAPSHOT and progress.replied_since(since)
+        if gets_appends and furthest <= progress.matched < index and progress.matched >= state.log.mark.index:
+            index = progress.matched
+    return index
+
+
+def cut(state: MemberState, durable: Index) -> LogMark | None:
+    """Cut the log as far as the store's `durable` index allows; return the new mark, or None without a cut."""
+    index = _cut_index(state, Index(min(durable, state.applied, state.log.durable)))
+    term = state.log.term_at(index)
+    if index <= state.log.mark.index or term is None:
+        return None
+    configuration = state.configurations.at(index)
+    state.configurations.cut(index)
+    state.log.cut(LogPosition(term, index))
+    return LogMark(index, term, configuration.encode(), "")
+
+
+def configuration_for(state: MemberState, index: Index, term: Term) -> bytes | None:
+    """Return the configuration for a snapshot at `index`; None if the log no longer contains that position."""
+    if not state.log.holds(LogPosition(term, index)):
+        return None
+    return state.configurations.at(index).encode()
+
+
+def install(raft: Raft, stage: str, position: LogPosition, configuration: bytes) -> LogMark | None:
+    """Restart the log after a staged snapshot; return the new mark, or None if the log does not need the snapshot.
+
+    A log that contains the snapshot's last entry keeps its later entries, because this member may have acknowledged
+    them (thesis, section 5). Then only the commit index changes.
+    """
+    if position.index <= raft.commit:
+        return None
+    if raft.log.holds(position):
+        raft.commit_to(position.index)
+        return None
+    decoded = Configuration.decode(configuration)
+    if position.term > raft.term:
+        raft.elections.become_follower(position.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
+    raft.restart_log(position, decoded)
+    raft.log_event("log_restarted", {"index": position.index, "term": position.term})
+    return LogMark(position.index, position.term, configuration, stage)
+
+
+def mark_durable(state: MemberState) -> None:
+    """Note that the mark of the snapshot being installed is on disk, so that held messages can leave."""
+    state.pending_writes.mark_durable()
+
+
+def report_position(state: MemberState) -> None:
+    """Tell the leader our commit index, so that it continues after the snapshot."""
+    if state.leading is None and state.leader:
+        acknowledge(state, state.commit)

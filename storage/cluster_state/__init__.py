@@ -1,1 +1,0 @@
-"""Replicated state besides keys: alarms, leases, applied batches, hash checks, downgrades."""

@@ -1,0 +1,169 @@
+"""`Engine`, an ordered key-value store with atomic batches that loses unflushed writes in a crash.
+
+`RocksEngine` and the simulator's `SimEngine` pass the same contract test. The engine also supplies the clock for
+`Timings`, the durations of the store's operations; that of a simulated engine never advances.
+
+Long scans run in slices, between which the applier serves other requests, and report their progress, because a process
+without reports is considered stalled. `SliceBudget` counts bytes too, since a limit of rows is not enough: 500 values
+of 10 kB took 40 ms, and a value can have 1.5 MB.
+
+Invariant: after a crash the store has the state after some prefix of the writes, which includes all writes before the
+last `flush`.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, Protocol
+
+ProgressCallback = Callable[[], None]
+"""Called while work makes progress."""
+PROGRESS_ROWS: Final = 1000
+"""A scan reports progress at its start and after each of this number of rows."""
+
+APPLY: Final = 'etcd_server_apply_duration_seconds{version="v3",op="Entry",success="true"}'
+COMMIT: Final = "etcd_disk_backend_commit_duration_seconds"
+SNAPSHOT: Final = "etcd_disk_backend_snapshot_duration_seconds"
+DEFRAGMENT: Final = "etcd_disk_backend_defrag_duration_seconds"
+RANGE: Final = 'etcd_server_range_duration_seconds{success="true"}'
+RANGE_REFUSED: Final = 'etcd_server_range_duration_seconds{success="false"}'
+HASH: Final = "etcd_mvcc_hash_duration_seconds"
+HASH_REVISION: Final = "etcd_mvcc_hash_rev_duration_seconds"
+COMPACTION_PAUSE_MS: Final = "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds"
+COMPACTION_MS: Final = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds"
+OBSERVATIONS_MAX: Final = 10_000
+
+
+SLICE_ROWS: Final = 500
+"""Small rows per slice of a long read or a compaction; about 0.5 ms."""
+SLICE_BYTES: Final = 1000 * 1024
+"""Bytes of large rows per slice."""
+ROW_BYTES: Final = SLICE_BYTES // SLICE_ROWS
+"""A row counts as one more for each of this number of bytes."""
+
+
+def no_report() -> None:
+    """Do nothing."""
+
+
+class Timings:
+    """Durations recorded for one engine."""
+
+    __slots__ = ("_observations", "clock", "entries")
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        """`clock` returns monotonic seconds."""
+        self.clock = clock
+        self.entries: deque[float] = deque(maxlen=2 * OBSERVATIONS_MAX)
+        """For each log entry two numbers: seconds to apply it, and the part of them spent writing.
+
+        They are plain numbers because tuples would burden the garbage collector: a single put makes an entry.
+        """
+        self._observations: deque[tuple[str, float, int]] = deque(maxlen=OBSERVATIONS_MAX)
+
+    def note(self, name: str, took: float, count: int = 1) -> None:
+        """Record that an operation took `took` seconds, `count` times. Can be called from another thread."""
+        self._observations.append((name, took, count))
+
+    def take(self) -> list[tuple[str, float, int]]:
+        """Return everything recorded since the last call."""
+        taken = [self._observations.popleft() for _ in range(len(self._observations))]
+        while self.entries:
+            taken.append((APPLY, self.entries.popleft(), 1))
+            taken.append((COMMIT, self.entries.popleft(), 1))
+        return taken
+
+
+class Engine(Protocol):
+    """Keys and values are bytes; keys are ordered bytewise."""
+
+    on_progress: ProgressCallback
+    """Called by every scan, once per `PROGRESS_ROWS`; set by the owner of the engine."""
+
+    @property
+    def timings(self) -> Timings:
+        """Durations of the engine's operations, and its clock."""
+        ...
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of `key`, or None. Raises the database's own errors; see `classify_error`."""
+        ...
+
+    def classify_error(self, error: Exception) -> Exception:
+        """Return `Corruption` or `DiskFailed` for an error of a read, or `error` itself if it is not the database's."""
+        ...
+
+    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Return the pairs with `start <= key < end` as of this call.
+
+        Raises `Corruption` if a part cannot be read, so a result is never silently incomplete. Exhaust or close the
+        iterator, because it holds memory.
+        """
+        ...
+
+    def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
+        """Return the keys with `start <= key < end` as of this call, in order, without reading their values.
+
+        Raises `Corruption` as `scan` does.
+        """
+        ...
+
+    def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
+        """Return a function that returns the first pair from a key on and below `end`, or None, as of this call.
+
+        It raises `Corruption` as `scan` does. Drop it soon, because it holds memory.
+        """
+        ...
+
+    def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Apply all changes atomically (None deletes); visible immediately, durable after `flush`."""
+        ...
+
+    def delete_range(self, start: bytes, end: bytes) -> None:
+        """Delete every key in `[start, end)`; visible immediately, durable after `flush`."""
+        ...
+
+    def flush(self) -> None:
+        """Make all earlier writes durable. Can be called from another thread."""
+        ...
+
+    def checkpoint(self, path: str) -> None:
+        """Create `path`, which must not exist, with a complete copy of the flushed store; it can share files."""
+        ...
+
+    def compact_range(self, start: bytes | None, end: bytes | None) -> None:
+        """Free the space of deleted and overwritten keys. Can be called from another thread."""
+        ...
+
+    def disk_bytes(self) -> int:
+        """Return the approximate size of the store on disk."""
+        ...
+
+    def close(self) -> None:
+        """Flush and close. The engine cannot be used afterwards."""
+        ...
+
+
+def row_cost(size_bytes: int) -> int:
+    """Return the number of small rows that take as long to read as one row of this size."""
+    return 1 + size_bytes // ROW_BYTES
+
+
+class SliceBudget:
+    """Divides one scan into slices that cost as much as `rows` small rows."""
+
+    def __init__(self, rows: int) -> None:
+        self._rows = rows
+        self._spent = 0
+
+    def is_spent_by(self, row: bytes | None) -> bool:
+        """Count a row, which is None if it was skipped. Return whether it ends its slice."""
+        self._spent += 1 if row is None else row_cost(len(row))
+        if self._spent < self._rows:
+            return False
+        self._spent = 0
+        return True
+
+
+def further_steps(size_bytes: int) -> list[None]:
+    """Return what a generator yields after a row of this size, if its caller counts each item as a small row."""
+    return [None] * (size_bytes // ROW_BYTES)

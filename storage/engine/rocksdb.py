@@ -1,0 +1,278 @@
+"""The engine on RocksDB (`rocksdict`), without RocksDB's write-ahead log, because the raft log serves as one.
+
+Owns all RocksDB options. Invariants: there is only one column family, because `flush` and `close` of rocksdict flush
+only one, even with atomic flush, and the applied index must not become durable before its data. The status of iterators
+is always checked, because an unreadable block otherwise looks like the end of the data.
+
+rocksdict holds the GIL in write, get, iteration and checkpoint, and releases it in flush, compact_range and close.
+"""
+
+import os
+import resource
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from time import perf_counter
+from typing import Any, Final
+
+from rocksdict import (
+    AccessType,
+    BlockBasedIndexType,
+    BlockBasedOptions,
+    Cache,
+    Checkpoint,
+    DBCompressionType,
+    Options,
+    Rdict,
+    ReadOptions,
+    WriteBatch,
+    WriteOptions,
+)
+
+from config.cluster import StorageConfig
+from protocol.errors import Corruption, DiskFailed
+from storage.engine.disk import DISK_HINTS
+from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Timings, no_report
+
+_BACKGROUND_JOBS_MAX: Final = 3
+"""One flush and two compactions. RocksDB starts the second compaction only when it falls behind."""
+_COMPACTION_FILES_MAX: Final = 6
+"""While a compaction runs, level 0 fills, and at 20 files RocksDB slows down writes. Its default allows 25 files.
+
+A file with the end of the `k` table and a new row of the `r` table overlaps all older rows, so it reaches the limit.
+"""
+_OPEN_FILES_MAX: Final = 16_384
+"""Enough for 1 TB. RocksDB divides this number among 64 shards, and a read of a closed file loads its index again."""
+_BLOCK_BYTES: Final = 8 << 10
+_METADATA_BLOCK_BYTES: Final = 4 << 10
+_BLOOM_BITS_PER_KEY: Final = 10
+_WRITE_BUFFERS_MAX: Final = 3
+_INFO_LOG_BYTES_MAX: Final = 1 << 20
+_MANIFEST_BYTES_MAX: Final = 16 << 20
+_FILE_BYTES: Final = 64 << 20
+_SYNC_EVERY_BYTES: Final = 1 << 20
+_DELETION_WINDOW: Final = 128
+_DELETION_TRIGGER: Final = 64
+
+
+def rocks_options(config: StorageConfig) -> Options:
+    """Return the options of a store, chosen for little memory first, then for point reads and short scans."""
+    options = Options(raw_mode=True)
+    options.create_if_missing(True)
+    options.set_write_buffer_size(config.memtable_bytes)
+    options.set_max_write_buffer_number(_WRITE_BUFFERS_MAX)
+    options.set_max_background_jobs(_BACKGROUND_JOBS_MAX)
+    options.set_max_subcompactions(1)
+    options.set_max_open_files(min(_OPEN_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2))
+    options.set_max_file_opening_threads(1)
+    options.set_keep_log_file_num(2)
+    options.set_max_log_file_size(_INFO_LOG_BYTES_MAX)
+    options.set_max_manifest_file_size(_MANIFEST_BYTES_MAX)
+    options.set_stats_dump_period_sec(0)
+    options.set_stats_persist_period_sec(0)
+    options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_target_file_size_base(_FILE_BYTES)
+    options.set_max_compaction_bytes(_COMPACTION_FILES_MAX * _FILE_BYTES)
+    options.set_bytes_per_sync(_SYNC_EVERY_BYTES)
+    options.set_allow_concurrent_memtable_write(False)  # there is one writer, for which this is faster
+    options.set_paranoid_checks(True)
+    options.set_skip_stats_update_on_db_open(True)
+    options.set_compression_type(DBCompressionType.lz4())
+    # Compaction of revisions leaves many deletions in the `r` table; this rewrites files with many of them early.
+    options.add_compact_on_deletion_collector_factory(_DELETION_WINDOW, _DELETION_TRIGGER, 0.5)
+    table = BlockBasedOptions()
+    table.set_block_cache(Cache(config.block_cache_bytes))
+    table.set_block_size(_BLOCK_BYTES)
+    table.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)
+    # Index and filter are in the cache, so they are split into small blocks. Whole ones are larger than a shard of
+    # the cache, so every read would load and decompress them again.
+    table.set_index_type(BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
+    table.set_metadata_block_size(_METADATA_BLOCK_BYTES)
+    table.set_pin_top_level_index_and_filter(True)
+    table.set_cache_index_and_filter_blocks(True)
+    table.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    table.set_format_version(5)
+    options.set_block_based_table_factory(table)
+    return options
+
+
+class RocksEngine:
+    """A RocksDB store at `root/path`. Opens or creates it; `close` must be called."""
+
+    def __init__(self, root: Path, path: str, config: StorageConfig, *, read_only: bool = False) -> None:
+        self._root = root
+        self.on_progress: ProgressCallback = no_report
+        self.timings = Timings(perf_counter)
+        access = AccessType.read_only(False) if read_only else AccessType.read_write()
+        options = rocks_options(config)
+        try:
+            # Without options for the column family, rocksdict takes those in the files of an existing store, with a
+            # cache of 8 MiB and without bloom filters.
+            self._db = Rdict(str(root / path), options, {"default": options}, access_type=access)
+        except Exception as error:
+            raise _failure(f"{root / path}: cannot be opened", error) from error
+        self._write_options = WriteOptions()
+        self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property since 0.3.29
+        self.get: Callable[[bytes], bytes | None] = self._db.get
+        """`get(key)`: RocksDB's own method, to save a Python call on the hottest path."""
+
+    def classify_error(self, error: Exception) -> Exception:
+        """Return our error for a bare `Exception`, which is what `get` of rocksdict raises."""
+        return _failure("read failed", error) if type(error) is Exception else error
+
+    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Return the pairs of the range as of this call, because it creates the RocksDB iterator immediately."""
+        iterator, bounds = self._iterator(end)
+        if reverse:
+            iterator.seek_for_prev(end)
+            return _backward(iterator, start, end, bounds, self.on_progress)
+        iterator.seek(start)
+        return _forward(iterator, bounds, self.on_progress)
+
+    def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
+        """Return the keys of the range as of this call."""
+        iterator, bounds = self._iterator(end)
+        iterator.seek(start)
+        return _keys(iterator, bounds, self.on_progress)
+
+    def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
+        """Return a function that finds pairs as of this call."""
+        iterator, bounds = self._iterator(end)
+
+        def first_from(key: bytes) -> tuple[bytes, bytes] | None:
+            iterator.seek(key)
+            if iterator.valid():
+                return iterator.key(), iterator.value()
+            _check(iterator, bounds)
+            return None
+
+        return first_from
+
+    def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
+        batch = WriteBatch(raw_mode=True)
+        put = batch.put
+        for key, value in changes:
+            if value is None:
+                batch.delete(key)
+            else:
+                put(key, value)
+        try:
+            self._db.write(batch, self._write_options)
+        except Exception as error:
+            raise _failure("write failed", error) from error
+
+    def delete_range(self, start: bytes, end: bytes) -> None:
+        try:
+            self._db.delete_range(start, end, self._write_options)
+        except Exception as error:
+            raise _failure("range deletion failed", error) from error
+
+    def flush(self) -> None:
+        """Write the memtable to a table file and sync it; releases the GIL."""
+        try:
+            self._db.flush(True)
+        except Exception as error:
+            raise _failure("flush failed", error) from error
+
+    def checkpoint(self, path: str) -> None:
+        """Hard-link the store to `path`, relative to the root."""
+        began = perf_counter()
+        try:
+            Checkpoint(self._db).create_checkpoint(str(self._root / path))
+        except Exception as error:
+            raise _failure(f"{path}: checkpoint failed", error) from error
+        self.timings.note(SNAPSHOT, perf_counter() - began)
+
+    def compact_range(self, start: bytes | None, end: bytes | None) -> None:
+        """Merge the files of the range; releases the GIL."""
+        try:
+            self._db.compact_range(start, end)
+        except Exception as error:
+            raise _failure("compaction failed", error) from error
+
+    def disk_bytes(self) -> int:
+        """Return the size of table files and memtables."""
+        files = self._db.property_int_value("rocksdb.total-sst-files-size") or 0
+        memory = self._db.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
+        return files + memory
+
+    def close(self) -> None:
+        """Flush and close."""
+        try:
+            self._db.close()
+        except Exception as error:
+            raise _failure("close failed", error) from error
+
+    def _iterator(self, end: bytes) -> tuple[Any, ReadOptions]:
+        """Return an iterator that ends at `end`, and its options, which must live as long as the iterator.
+
+        Only the upper bound is set. After `set_iterate_lower_bound` of rocksdict 0.3.29, RocksDB has a pointer to
+        invalid memory, and iterators end at any key. A contract test covers both bounds.
+        """
+        self.on_progress()
+        options = ReadOptions()
+        options.set_iterate_upper_bound(end)
+        return self._db.iter(options), options
+
+
+def _forward(iterator: Any, bounds: ReadOptions, on_progress: ProgressCallback) -> Iterator[tuple[bytes, bytes]]:
+    valid, key, value, step = iterator.valid, iterator.key, iterator.value, iterator.next
+    rows = 0
+    while valid():
+        yield key(), value()
+        step()
+        rows += 1
+        if rows % PROGRESS_ROWS == 0:
+            on_progress()
+    _check(iterator, bounds)
+
+
+def _keys(iterator: Any, bounds: ReadOptions, on_progress: ProgressCallback) -> Iterator[bytes]:
+    valid, key, step = iterator.valid, iterator.key, iterator.next
+    rows = 0
+    while valid():
+        yield key()
+        step()
+        rows += 1
+        if rows % PROGRESS_ROWS == 0:
+            on_progress()
+    _check(iterator, bounds)
+
+
+def _backward(
+    iterator: Any, start: bytes, end: bytes, bounds: ReadOptions, on_progress: ProgressCallback
+) -> Iterator[tuple[bytes, bytes]]:
+    valid, step = iterator.valid, iterator.prev
+    rows = 0
+    if valid() and iterator.key() >= end:
+        step()
+    while valid():
+        key = iterator.key()
+        if key < start:
+            return
+        yield key, iterator.value()
+        step()
+        rows += 1
+        if rows % PROGRESS_ROWS == 0:
+            on_progress()
+    _check(iterator, bounds)
+
+
+def _check(iterator: Any, bounds: ReadOptions) -> None:
+    """Raise `Corruption` if the iterator ended at an unreadable block. `bounds` is a parameter to keep it alive until
+    here.
+    """
+    assert bounds is not None, "the bounds exist as long as the iterator"
+    try:
+        iterator.status()
+    except Exception as error:
+        raise Corruption(f"store cannot be read: {error}") from error
+
+
+def _failure(what: str, error: Exception) -> Corruption | DiskFailed:
+    """Return `Corruption` if RocksDB's message names it, otherwise `DiskFailed`."""
+    text = f"{what}: {error}"
+    if "Corruption" in text:
+        return Corruption(text)
+    hint = next((hint for number, hint in DISK_HINTS.items() if os.strerror(number) in text), "")
+    return DiskFailed(f"{text} ({hint})" if hint else text)

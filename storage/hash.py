@@ -1,0 +1,242 @@
+"""Hashes of the store, by which members find out whether their data is equal: HashKV, Hash and the periodic check.
+
+HashKV covers everything that a read at a revision can see, and Hash adds the other tables. It is the CRC-32C of the
+bucket's name, then of each revision's key and KeyValue as etcd stores them (docs/reference/etcd-semantics.md, rule 27).
+A version at or below the compacted revision counts if it is its key's newest at the hashed revision and not a
+tombstone, even if it is not physically deleted yet. The hashes equal etcd's, with one exception: if no key is live at
+the revision, etcd includes versions that its compaction has not deleted yet.
+
+The hash at the compacted revision itself is the one from before that compaction. The versions up to the previous
+compaction that were still live remain in the store. The changes between both compactions do not, so the compaction
+hashes them while it walks them (`CompactedChanges`).
+
+A periodic `HashCheck` covers a part of the history. A log entry names the part, with the revision and the compacted
+revision at that entry. The same versions count as in HashKV, and for the newest version of a key the row for current
+reads is compared too.
+
+Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied or
+physically compacted since; successive checks cover the whole history, then start again.
+"""
+
+from collections.abc import Generator
+from struct import Struct
+from typing import Final, NamedTuple
+
+import google_crc32c
+
+from protocol.entries import INCONSISTENT_STORE
+from protocol.protobuf.rpc_pb2 import HashKVRequest, HashRequest, HashResponse
+from protocol.types import Index
+from protocol.varint import varint
+from storage.alarms import ALARM_END, ALARM_PREFIX
+from storage.engine.engine import HASH, HASH_REVISION, SLICE_ROWS, Engine, SliceBudget
+from storage.mvcc.postponed import Slices
+from storage.mvcc.range import check_revision
+from storage.mvcc.records import (
+    ATTACHMENT,
+    ATTACHMENT_END,
+    KV,
+    LEASE,
+    LEASE_END,
+    META,
+    ROLE,
+    ROLE_END,
+    TOMBSTONE,
+    USER,
+    USER_END,
+    StoreState,
+    Trailer,
+    key_value_bytes,
+    log_key,
+    old_key,
+    parse_log_key,
+    record_key,
+    trailer,
+    unpack_old_version,
+)
+
+COMPACTED_CHANGES_KEY: Final = META + b"compacted"
+_BUCKET: Final = b"key"
+_REVISION_KEY: Final = Struct(">QcQ")
+_COMPACTED_CHANGES: Final = Struct(">qqIQ")
+_ZEROS_PER_SLICE: Final = 1 << 20
+_COMMON_TABLES: Final = (
+    (ATTACHMENT, ATTACHMENT_END),
+    (LEASE, LEASE_END),
+    (ROLE, ROLE_END),
+    (USER, USER_END),
+    (ALARM_PREFIX, ALARM_END),
+)
+"""What Hash covers besides the history."""
+
+LAST_HASH_CHECK_KEY: Final = META + b"checked"
+ROWS_PER_SLICE: Final = 128
+_U64: Final = Struct(">Q")
+
+
+class CompactedChanges(NamedTuple):
+    """The hash of the changes after revision `previous` and up to `compacted`, as far as the compaction has walked."""
+
+    previous: int
+    """The compacted revision before this compaction."""
+    compacted: int
+    crc: int = 0
+    size: int = 0
+    """Number of bytes in `crc`."""
+
+    def extended(self, data: bytes) -> "CompactedChanges":
+        """Return the hash with one more change, given by `hashed_bytes`."""
+        crc = google_crc32c.extend(self.crc, data)
+        return CompactedChanges(self.previous, self.compacted, crc, self.size + len(data))
+
+    def pack(self) -> bytes:
+        """Return the value to store as `COMPACTED_CHANGES_KEY`."""
+        return _COMPACTED_CHANGES.pack(*self)
+
+
+def compacted_changes(engine: Engine, compacted: int) -> CompactedChanges | None:
+    """Return the hash that the compaction at `compacted` has stored. A store built from a file of etcd has none."""
+    stored = engine.get(COMPACTED_CHANGES_KEY)
+    if stored is None:
+        return None
+    changes = CompactedChanges._make(_COMPACTED_CHANGES.unpack(stored))
+    return changes if changes.compacted == compacted else None
+
+
+def hashed_bytes(record: bytes, main: int, sub: int, *, is_tombstone: bool) -> bytes:
+    """Return the key and the value of a version as etcd stores them."""
+    if is_tombstone:
+        key = record_key(record)
+        return b"%bt\x0a%b%b" % (_REVISION_KEY.pack(main, b"_", sub), varint(len(key)), key)
+    return _REVISION_KEY.pack(main, b"_", sub) + key_value_bytes(record)
+
+
+def hash_kv_response_slices(engine: Engine, state: StoreState, request: HashKVRequest, header: bytes) -> Slices:
+    """Return the serialized HashKVResponse, in slices. No compaction can write while this runs."""
+    check_revision(request.revision, state.revision, state.compacted)
+    timings = engine.timings
+    began = timings.clock()
+    revision = request.revision if request.revision > 0 else state.revision
+    compacted: int = state.compacted
+    changes = compacted_changes(engine, compacted) if 0 < request.revision == compacted else None
+    if changes is None:
+        crc = yield from hash_slices(engine, revision, compacted, SLICE_ROWS)
+    else:
+        not_walked = state.cursor if state.finished < compacted else compacted + 1
+        crc = yield from _hash_before_compaction_slices(engine, changes, not_walked, SLICE_ROWS)
+        compacted = changes.previous
+    timings.note(HASH_REVISION, timings.clock() - began)
+    parts = [header]
+    for tag, value in ((b"\x10", crc), (b"\x18", compacted), (b"\x20", revision)):
+        if value:
+            parts.append(tag + varint(value))
+    return b"".join(parts)
+
+
+def hash_response_slices(engine: Engine, state: StoreState, _request: HashRequest, header: bytes) -> Slices:
+    """Hash all data that members have in common: history, pairs, leases, users, roles and alarms."""
+    timings = engine.timings
+    began = timings.clock()
+    crc = yield from hash_slices(engine, state.revision, state.compacted, SLICE_ROWS)
+    budget = SliceBudget(SLICE_ROWS)
+    for start, end in _COMMON_TABLES:
+        for key, value in engine.scan(start, end):
+            row = key + value
+            crc = int(google_crc32c.extend(crc, row))
+            if budget.is_spent_by(row):
+                yield None
+    timings.note(HASH, timings.clock() - began)
+    return header + HashResponse(hash=crc).SerializeToString()
+
+
+def hash_slices(engine: Engine, revision: int, compacted: int, rows: int) -> Generator[None, None, int]:
+    """Return the hash at `revision`, in slices of `rows`. No compaction can write while this runs."""
+    return _extend(engine, google_crc32c.value(_BUCKET), range(revision + 1), revision, compacted, rows)
+
+
+def _hash_before_compaction_slices(
+    engine: Engine, changes: CompactedChanges, not_walked: int, rows: int
+) -> Generator[None, None, int]:
+    """Return the hash that the compacted revision had before its compaction. No compaction can write while this runs.
+
+    `not_walked` is the first revision that the compaction has not walked yet.
+    """
+    previous, revision = changes.previous, changes.compacted
+    crc = yield from _extend(engine, google_crc32c.value(_BUCKET), range(previous + 1), revision, previous, rows)
+    # A CRC is linear: the CRCs of the same bytes from two start values differ as those of as many zeros do.
+    of_zeros = 0
+    for done in range(0, changes.size, _ZEROS_PER_SLICE):
+        zeros = bytes(min(_ZEROS_PER_SLICE, changes.size - done))
+        crc, of_zeros = google_crc32c.extend(crc, zeros), google_crc32c.extend(of_zeros, zeros)
+        yield
+    rest = range(max(not_walked, previous + 1), revision + 1)
+    return (yield from _extend(engine, crc ^ of_zeros ^ changes.crc, rest, revision, previous, rows))
+
+
+def _extend(
+    engine: Engine, crc: int, mains: range, revision: int, compacted: int, rows: int
+) -> Generator[None, None, int]:
+    """Return `crc` extended by the versions of the revisions `mains` that count for the hash at `revision`."""
+    budget = SliceBudget(rows)
+    for row_key, record in engine.scan(log_key(mains.start, 0), log_key(mains.stop, 0)):
+        main, sub = parse_log_key(row_key)
+        is_tombstone = trailer(record).kind == TOMBSTONE
+        if main > compacted or (not is_tombstone and _kept(engine, record, main, sub, revision)):
+            crc = google_crc32c.extend(crc, hashed_bytes(record, main, sub, is_tombstone=is_tombstone))
+        if budget.is_spent_by(record):
+            yield
+    return crc
+
+
+def _kept(engine: Engine, record: bytes, main: int, sub: int, revision: int) -> bool:
+    """Return whether a read at `revision` finds this version, which is at or below the compacted revision."""
+    superseded = engine.get(old_key(record_key(record), main, sub))
+    return superseded is None or unpack_old_version(superseded).superseded_by > revision
+
+
+class HashCheck(NamedTuple):
+    """Hash revisions `first` to `last`, as of `revision` and `compacted`; `number` is the index of the entry."""
+
+    number: Index
+    first: int
+    last: int
+    revision: int
+    compacted: int
+
+
+def next_hash_check(engine: Engine, number: Index, span: int, revision: int, compacted: int) -> tuple[HashCheck, bytes]:
+    """Return the check after the last one, and the value to store as `LAST_HASH_CHECK_KEY`."""
+    stored = engine.get(LAST_HASH_CHECK_KEY)
+    checked = 0 if stored is None else int(_U64.unpack(stored)[0])
+    first = checked + 1 if checked < revision else 1
+    last = min(first + max(1, span) - 1, revision)
+    return HashCheck(number, first, last, revision, compacted), _U64.pack(last)
+
+
+def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None, int]:
+    """Return the hash, or `INCONSISTENT_STORE`. No compaction can write while this runs."""
+    crc = 0
+    parts: list[bytes] = []
+    budget = SliceBudget(ROWS_PER_SLICE)
+    for _, record in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
+        version = trailer(record)
+        superseded = 0
+        counts = version.main > check.compacted
+        if version.kind != TOMBSTONE:
+            superseded = _superseded_by(engine, record, version)
+            counts = counts or not 0 < superseded <= check.revision
+        if counts:
+            parts.append(record)
+            if version.kind != TOMBSTONE and not superseded and engine.get(KV + record_key(record)) != record:
+                return INCONSISTENT_STORE
+        if budget.is_spent_by(record):
+            crc = int(google_crc32c.extend(crc, b"".join(parts)))
+            parts.clear()
+            yield
+    return int(google_crc32c.extend(crc, b"".join(parts)))
+
+
+def _superseded_by(engine: Engine, record: bytes, version: Trailer) -> int:
+    """Return the main revision that has superseded a version, or 0."""
+    old = engine.get(old_key(record_key(record), version.main, version.sub))
+    return 0 if old is None else unpack_old_version(old).superseded_by

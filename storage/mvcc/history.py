@@ -1,0 +1,80 @@
+"""Reads events from the revision log, for watches that start at an old revision or are slow.
+
+Invariants: a slice has all events of its ranges between two positions, in order. A replaced pair is omitted only if the
+revision before the event is compacted, because a read there would fail (etcd-semantics, rule 36).
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from protocol.errors import Corruption
+from storage.engine.engine import Engine
+from storage.key_ranges import KeyRanges
+from storage.mvcc.records import frame, log_key, main_and_sub, parse_log_key, record_key, trailer
+
+HISTORY_ROWS_MAX: Final = 1000
+"""Limit for the revisions that one slice scans; a few milliseconds."""
+HISTORY_BYTES_MAX: Final = 512 * 1024
+"""A slice ends with the event that reaches this size; the pair that an event replaced counts too."""
+
+
+class HistorySlice(NamedTuple):
+    """Matching records, and the position where the next slice starts."""
+
+    records: list[bytes]
+    previous: list[bytes]
+    """Empty, or for each record the result of `previous_pair`."""
+    next_main: int
+    next_sub: int
+    """0: the slice ends between two main revisions."""
+
+
+def ranges_of(pairs: Sequence[tuple[bytes, bytes]]) -> KeyRanges[bool]:
+    """Return an index of (key, range end) pairs from requests."""
+    ranges: KeyRanges[bool] = KeyRanges()
+    for key, range_end in pairs:
+        end = None if range_end == b"\x00" else range_end
+        if ranges.get(key, end) is None:
+            ranges.add(key, end, value=True)
+    return ranges
+
+
+def read_history(
+    engine: Engine, ranges: KeyRanges[bool], begin: tuple[int, int], revision: int, compacted: int, *, previous: bool
+) -> HistorySlice:
+    """Return the records for `ranges` from the main and sub-revision `begin` up to `revision`, at most one slice."""
+    records: list[bytes] = []
+    pairs: list[bytes] = []
+    size = last_main = 0
+    for rows, (row_key, record) in enumerate(engine.scan(log_key(*begin), log_key(revision + 1, 0))):
+        row_main, row_sub = parse_log_key(row_key)
+        if rows >= HISTORY_ROWS_MAX or size >= HISTORY_BYTES_MAX:
+            return HistorySlice(records, pairs, row_main, row_sub if row_main == last_main else 0)
+        last_main = row_main
+        if ranges.contains(record_key(record)):
+            records.append(record)
+            size += len(record)
+            if previous:
+                pairs.append(previous_pair(engine, record, compacted))
+                size += len(pairs[-1])
+    return HistorySlice(records, pairs, max(revision + 1, begin[0]), 0)
+
+
+def previous_pair(engine: Engine, record: bytes, compacted: int) -> bytes:
+    """Return the `prev_kv` of an event: as `replaced_pair`, but b"" if the revision before it is compacted."""
+    return replaced_pair(engine, record) if main_and_sub(record)[0] > compacted else b""
+
+
+def replaced_pair(engine: Engine, record: bytes) -> bytes:
+    """Return the framed pair that a version has replaced, or b"" if there was none.
+
+    Raises:
+        Corruption: the pair is missing.
+    """
+    _, main, _, previous_main, previous_sub = trailer(record)
+    if not previous_main:
+        return b""
+    replaced = engine.get(log_key(previous_main, previous_sub))
+    if replaced is None:
+        raise Corruption(f"revision {previous_main}.{previous_sub} is missing: {main} replaced it")
+    return frame(replaced)

@@ -1,0 +1,480 @@
+"""Range reads at the current or an old revision, in slices.
+
+Implements docs/reference/etcd-semantics.md, rules 5 to 12. A long read is a generator that yields after `SLICE_ROWS`
+rows, so that the caller can do other work. It keeps no more than one slice of its response, unless it has to sort.
+`RangeStream` reads page after page at one revision, each with as many pairs as fit into `PAGE_BYTES` and without a
+count of the whole range, so the cost of a page depends only on its size.
+
+Invariants: the first step of a generator fixes the state that it reads, so it does not see later writes, and the caller
+must not compact beyond that revision; a page is not empty while the range has more pairs, and `more` says whether it
+has.
+"""
+
+from collections.abc import Generator, Iterator
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from protocol.errors import ClientError, Corruption, ErrorCode
+from protocol.protobuf.mvcc_pb2 import KeyValue
+from protocol.protobuf.rpc_pb2 import RangeRequest
+from protocol.varint import varint
+from storage.engine.engine import SLICE_ROWS, SliceBudget, further_steps
+from storage.mvcc.key_count import KeyCount
+from storage.mvcc.postponed import Slices
+from storage.mvcc.records import (
+    LOG_END,
+    PUT,
+    TOMBSTONE,
+    TRAILER_BYTES,
+    Trailer,
+    create_revision_and_version,
+    frame,
+    key_value_bytes,
+    kv_bounds,
+    log_key,
+    main_and_sub,
+    old_bounds,
+    old_range_bounds,
+    parse_old_key,
+    record_key,
+    request_bounds,
+    trailer,
+    unescape,
+    unpack_old_version,
+    without_value,
+)
+from storage.mvcc.write_batch import Reader
+
+SORTED_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Limit of the memory of a read that must have all its rows to sort them."""
+_LOG_COUNT_REVISIONS_MAX: Final = 2_000
+"""Up to this many revisions back, a count scans the revisions since then; for older revisions it scans the range."""
+_SERIALIZABLE: Final = b"\x38\x01"
+_TOP_ROWS_SLACK: Final = 1_000
+Position = tuple[int, int]
+"""The main and sub-revision of the first change that a read does not see."""
+
+PAGE_BYTES: Final = 512 * 1024
+"""A page ends with the pair that reaches this size."""
+
+
+class View(NamedTuple):
+    """The present state of the store."""
+
+    reader: Reader
+    keys: KeyCount
+    revision: int
+    compacted: int
+
+
+def check_range_shape(request: RangeRequest) -> None:
+    """Refuse a range without key or with an unknown order (etcd-semantics, rules 5 and 9)."""
+    if not request.key:
+        raise ClientError(ErrorCode.EMPTY_KEY)
+    if not (0 <= request.sort_order <= 2 and 0 <= request.sort_target <= 4):
+        raise ClientError(ErrorCode.INVALID_SORT_OPTION)
+
+
+def check_revision(wanted: int, current: int, compacted: int) -> None:
+    """Refuse a future or compacted revision (etcd-semantics, rule 12)."""
+    if wanted > current:
+        raise ClientError(ErrorCode.FUTURE_REVISION)
+    if 0 < wanted < compacted:
+        raise ClientError(ErrorCode.COMPACTED)
+
+
+def check_revision_in_txn(wanted: int, current: int, compacted: int) -> None:
+    """Refuse a future or compacted revision in a txn, where etcd treats negative revisions as compacted."""
+    check_revision(wanted, current, compacted)
+    if wanted < min(compacted, 0):
+        raise ClientError(ErrorCode.COMPACTED)
+
+
+def range_slices(request: RangeRequest, view: View, header: bytes, before: Position | None = None) -> Slices:
+    """Return the serialized RangeResponse for `request`, in slices.
+
+    A request without a revision reads the present state, or with `before` the state before that change.
+
+    Raises:
+        ClientError: the request is refused.
+    """
+    check_range_shape(request)
+    check_revision(request.revision, view.revision, view.compacted)
+    start, end = request_bounds(request.key, request.range_end)
+    if request.revision > 0:
+        before = (request.revision + 1, 0)
+    if before is not None and before[0] > view.revision:
+        before = None
+    if request.count_only:
+        count = yield from _count(view, start, end, before)
+        return header + range_tail(False, count)
+    if end is not None and end <= start:
+        return header
+    plan = _plan(request, is_present=before is None)
+    if before is None:
+        records = current_records(view.reader, start, end, reverse=plan.reverse)
+    else:
+        records = records_at(view.reader, start, end, before)
+    scan = _Scan(request, plan, header)
+    for piece in scan.in_key_order(records) if plan.sort_target < 0 else scan.in_sort_order(records, view.reader):
+        if plan.fetch and before is None and scan.count < 0:
+            # Count before the first yield, because the current revision can change afterwards.
+            scan.count = view.keys.count(view.reader, start, end)
+        yield piece
+    count = scan.count
+    if count < 0:
+        count = yield from _count(view, start, end, before)
+    scan.frames.append(range_tail(scan.more, count))
+    return b"".join(scan.frames)
+
+
+class _Plan(NamedTuple):
+    fetch: int
+    """Stop after this number of pairs; 0: fetch all."""
+    filtered: bool
+    sort_target: int
+    """Field to sort by after the fetch, or -1."""
+    descending: bool
+    reverse: bool
+    """Scan backwards: descending keys of the current revision need no sort, and the scan stops at the limit."""
+
+
+def _plan(request: RangeRequest, *, is_present: bool) -> _Plan:
+    """Return what to fetch and how to sort it, exactly as etcd does (etcd-semantics, rules 8 and 9)."""
+    filtered = bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+    order, target, limit = request.sort_order, request.sort_target, max(request.limit, 0)
+    if target == RangeRequest.KEY:
+        descending = order == RangeRequest.DESCEND
+        reverse = descending and is_present
+        fetch = limit + 1 if limit and (reverse or not descending) else 0
+        return _Plan(fetch, filtered, -1 if reverse or not descending else RangeRequest.KEY, descending, reverse)
+    # Without an explicit order, etcd fetches limit + 1 pairs in key order and sorts those; with one, it fetches all.
+    fetch = limit + 1 if limit and not filtered and order == RangeRequest.NONE else 0
+    return _Plan(fetch, filtered, target, order == RangeRequest.DESCEND, False)
+
+
+class _Scan:
+    """Turns the records of a range into the pieces of its response; each method yields after a slice."""
+
+    def __init__(self, request: RangeRequest, plan: _Plan, header: bytes) -> None:
+        self.frames = [header]
+        """The part of the response that has not been yielded."""
+        self.count = -1
+        """The number of pairs in the range; below 0: not known."""
+        self.more = False
+        self._request = request
+        self._plan = plan
+
+    def in_key_order(self, records: Iterator[bytes | None]) -> Iterator[bytes | None]:
+        """Encode the records as they come, up to the limit."""
+        request, filtered, frames = self._request, self._plan.filtered, self.frames
+        keys_only, fetch = request.keys_only, self._plan.fetch
+        seen = taken = 0
+        budget = SliceBudget(SLICE_ROWS)
+        for record in records:
+            if budget.is_spent_by(record):
+                yield self._piece()
+            if record is None:
+                continue
+            seen += 1
+            if filtered and not _passes(request, record):
+                continue
+            taken += 1
+            if taken == fetch:
+                self.more = True
+                return
+            frames.append(without_value(record) if keys_only else record[:-TRAILER_BYTES])
+        self.count = seen
+
+    def in_sort_order(self, records: Iterator[bytes | None], reader: Reader) -> Iterator[bytes | None]:
+        """Fetch the planned number of records, sort them, and encode them up to the limit.
+
+        Values are left out while the records are sorted by something else, and are read again for the response.
+
+        Raises:
+            ClientError: what is sorted exceeds `SORTED_BYTES_MAX`.
+        """
+        request, plan = self._request, self._plan
+        rows: list[bytes] = []
+        strips = plan.sort_target != RangeRequest.VALUE
+        yield from self._fetch(records, rows, strips=strips)
+        rows = sorted_rows(rows, plan.sort_target, descending=plan.descending)
+        self.more = 0 < request.limit < len(rows)
+        if self.more:
+            del rows[request.limit :]
+        budget = SliceBudget(SLICE_ROWS)
+        for row in rows:
+            if request.keys_only:
+                record = without_value(row)
+            else:
+                record = frame(_logged(reader, *main_and_sub(row)) if strips else row)
+            self.frames.append(record)
+            if budget.is_spent_by(record):
+                yield self._piece()
+
+    def _fetch(self, records: Iterator[bytes | None], rows: list[bytes], *, strips: bool) -> Iterator[None]:
+        request, plan = self._request, self._plan
+        seen = size = 0
+        budget = SliceBudget(SLICE_ROWS)
+        keep = request.limit + 1 if request.limit > 0 else 0
+        for record in records:
+            if budget.is_spent_by(record):
+                yield None
+            if record is None:
+                continue
+            seen += 1
+            if plan.filtered and not _passes(request, record):
+                continue
+            rows.append(without_value(record) + record[-TRAILER_BYTES:] if strips else record)
+            size += len(rows[-1]) - TRAILER_BYTES
+            if len(rows) == plan.fetch:
+                return
+            if keep and len(rows) >= 2 * keep + (_TOP_ROWS_SLACK if size <= SORTED_BYTES_MAX else 0):
+                rows[:] = sorted_rows(rows, plan.sort_target, descending=plan.descending)[:keep]
+                size = sum(map(len, rows)) - len(rows) * TRAILER_BYTES
+            if size > SORTED_BYTES_MAX:
+                raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
+        self.count = seen
+
+    def _piece(self) -> bytes:
+        piece = b"".join(self.frames)
+        self.frames.clear()
+        return piece
+
+
+def range_tail(more: bool, count: int) -> bytes:
+    """Return the end of a RangeResponse: `more` and `count`, unless they are zero."""
+    return (b"\x18\x01" if more else b"") + (b"\x20" + varint(count) if count else b"")
+
+
+def _passes(request: RangeRequest, record: bytes) -> bool:
+    mod, create = trailer(record).main, create_revision_and_version(record)[0]
+    return (
+        (not request.min_mod_revision or mod >= request.min_mod_revision)
+        and (not request.max_mod_revision or mod <= request.max_mod_revision)
+        and (not request.min_create_revision or create >= request.min_create_revision)
+        and (not request.max_create_revision or create <= request.max_create_revision)
+    )
+
+
+def sorted_rows(rows: list[bytes], target: int, *, descending: bool) -> list[bytes]:
+    """Return records sorted by a `RangeRequest.SortTarget`."""
+
+    def sort_key(record: bytes) -> int | bytes:
+        if target == RangeRequest.MOD:
+            return trailer(record).main
+        if target == RangeRequest.KEY:
+            return record_key(record)
+        if target == RangeRequest.VALUE:
+            return KeyValue.FromString(key_value_bytes(record)).value
+        create, version = create_revision_and_version(record)
+        return version if target == RangeRequest.VERSION else create
+
+    return sorted(rows, key=sort_key, reverse=descending)
+
+
+def current_records(
+    reader: Reader, start: bytes, end: bytes | None, *, reverse: bool = False
+) -> Iterator[bytes | None]:
+    """Return the records of the live keys in `[start, end)`, in key order."""
+    if end == start + b"\x00":
+        record = reader.get(b"k" + start)
+        return iter(() if record is None else (record,))
+    return map(itemgetter(1), reader.scan(*kv_bounds(start, end), reverse=reverse))
+
+
+def record_at(reader: Reader, key: bytes, before: Position) -> bytes | None:
+    """Return the record that `key` had before a change, or None if it was not live."""
+    record = reader.get(b"k" + key)
+    if record is not None and main_and_sub(record) < before:
+        return record
+    for index_key, value in reader.scan(*old_bounds(key, before[0])):
+        version = parse_old_key(index_key)
+        if version < before:
+            return None if unpack_old_version(value).kind == TOMBSTONE else _logged(reader, *version)
+    return None
+
+
+def records_at(
+    reader: Reader, start: bytes, end: bytes | None, before: Position, *, read: bool = True
+) -> Iterator[bytes | None]:
+    """Yield the records that were live before a change in key order, and None for each other scanned row.
+
+    With `read` False, records of old versions are not read; `UNREAD` takes their place, for counting.
+    """
+    if end == start + b"\x00":
+        yield record_at(reader, start, before)
+        return
+    current = reader.scan(*kv_bounds(start, end))
+    old = _old_groups(reader, start, end, before)
+    yield from _merge_at(reader if read else None, current, old, before)
+
+
+def _merge_at(
+    reader: Reader | None,
+    current: Iterator[tuple[bytes, bytes]],
+    old: Iterator[tuple[bytes, bytes, bytes] | None],
+    before: Position,
+) -> Iterator[bytes | None]:
+    """Merge live pairs with the newest old version of each key. A live pair that is old enough has precedence."""
+    group = _next_group(old)
+    while group is None:
+        yield None
+        group = _next_group(old)
+    for row_key, record in current:
+        key = row_key[1:]
+        while group is None or (group and group[0] < key):
+            yield None if group is None else _old_record(reader, group)
+            group = _next_group(old)
+        if main_and_sub(record) < before:
+            yield record
+        else:
+            yield _old_record(reader, group) if group and group[0] == key else None
+            yield from further_steps(len(record))
+        if group and group[0] == key:
+            group = _next_group(old)
+    while group is None or group:
+        yield None if group is None else _old_record(reader, group)
+        group = _next_group(old)
+
+
+_END: Final = ()
+UNREAD: Final = b""
+"""Takes the place of a record that only counts."""
+
+
+def _next_group(
+    old: Iterator[tuple[bytes, bytes, bytes] | None],
+) -> tuple[bytes, bytes, bytes] | tuple[()] | None:
+    """Return the next group, None for a row without a group, or the empty tuple at the end."""
+    return next(old, _END)
+
+
+def _old_groups(
+    reader: Reader, start: bytes, end: bytes | None, before: Position
+) -> Iterator[tuple[bytes, bytes, bytes] | None]:
+    """Yield (user key, index key, index value) of each key's newest old version before a change."""
+    taken = b""
+    for index_key, value in reader.scan(*old_range_bounds(start, end)):
+        escaped = index_key[1:-16]
+        if escaped == taken or parse_old_key(index_key) >= before:
+            yield None
+            continue
+        taken = escaped
+        yield unescape(escaped), index_key, value
+
+
+def _old_record(reader: Reader | None, group: tuple[bytes, bytes, bytes] | tuple[()]) -> bytes | None:
+    assert group, "there is a group"
+    _, index_key, value = group
+    if unpack_old_version(value).kind == TOMBSTONE:
+        return None
+    return UNREAD if reader is None else _logged(reader, *parse_old_key(index_key))
+
+
+def _logged(reader: Reader, main: int, sub: int) -> bytes:
+    record = reader.get(log_key(main, sub))
+    if record is None:
+        raise Corruption(f"revision {main}/{sub} is in the index but not in the log")
+    return record
+
+
+def _count(view: View, start: bytes, end: bytes | None, before: Position | None) -> Generator[None, None, int]:
+    """Return the number of keys in the range that are live now, or were live before a change."""
+    if before is None:
+        return view.keys.count(view.reader, start, end)
+    if view.revision - before[0] < _LOG_COUNT_REVISIONS_MAX:
+        return (yield from _count_by_log(view, start, end, before))
+    count = 0
+    budget = SliceBudget(SLICE_ROWS)
+    for record in records_at(view.reader, start, end, before, read=False):
+        if budget.is_spent_by(record):
+            yield
+        count += record is not None
+    return count
+
+
+def _count_by_log(view: View, start: bytes, end: bytes | None, before: Position) -> Generator[None, None, int]:
+    """Return the current count minus the creations and plus the deletions from a change on."""
+    count = view.keys.count(view.reader, start, end)
+    budget = SliceBudget(SLICE_ROWS)
+    for _, record in view.reader.scan(log_key(*before), LOG_END):
+        if budget.is_spent_by(record):
+            yield
+        version: Trailer = trailer(record)
+        if version.kind == PUT and version.previous_main:
+            continue
+        key = record_key(record)
+        if start <= key and (end is None or key < end):
+            count += -1 if version.kind == PUT else 1
+    return count
+
+
+def plain_key(body: bytes) -> bytes:
+    """Return the key of a RangeRequest for one key of at most 127 bytes without other options than `serializable`, else
+    b"".
+
+    This is the most frequent request. To parse it would cost as much as the read.
+    """
+    size = len(body)
+    if size < 3 or body[0] != 0x0A:
+        return b""
+    length = body[1]
+    if length > 127:
+        return b""
+    if size == length + 2:
+        return body[2:]
+    return body[2:-2] if size == length + 4 and body[-2:] == _SERIALIZABLE else b""
+
+
+def single_response(record: bytes | None, header: bytes) -> bytes:
+    """Return the RangeResponse for one key without options, the most frequent read."""
+    return header if record is None else header + frame(record) + b"\x20\x01"
+
+
+def page_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
+    """Return a serialized RangeResponse with the first pairs of a range in key order, without `count`.
+
+    With a sort target, these pairs are sorted by it. Ignores sort order and filters of the request.
+
+    Raises:
+        ClientError: the request is refused.
+    """
+    if not request.key:
+        raise ClientError(ErrorCode.EMPTY_KEY)
+    check_revision(request.revision, view.revision, view.compacted)
+    start, end = request_bounds(request.key, request.range_end)
+    if end is not None and end <= start:
+        return header
+    if 0 < request.revision < view.revision:
+        records = records_at(view.reader, start, end, (request.revision + 1, 0))
+    else:
+        records = current_records(view.reader, start, end)
+    rows: list[bytes] = []
+    sorts_by_value = request.sort_target == RangeRequest.VALUE
+    strip = request.keys_only and not sorts_by_value
+    size = 0
+    more = False
+    budget = SliceBudget(SLICE_ROWS)
+    for record in records:
+        if budget.is_spent_by(record):
+            yield None
+        if record is None:
+            continue
+        if size >= PAGE_BYTES or 0 < request.limit <= len(rows):
+            more = True
+            break
+        rows.append(without_value(record) + record[-TRAILER_BYTES:] if strip else record)
+        size += len(rows[-1]) - TRAILER_BYTES
+    if request.sort_target != RangeRequest.KEY:
+        rows = sorted_rows(rows, request.sort_target, descending=False)
+    if request.keys_only and sorts_by_value:
+        frames = [without_value(row) for row in rows]
+    else:
+        frames = [row[:-TRAILER_BYTES] for row in rows]
+    return b"%b%b%b" % (header, b"".join(frames), range_tail(more, 0))

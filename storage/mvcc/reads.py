@@ -1,0 +1,233 @@
+"""Serves reads by their `ReadKind`: immediately if they are short, in slices if they are long.
+
+A read that does not end in its first slice becomes a `ReadJob`, which the caller advances between other work.
+
+Invariant: the first slice fixes the state that a job reads; `compaction_max` says which compactions would damage it.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from protocol.caller import NO_IDENTITY, Identity, decode_with_identity
+from protocol.commands import ReadKind
+from protocol.errors import ClientError, ErrorCode
+from protocol.protobuf.rpc_pb2 import (
+    AlarmRequest,
+    AlarmResponse,
+    DowngradeRequest,
+    HashKVRequest,
+    HashRequest,
+    LeaseLeasesResponse,
+    LeaseStatus,
+    LeaseTimeToLiveResponse,
+    RangeRequest,
+    TxnRequest,
+)
+from protocol.types import LeaseId
+from protocol.varint import varint
+from storage.alarms import READS_REFUSED_IF_CORRUPT
+from storage.auth.apply import AUTH_READS, credentials, users_and_roles
+from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget
+from storage.hash import hash_kv_response_slices, hash_response_slices
+from storage.leases import lease_record
+from storage.mvcc.apply import Result
+from storage.mvcc.postponed import Slices, joined
+from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
+from storage.mvcc.records import KV, LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
+from storage.mvcc.status import StatusFields, status_body
+from storage.mvcc.store import MvccStore
+from storage.v2.reads import v2_response_slices
+
+_ANY_COMPACTION: Final = 1 << 62
+NO_COMPACTION: Final = -2
+"""Below the compacted revision of a new store, which is -1."""
+_PERMISSIONS: Final = (
+    ReadKind.PERMIT_ROOT,
+    ReadKind.PERMIT_RANGE,
+    ReadKind.PERMIT_V2_WAIT,
+    ReadKind.PERMIT_V2_COMMAND,
+)
+"""Reads that only ask for a permission, which is checked before."""
+
+
+def lease_list_slices(store: MvccStore, header: bytes, identity: Identity) -> Slices:
+    """List all leases, on the leader in the order of their expiry, elsewhere by id.
+
+    With authentication, the user must be able to read all keys attached to them.
+    """
+    found: list[LeaseId] = []
+    # One scan, so that the list is of one moment although entries are applied between the slices.
+    for row_key in store.engine.scan_keys(LEASE, LEASE_END):
+        found.append(parse_lease_key(row_key))
+        if store.auth.enabled:
+            store.permissions.require_read_attached(identity, store.engine, found[-1])
+        if len(found) % SLICE_ROWS == 0:
+            yield None
+    found.sort(key=store.leases.order)
+    piece = header
+    for at in range(0, len(found), SLICE_ROWS):
+        if at:
+            yield piece
+            piece = b""
+        statuses = [LeaseStatus(ID=lease) for lease in found[at : at + SLICE_ROWS]]
+        piece += LeaseLeasesResponse(leases=statuses).SerializeToString()
+    return piece
+
+
+def lease_key_slices(engine: Engine, times: LeaseTimeToLiveResponse, header: bytes) -> Slices:
+    """Complete the leader's answer to a request for a time to live with the keys that are attached to the lease."""
+    if lease_record(engine, times.ID) is None:
+        return header + LeaseTimeToLiveResponse(ID=times.ID, TTL=-1).SerializeToString()
+    fields = [header, times.SerializeToString()]
+    budget = SliceBudget(SLICE_ROWS)
+    for row_key in engine.scan_keys(*attachment_bounds(times.ID)):
+        if budget.is_spent_by(row_key):
+            yield b"".join(fields)
+            fields = []
+        key = attached_key(row_key)
+        fields.append(b"\x2a" + varint(len(key)) + key)
+    return b"".join(fields)
+
+
+class ReadJob(NamedTuple):
+    """A read in progress. No compaction can walk beyond revision `compaction_max` while it runs."""
+
+    slices: Slices
+    compaction_max: int
+    piece: bytes | None
+    """First piece of a large response, if the first slice has yielded one."""
+    deferred: bool = False
+    """True for a defragmentation, which the applier does and answers."""
+
+
+def job_of(result: Result) -> ReadJob:
+    """Return a job that gives the result of a read which has ended."""
+    return ReadJob(_ended(result), _ANY_COMPACTION, None)
+
+
+def begin_read(
+    store: MvccStore,
+    kind: int,
+    body: bytes,
+    header: bytes,
+    status: StatusFields,
+    identity: Identity = NO_IDENTITY,
+) -> Result | ReadJob:
+    """Serve a read, or return a job that continues it. Checks no permissions; see `begin_authorized_read`."""
+    if kind == ReadKind.RANGE:
+        key = plain_key(body)
+        if key:
+            return 0, single_response(store.engine.get(KV + key), header)
+    try:
+        if kind == ReadKind.BARRIER:
+            return 0, b""
+        if kind == ReadKind.STATUS:
+            return 0, status_body(store, header, status)
+        if kind == ReadKind.ALARMS:
+            alarms = store.alarms.listed(AlarmRequest.FromString(body).alarm)
+            return 0, header + AlarmResponse(alarms=alarms).SerializeToString()
+        if kind == ReadKind.DOWNGRADE_VALIDATE:
+            return 0, header + store.downgrade.validate(DowngradeRequest.FromString(body).version)
+        if kind == ReadKind.DEFRAGMENT:
+            return ReadJob(_ended((0, b"")), _ANY_COMPACTION, None, deferred=True)
+        show = AUTH_READS.get(kind)
+        if show is not None:
+            return 0, header + show(store.auth, body)
+        if kind == ReadKind.CREDENTIALS:
+            return 0, credentials(store.auth, body)
+        if kind == ReadKind.USERS_AND_ROLES:
+            return 0, users_and_roles(store.auth)
+        if kind in _PERMISSIONS:
+            return 0, b""
+        if kind == ReadKind.AS_USER:
+            return begin_read(store, *decode_with_identity(body)[1:], header, status)
+        if kind == ReadKind.TXN:
+            response = joined([header, store.read_txn(TxnRequest.FromString(body))])
+            return (0, response) if isinstance(response, bytes) else ReadJob(response.read(), store.compacted, None)
+        slices, compaction_max = _slices(store, kind, body, header, identity)
+        try:
+            piece = next(slices)
+        except StopIteration as stop:
+            return 0, stop.value
+        return ReadJob(slices, compaction_max, piece)
+    except ClientError as error:
+        return int(error.code), b""
+    except DecodeError:
+        return int(ErrorCode.MALFORMED), b""
+
+
+def begin_authorized_read(
+    store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
+) -> Result | ReadJob:
+    """Serve a read like `begin_read`, after a check of the user's current permissions."""
+    identity = NO_IDENTITY
+    if kind == ReadKind.AS_USER:
+        identity, kind, body = decode_with_identity(body)
+    try:
+        store.permissions.check_read(identity, kind, body, store.engine)
+    except ClientError as error:
+        return int(error.code), b""
+    except DecodeError:
+        return int(ErrorCode.MALFORMED), b""
+    return begin_read(store, kind, body, header, status, identity)
+
+
+def begin_corrupt_store_read(
+    store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
+) -> Result | ReadJob:
+    """Serve a read of a store with a CORRUPT alarm: refuse to return its pairs."""
+    asked = decode_with_identity(body).kind if kind == ReadKind.AS_USER else kind
+    if asked in READS_REFUSED_IF_CORRUPT:
+        return int(ErrorCode.CORRUPT), b""
+    return choose_begin_read(store, is_corrupt=False)(store, kind, body, header, status)
+
+
+def choose_begin_read(store: MvccStore, *, is_corrupt: bool) -> Callable[..., Result | ReadJob]:
+    """Return the function that starts reads in the store's current state."""
+    if is_corrupt:
+        return begin_corrupt_store_read
+    return begin_authorized_read if store.auth.enabled else begin_read
+
+
+def _ended(result: Result) -> Slices:
+    yield from ()
+    if result[0]:
+        raise ClientError(ErrorCode(result[0]))
+    return result[1]
+
+
+def advance_read(job: ReadJob) -> Result | bytes | None:
+    """Run one more slice; return the next piece of a large response, or the result after the last slice.
+
+    The result's body follows the pieces.
+    """
+    try:
+        return next(job.slices)
+    except StopIteration as stop:
+        return 0, stop.value
+    except ClientError as error:
+        return int(error.code), b""
+
+
+def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: Identity) -> tuple[Slices, int]:
+    """Return the sliced form of a read and the highest revision to which the store can be compacted while it runs."""
+    if kind == ReadKind.HASH:
+        return hash_response_slices(store.engine, store.state(), HashRequest.FromString(body), header), NO_COMPACTION
+    if kind == ReadKind.HASH_KV:
+        return hash_kv_response_slices(
+            store.engine, store.state(), HashKVRequest.FromString(body), header
+        ), NO_COMPACTION
+    if kind == ReadKind.V2:
+        return v2_response_slices(store, body), store.revision
+    if kind == ReadKind.LEASES:
+        return lease_list_slices(store, header, identity), _ANY_COMPACTION
+    if kind == ReadKind.LEASE_KEYS:
+        return lease_key_slices(store.engine, LeaseTimeToLiveResponse.FromString(body), header), _ANY_COMPACTION
+    if kind in (ReadKind.RANGE, ReadKind.RANGE_PAGE):
+        request = RangeRequest.FromString(body)
+        read = range_slices if kind == ReadKind.RANGE else page_slices
+        slices = read(request, View(store.engine, store.keys, store.revision, store.compacted), header)
+        return slices, request.revision if request.revision > 0 else store.revision
+    raise ClientError(ErrorCode.UNIMPLEMENTED)

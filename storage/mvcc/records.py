@@ -1,0 +1,380 @@
+"""Keys and records of the store's tables in the engine: one prefix byte per table, one record per version.
+
+Tables (prefix, key -> value):
+
+* ``k`` user key -> record of the newest, live version. A read of the current revision is one lookup.
+* ``r`` main revision (8 bytes, big endian), sub-revision (8) -> record of that change: for a put the same bytes as in
+  ``k``, for a deletion a tombstone. Watches and compaction scan this table.
+* ``v`` escaped user key, inverted (main, sub) -> `OldVersion`, only for versions that are *not* current: tombstones and
+  superseded puts. So a new key needs two writes instead of three, and a read at an old revision finds the newest
+  version first.
+* ``a`` lease id (8), user key -> empty: the keys attached to a lease.
+* ``l`` lease id (8) -> `LeaseRecord`: the granted time, and the remaining time that the leader recorded.
+* ``u`` user name -> ``authpb.User``; ``p`` role name -> ``authpb.Role`` with its permissions.
+* ``y`` applied index (8), key of a row -> `REPLACED` and its value, or `NEW`: what an incomplete entry has replaced in
+  a table without versions; see `storage.mvcc.undo`.
+* ``m`` name -> the store's own state: `StoreState`, applied batches, key counts, authentication state.
+
+A record is an ``mvccpb.KeyValue`` framed as protobuf field 2, then a trailer of `TRAILER_BYTES`: kind, main and
+sub-revision of this version, main and sub-revision of the previous live version (0, 0: none).
+Range responses, PutResponse.prev_kv and watch events have their KeyValue in field 2, so they can copy these bytes.
+
+Example: the first put of key ``a`` = ``x`` in an empty store (revision 2) writes ``k a`` and ``r 00..02 00..00`` with
+the same record
+``12 0c | 0a 01 61 10 02 18 02 20 01 2a 01 78 | 00 | 00..02 00000000 | 00..00 00000000``.
+A second put writes both again, and ``v a 00 01 ff..fd ff..ff`` -> superseded by revision 3.
+"""
+
+from struct import Struct
+from typing import Final, NamedTuple
+
+from protocol.errors import Corruption
+from protocol.types import Index, LeaseId, Revision, Term
+from protocol.varint import read_varint, varint
+
+FORMAT_VERSION: Final = 2
+"""Format 1 has all key counts in one row, which is also a valid first section."""
+
+KV: Final = b"k"
+LOG: Final = b"r"
+OLD: Final = b"v"
+ATTACHMENT: Final = b"a"
+LEASE: Final = b"l"
+META: Final = b"m"
+ROLE: Final = b"p"
+USER: Final = b"u"
+REPLACED_ROW: Final = b"y"
+
+KV_END: Final = b"l"
+LOG_END: Final = b"s"
+LEASE_END: Final = b"m"
+OLD_END: Final = b"w"
+ATTACHMENT_END: Final = b"b"
+ROLE_END: Final = b"q"
+USER_END: Final = b"v"
+REPLACED_ROW_END: Final = b"z"
+
+STATE_KEY: Final = META + b"state"
+COUNTS_KEY: Final = META + b"counts"
+COUNTS_END: Final = META + b"countt"
+AUTH_KEY: Final = META + b"auth"
+WINDOW_PREFIX: Final = META + b"window/"
+WINDOW_END: Final = META + b"window0"
+
+TABLES: Final = (
+    (ATTACHMENT, ATTACHMENT_END),
+    (KV, KV_END),
+    (LEASE, LEASE_END),
+    (META, b"n"),
+    (LOG, LOG_END),
+    (OLD, OLD_END),
+)
+"""First key and end of each table that grows with the data."""
+
+VALUE_TAG: Final = 0x2A
+"""Protobuf tag of field 5 of a KeyValue. It differs from every trailer kind, which follows if a record has neither
+value nor lease.
+"""
+PUT: Final = 0
+TOMBSTONE: Final = 1
+
+_LEASE_FORMAT: Final = 1
+_U64: Final = 0xFFFFFFFFFFFFFFFF
+_LOG_KEY: Final = Struct(">cQQ")
+_TWO_U64: Final = Struct(">QQ")
+_TRAILER: Final = Struct(">BQIQI")
+_OLD_VERSION: Final = Struct(">BQ")
+_STATE: Final = Struct(">HQQQqqqQQ")
+_LEASE: Final = Struct(">BqQq")
+
+_pack_two_signed: Final = Struct(">qq").pack
+"""`~n` with a sign has the bytes of `_U64 - n`, and needs no long integer."""
+_unpack_trailer: Final = _TRAILER.unpack_from
+
+TRAILER_BYTES: Final = _TRAILER.size
+
+log_key_parts: Final = _LOG_KEY.pack
+"""`log_key_parts(LOG, main, sub)`: key of a revision, for hot loops that avoid a Python call."""
+pack_trailer: Final = _TRAILER.pack
+"""`pack_trailer(kind, main, sub, previous_main, previous_sub)`."""
+
+pack_old_version: Final = _OLD_VERSION.pack
+"""`pack_old_version(kind, superseded_by)`: the stored form of an `OldVersion`."""
+
+
+class Trailer(NamedTuple):
+    """Kind and revision of a version, and the revision of the live version before it."""
+
+    kind: int
+    main: Revision
+    sub: int
+    previous_main: Revision
+    previous_sub: int
+
+
+class OldVersion(NamedTuple):
+    """A version that is not current: its kind, and the main revision that superseded it (0 for a tombstone)."""
+
+    kind: int
+    superseded_by: Revision
+
+
+class LeaseRecord(NamedTuple):
+    """A lease as all members store it. Only the leader's lessor knows when it expires."""
+
+    ttl_s: int
+    """The granted time to live."""
+    granted: Index
+    """Index of the entry that granted it; distinguishes it from an earlier lease with the same id."""
+    remaining_ms: int = -1
+    """Remaining time when the leader last recorded it; -1: not recorded, so up to `ttl_s`."""
+
+
+class StoreState(NamedTuple):
+    """The store's state that changes with every entry; written together with the entry."""
+
+    applied: Index = Index(0)
+    term: Term = Term(0)
+    revision: Revision = Revision(1)
+    compacted: Revision = Revision(-1)
+    """Reads below this revision are refused; -1 before the first compaction."""
+    finished: Revision = Revision(-1)
+    """Revision of the last compaction that has freed all its space."""
+    cursor: Revision = Revision(0)
+    """The revision where the running compaction continues."""
+    size: int = 0
+    """Logical bytes allocated: the maximum of `size_in_use` since the last defragmentation."""
+    size_in_use: int = 0
+    """Logical bytes of the stored versions."""
+
+
+def log_key(main: int, sub: int) -> bytes:
+    """Return the key of revision (main, sub) in the `r` table."""
+    return _LOG_KEY.pack(LOG, main, sub)
+
+
+def parse_log_key(key: bytes) -> tuple[int, int]:
+    """Return (main, sub) of a key in the `r` table."""
+    return _TWO_U64.unpack_from(key, 1)
+
+
+def escape(key: bytes) -> bytes:
+    r"""Return `key` in a form that keeps the order of keys if other bytes follow it.
+
+    >>> escape(b"a\x00b")
+    b'a\x00\xffb\x00\x01'
+    """
+    return key.replace(b"\x00", b"\x00\xff") + b"\x00\x01"
+
+
+def unescape(escaped: bytes) -> bytes:
+    """Return the key whose escaped form, with terminator, is `escaped`."""
+    return escaped[:-2].replace(b"\x00\xff", b"\x00")
+
+
+def old_key(key: bytes, main: int, sub: int) -> bytes:
+    """Return the key of an old version. The newest version of a user key sorts first."""
+    # `escape` is inlined, because this runs for every overwrite.
+    escaped = key.replace(b"\x00", b"\x00\xff") if 0 in key else key
+    return b"v%b\x00\x01%b" % (escaped, _pack_two_signed(~main, ~sub))
+
+
+def old_bounds(key: bytes, revision: int) -> tuple[bytes, bytes]:
+    """Return the engine bounds of the old versions of `key` up to `revision`."""
+    escaped = OLD + escape(key)
+    return escaped + _TWO_U64.pack(_U64 - revision, 0), escaped + b"\xff" * 17
+
+
+def parse_old_key(key: bytes) -> tuple[int, int]:
+    """Return (main, sub) of a key in the `v` table."""
+    main, sub = _TWO_U64.unpack_from(key, len(key) - 16)
+    return _U64 - main, _U64 - sub
+
+
+def request_bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
+    """Return the half-open range of user keys in a request; an end of None means no upper bound.
+
+    See docs/reference/etcd-semantics.md, rule 6.
+    """
+    if not range_end:
+        return key, key + b"\x00"
+    return key, None if range_end == b"\x00" else range_end
+
+
+def kv_bounds(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
+    """Return the engine bounds in the `k` table for a range of user keys."""
+    return KV + start, KV_END if end is None else KV + end
+
+
+def old_range_bounds(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
+    """Return the engine bounds in the `v` table for a range of user keys.
+
+    They lack the terminator of the escaped keys, because `a 00 01` would sort after the escaped `a 00`.
+    """
+    first = OLD + escape(start)[:-2]
+    return first, OLD_END if end is None else OLD + escape(end)[:-2]
+
+
+def trailer(record: bytes) -> Trailer:
+    return Trailer._make(_TRAILER.unpack_from(record, len(record) - TRAILER_BYTES))
+
+
+def main_and_sub(record: bytes) -> tuple[int, int]:
+    """Return the revision of a record, which is faster than `trailer`."""
+    _, main, sub, _, _ = _unpack_trailer(record, len(record) - TRAILER_BYTES)
+    return main, sub
+
+
+def frame(record: bytes) -> bytes:
+    """Return the KeyValue of a record, framed as field 2."""
+    return record[:-TRAILER_BYTES]
+
+
+def key_value_bytes(record: bytes) -> bytes:
+    """Return the serialized `mvccpb.KeyValue` in a record."""
+    size, offset = read_varint(record, 1)
+    return record[offset : offset + size]
+
+
+def without_value(record: bytes) -> bytes:
+    """Return the KeyValue of a record without its value, framed as field 2. The value is not copied."""
+    begin = 1
+    while record[begin] > 127:
+        begin += 1
+    begin += 1
+    at = _value_at(record)
+    if record[at] != VALUE_TAG:
+        return record[:-TRAILER_BYTES]
+    size, value_start = read_varint(record, at + 1)
+    lease = record[value_start + size : -TRAILER_BYTES]
+    return b"\x12%b%b%b" % (varint(at - begin + len(lease)), record[begin:at], lease)
+
+
+def create_revision_and_version(record: bytes) -> tuple[int, int]:
+    """Return the create revision and version in a record, without reading its value. The trailer has the mod
+    revision.
+    """
+    _, begin = read_varint(record, 1)
+    size, at = read_varint(record, begin + 1)
+    create, at = read_varint(record, at + size + 1)
+    _, at = read_varint(record, at + 1)
+    return create, read_varint(record, at + 1)[0]
+
+
+def lease_of(record: bytes) -> int:
+    """Return the lease of a version, or 0, without reading its value. A tombstone has none."""
+    at = _value_at(record)
+    if record[at] == VALUE_TAG:
+        size, at = read_varint(record, at + 1)
+        at += size
+    if at == len(record) - TRAILER_BYTES:
+        return 0
+    lease, _ = read_varint(record, at + 1)
+    return lease - (1 << 64) if lease >> 63 else lease
+
+
+def value_of(record: bytes) -> bytes:
+    at = _value_at(record)
+    if record[at] != VALUE_TAG:
+        return b""
+    size, at = read_varint(record, at + 1)
+    return record[at : at + size]
+
+
+def _value_at(record: bytes) -> int:
+    """Return the offset of a version's value field, or of what follows if it has none.
+
+    It skips the fields in the order in which `key_value_frame` writes them. Calls are inlined because this runs for
+    every pair of a range without values.
+    """
+    at = 1
+    while record[at] > 127:
+        at += 1
+    at += 2
+    size = record[at]
+    if size < 128:
+        at += size + 2
+    else:
+        size, at = read_varint(record, at)
+        at += size + 1
+    while record[at] > 127:  # create revision
+        at += 1
+    at += 2
+    while record[at] > 127:  # mod revision
+        at += 1
+    at += 2
+    while record[at] > 127:  # version
+        at += 1
+    return at + 1
+
+
+def record_key(record: bytes) -> bytes:
+    _, offset = read_varint(record, 1)
+    size, offset = read_varint(record, offset + 1)
+    return record[offset : offset + size]
+
+
+def unpack_old_version(data: bytes) -> OldVersion:
+    return OldVersion._make(_OLD_VERSION.unpack(data))
+
+
+def attachment_key(lease: LeaseId | int, key: bytes) -> bytes:
+    """Return the key of the row that attaches `key` to `lease`."""
+    return ATTACHMENT + (lease & _U64).to_bytes(8, "big") + key
+
+
+def attached_key(row_key: bytes) -> bytes:
+    """Return the user key of a row in the `a` table."""
+    return row_key[9:]
+
+
+def lease_key(lease: LeaseId | int) -> bytes:
+    """Return the key of a lease in the `l` table."""
+    return LEASE + (lease & _U64).to_bytes(8, "big")
+
+
+def attachment_bounds(lease: LeaseId | int) -> tuple[bytes, bytes]:
+    """Return the engine bounds of the rows that attach keys to `lease`."""
+    first = attachment_key(lease, b"")
+    following = (lease & _U64) + 1
+    return first, ATTACHMENT_END if following > _U64 else attachment_key(following, b"")
+
+
+def parse_lease_key(key: bytes) -> LeaseId:
+    """Return the lease id of a key in the `l` table, signed as in the API."""
+    return LeaseId(int.from_bytes(key[1:], "big", signed=True))
+
+
+def pack_lease(record: LeaseRecord) -> bytes:
+    return _LEASE.pack(_LEASE_FORMAT, *record)
+
+
+def unpack_lease(data: bytes) -> LeaseRecord:
+    """Return the lease stored as `data`.
+
+    Raises:
+        Corruption: the record has an unknown format.
+    """
+    if len(data) != _LEASE.size or data[0] != _LEASE_FORMAT:
+        raise Corruption(f"lease record of {len(data)} bytes and format {data[:1].hex()}")
+    return LeaseRecord._make(_LEASE.unpack(data)[1:])
+
+
+def pack_state(state: StoreState) -> bytes:
+    return _STATE.pack(FORMAT_VERSION, *state)
+
+
+def unpack_state(data: bytes | None) -> StoreState:
+    """Return the stored state, or that of an empty store.
+
+    Raises:
+        Corruption: the record has an unknown format.
+    """
+    if data is None:
+        return StoreState()
+    if len(data) != _STATE.size:
+        raise Corruption(f"store state of {len(data)} bytes, this build writes {_STATE.size}")
+    version, *fields = _STATE.unpack(data)
+    if not 1 <= version <= FORMAT_VERSION:
+        raise Corruption(f"store of format {version}, this build knows {FORMAT_VERSION}")
+    return StoreState._make(fields)

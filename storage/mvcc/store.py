@@ -1,0 +1,261 @@
+"""The MVCC store: applies committed entries, each with its own write, and frees the space of compacted revisions.
+
+`storage.mvcc.apply` applies the commands of an entry. Apply uses no clock and no random source, so members
+that applied the same entries have equal stores.
+Invariants: an entry is applied completely or not at all. Its last write has the applied index; versions written before
+it are undone if the store opens without that write (`storage.mvcc.undo`).
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from protocol.commands import Origin, decode_kinds_and_bodies
+from protocol.entries import Entry, EntryKind, decode_upkeep
+from protocol.errors import Corruption
+from protocol.types import ClusterId, MemberId, Revision
+from storage.dedup import AppliedBatches
+from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
+from storage.mvcc.apply import CommandHandlers, Result
+from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
+from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
+from storage.mvcc.postponed import Postponed
+from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
+from storage.mvcc.undo import EarlyWrites, undo_unfinished_entry
+from storage.mvcc.writer import PENDING_BYTES_MAX, KeyWriter
+from storage.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
+
+
+class BatchResults(NamedTuple):
+    """The results of an applied COMMANDS entry."""
+
+    origin: Origin
+    results: tuple[Result, ...]
+    postponed: tuple[Postponed, ...]
+    """The responses of the results that are `QUEUED`. They need the history that was not compacted before the entry."""
+
+
+class MvccStore(CommandHandlers):
+    """One open store."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        cluster: ClusterId,
+        member: MemberId,
+        *,
+        pending_bytes_max: int = PENDING_BYTES_MAX,
+    ) -> None:
+        state = unpack_state(engine.get(STATE_KEY))
+        self.rolled_back = undo_unfinished_entry(engine, state.applied, state.revision)
+        """Versions undone at opening, from an entry that was not applied completely."""
+        self._early_writes = EarlyWrites(engine)
+        writer = KeyWriter(engine, self._write_early, pending_bytes_max)
+        writer.restore_sizes(state.size, state.size_in_use)
+        super().__init__(engine, writer, state, cluster, member)
+        self._timings = engine.timings
+        self._compaction_began = -1.0
+        """Time on the engine's clock; below 0: no compaction has started since the store was opened."""
+        self.on_commit: Callable[[dict[bytes, bytes | None]], None] | None = None
+        """Called with the changes of each write, if set."""
+        self._windows = AppliedBatches()
+        for key, data in engine.scan(WINDOW_PREFIX, WINDOW_END):
+            self._windows.load(key, data)
+        self._counts_revision = writer.keys.restore(engine)
+        self._to_skip = rows_to_skip(engine)
+
+    @property
+    def keys(self) -> KeyCount:
+        return self._writer.keys
+
+    @property
+    def size(self) -> int:
+        """Logical bytes allocated: the maximum of `size_in_use` since the last defragmentation."""
+        return self._writer.size
+
+    @property
+    def size_in_use(self) -> int:
+        """Logical bytes of the stored versions."""
+        return self._writer.size_in_use
+
+    @property
+    def put_bytes(self) -> int:
+        """Logical bytes of all puts since the store was opened."""
+        return self._writer.put_bytes
+
+    # --- apply -----------------------------------------------------------------------------------
+
+    def apply(self, entry: Entry) -> BatchResults | None:
+        """Apply one committed entry completely or not at all; skip it if the store already has it.
+
+        Returns:
+            The responses, if this member proposed the batch; otherwise None.
+
+        Raises:
+            Corruption | InvariantViolation: the entry cannot be applied, and the text names it. The node must halt.
+            DiskFailed: a disk error; the entry can be applied after it is fixed.
+        """
+        if entry.index <= self.applied:
+            return None
+        assert not self._writer.unwritten.changes, "a store is not used again after an entry has failed"
+        began = self.clock()
+        if entry.index != self.applied + 1:
+            raise Corruption(f"entry {entry.index} follows entry {self.applied}: the log has a gap")
+        if entry.term != self.term:
+            self._set_term(entry.term)
+        applied = None
+        try:
+            if self._to_skip and skip_row(entry)[0] in self._to_skip:
+                self._skip_entry(entry)
+            elif entry.kind == EntryKind.COMMANDS:
+                applied = self._apply_commands(entry.data)
+            elif entry.kind == EntryKind.LEASE_UPKEEP:
+                self._apply_lease_upkeep(entry)
+            elif entry.kind not in (EntryKind.NOOP, EntryKind.CONFIGURATION):
+                raise Corruption("this build does not know what it is")
+        except Exception as error:
+            raise apply_error(entry, self.engine.classify_error(error)) from error
+        self.applied = entry.index
+        self._commit(began)
+        return applied
+
+    def _skip_entry(self, entry: Entry) -> None:
+        changes = self._writer.unwritten.changes
+        row_key, _ = skip_row(entry)
+        self._to_skip.remove(row_key)
+        changes[row_key] = None
+        origin = origin_of(entry)
+        if origin is not None:
+            self._windows.admit(origin, changes)
+
+    def _apply_commands(self, data: bytes) -> BatchResults | None:
+        origin, kinds_and_bodies = decode_kinds_and_bodies(data)
+        if not self._windows.admit(origin, self._writer.unwritten.changes):
+            return None
+        encode = origin.member == self._member
+        results = self._run(origin, kinds_and_bodies, encode=encode)
+        postponed = tuple(self._postponed)
+        assert encode or not postponed, "only the proposer makes responses"
+        self._postponed.clear()
+        return BatchResults(origin, tuple(results), postponed) if encode else None
+
+    def defragmented(self) -> None:
+        """Record that the engine was rewritten, so `size` falls to `size_in_use`."""
+        self._writer.defragmented()
+        self._write_between_entries({})
+
+    def _apply_lease_upkeep(self, entry: Entry) -> None:
+        """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a
+        lease.
+        """
+        upkeep = decode_upkeep(entry.data)
+        if upkeep.term != entry.term:
+            self.counters["lease_upkeeps_ignored"] += 1
+            return
+        for lease, granted, remaining_ms in upkeep.recorded:
+            self.leases.record_remaining(lease, granted, remaining_ms)
+        self.revision = self.leases.expire(upkeep.expired, self.revision)
+
+    def _commit(self, began: float) -> None:
+        """Write all changes of an entry with the store's state. `began`: when apply started, on the engine's clock."""
+        writer = self._writer
+        unwritten = writer.unwritten
+        assert writer.main <= self.revision or not writer.sub, "an opening would undo versions above the revision"
+        unwritten.changes[STATE_KEY] = pack_state(self.state())
+        if self.revision - self._counts_revision >= COUNTS_SAVED_EVERY_REVISIONS:
+            unwritten.changes.update(self._rows_of_counts())
+        made = self.clock()
+        self.engine.write(unwritten.changes.items())
+        if self._early_writes.has_replaced_rows:
+            self._early_writes.entry_completed()
+        written = self.clock()
+        note = self._timings.entries.append
+        note(written - began)
+        note(written - made)
+        if self.on_commit is not None:
+            self.on_commit(unwritten.changes)
+        unwritten.clear()
+        writer.trim_cache()
+        writer.keys.split_large_blocks(self.engine)
+
+    def _write_between_entries(self, changes: dict[bytes, bytes | None]) -> None:
+        assert not self._writer.unwritten.changes, "the state would count changes that are not written with it"
+        changes[STATE_KEY] = pack_state(self.state())
+        self.engine.write(changes.items())
+
+    def _write_early(self) -> None:
+        """Write the versions and directories made so far, which limits the memory that one entry needs."""
+        changes = self._early_writes.write(self._writer.unwritten, self.applied)
+        self.engine.on_progress()
+        if self.on_commit is not None:
+            self.on_commit(changes)
+
+    def state(self) -> StoreState:
+        """Return the state that is written with every entry."""
+        writer = self._writer
+        return StoreState(
+            self.applied,
+            self.term,
+            Revision(self.revision),
+            Revision(self.compacted),
+            Revision(self.finished),
+            Revision(self.cursor),
+            writer.size,
+            writer.size_in_use,
+        )
+
+    # --- compaction ------------------------------------------------------------------------------
+
+    def compact_step(self, rows: int, needed: int | None = None) -> list[PendingPhysicalCompaction]:
+        """Free the space of up to about `rows` revisions; return the physical compactions that are now complete.
+
+        The state at revision `needed` and all later ones stay readable.
+        """
+        assert self.compacting, "nothing is left to compact"
+        began = self.clock()
+        if self._compaction_began < 0:
+            self._compaction_began = began
+        step = compaction_slice(
+            self.engine, self.cursor, self.compacted, rows, self.compacted if needed is None else needed
+        )
+        assert self.cursor <= step.cursor <= self.compacted + 1, "the walk goes forward, and ends at its target"
+        self.cursor = step.cursor
+        self._writer.count_freed(step.freed_bytes)
+        self.counters["compacted_revisions"] += step.freed_revisions
+        if step.cursor > self.compacted:
+            self.finished = self.compacted
+            # Not the revision after it: the next walk must still delete the tombstones of this one.
+            self.cursor = max(self.compacted, 0)
+        if self._counts_revision < self.compacted:
+            # The log now has gaps up to here, so older counts could not be updated from it.
+            step.changes.update(self._rows_of_counts())
+        self._write_between_entries(step.changes)
+        ended_at = self.clock()
+        self._timings.note(COMPACTION_PAUSE_MS, (ended_at - began) * 1000)
+        if not self.compacting:
+            self._timings.note(COMPACTION_MS, (ended_at - self._compaction_began) * 1000)
+            self._compaction_began = -1.0
+        ended = [compaction for compaction in self.pending_compactions if compaction.revision <= self.finished]
+        self.pending_compactions = [
+            compaction for compaction in self.pending_compactions if compaction.revision > self.finished
+        ]
+        return ended
+
+    # --- counts ----------------------------------------------------------------------------------
+
+    def save_counts(self) -> None:
+        """Write the key counts, so that the store opens faster."""
+        if self._counts_revision != self.revision:
+            self._write_between_entries(self._rows_of_counts())
+
+    def _rows_of_counts(self) -> dict[bytes, bytes | None]:
+        self._counts_revision = self.revision
+        return self._writer.keys.rows_to_save(self.revision)
+
+    def check_invariants(self) -> None:
+        """Assert the invariants that hold between entries."""
+        assert not self._writer.unwritten.changes, "everything is written between entries"
+        assert self.finished <= self.compacted <= self.revision, "no compaction is finished before it is requested"
+        assert 0 <= self.size_in_use <= self.size, "sizes are not negative"
+        assert unpack_state(self.engine.get(STATE_KEY)) == self.state(), "the stored state is current"
+        if self.auth.users or self.auth.roles:
+            self.auth.check(self.engine)

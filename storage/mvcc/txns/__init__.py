@@ -1,1 +1,0 @@
-"""Txns: their compares, their operations, and the short way for those of Kubernetes."""

@@ -1,0 +1,296 @@
+"""Puts and deletions, alone and in a txn: what they check, write and answer.
+
+`KeyWriter` writes their records into all tables. It owns the write side of the layout, a cache of the newest versions,
+and the logical sizes.
+
+Invariants: the changes of one main revision have sub-revisions 0, 1, 2, ...; the record of a version names the live
+version before it; a superseded version has exactly one entry in the `v` table.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from protocol.errors import ClientError, ErrorCode
+from protocol.protobuf.mvcc_pb2 import KeyValue
+from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest
+from protocol.types import Revision
+from protocol.varint import varint
+from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget
+from storage.mvcc.encoding import key_value_frame, mod_revision_field, tombstone_frame, value_and_lease_fields
+from storage.mvcc.history import replaced_pair
+from storage.mvcc.key_count import KeyCount
+from storage.mvcc.postponed import Encoded, Postponed, Room, Slices, joined
+from storage.mvcc.records import (
+    KV,
+    LOG,
+    PUT,
+    TOMBSTONE,
+    TRAILER_BYTES,
+    attachment_key,
+    frame,
+    key_value_bytes,
+    lease_key,
+    lease_of,
+    log_key,
+    log_key_parts,
+    old_key,
+    pack_old_version,
+    pack_trailer,
+    request_bounds,
+    trailer,
+)
+from storage.mvcc.write_batch import UnwrittenChanges
+
+CACHED_VERSIONS_MAX: Final = 16_384
+"""Limit for the newest versions in one generation of the cache; it has two generations."""
+LOG_KEY_BYTES: Final = 17
+PENDING_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Limit for the memory of changes that are larger than their request, before they are written.
+
+A small request can delete all keys, or put many large values again with `ignore_value`. Other puts need no limit.
+"""
+DELETION_BYTES: Final = 600
+"""Size of the rows of a deletion, without its key, which five of them contain."""
+Version = tuple[bytes, int, int, int, int]
+"""What a put needs of the live version that it replaces: create revision (a varint), version, main and sub-revision,
+lease.
+
+A plain tuple, because every put makes one.
+"""
+
+
+class KeyWriter:
+    """Writes versions into `UnwrittenChanges`. `begin` starts a main revision; `put` and `delete` add changes to it."""
+
+    def __init__(self, engine: Engine, write_early: Callable[[], None], pending_bytes_max: int) -> None:
+        """`write_early` is called to write the versions made so far when `count_pending` exceeds
+        `pending_bytes_max`.
+        """
+        self.unwritten = UnwrittenChanges(engine)
+        self._write_early = write_early
+        self._pending_bytes_max = pending_bytes_max
+        self._pending_bytes = 0
+        """Size of such changes since the last early write.
+
+        It is not reset after an entry, because puts would pay for the reset, and an earlier write does no harm.
+        """
+        self.keys = KeyCount()
+        self.main = 0
+        self.mod = b""
+        """`main` as a varint, which response headers also need."""
+        self._mod_field = b""
+        self.sub = 0
+        self.size_in_use = 0
+        self.put_bytes = 0
+        """Size of all versions put since the store was opened."""
+        self._size_peak = 0
+        self._recent_versions: dict[bytes, Version] = {}
+        self._older_versions: dict[bytes, Version] = {}
+
+    @property
+    def size(self) -> int:
+        """Logical bytes allocated: the maximum of `size_in_use`, because freed space is used again."""
+        return max(self._size_peak, self.size_in_use)
+
+    def restore_sizes(self, size: int, size_in_use: int) -> None:
+        self._size_peak, self.size_in_use = size, size_in_use
+
+    def count_freed(self, freed_bytes: int) -> None:
+        """Subtract bytes from `size_in_use`; they stay in `size` until `defragmented`."""
+        self._size_peak = self.size
+        # Earlier builds did not count the rows of v2 when they wrote them.
+        self.size_in_use = max(0, self.size_in_use - freed_bytes)
+
+    def defragmented(self) -> None:
+        """Reduce `size` to `size_in_use`."""
+        self._size_peak = 0
+
+    def begin(self, main: Revision | int) -> None:
+        """Start main revision `main`. It exists only if something changes."""
+        # Fails if a command was refused after its first write: the next one would overwrite that version.
+        assert main > self.main or (main == self.main and not self.sub), f"revision {main} is used again"
+        self.main = main
+        self.mod = varint(main)
+        self._mod_field = mod_revision_field(self.mod)
+        self.sub = 0
+
+    def put(self, key: bytes, value: bytes, lease: int) -> None:
+        """Make `value` the newest version of `key`."""
+        self.put_fields(key, b"\x0a" + varint(len(key)) + key, value_and_lease_fields(value, lease), lease)
+
+    def put_fields(self, key: bytes, key_field: bytes, value_field: bytes, lease: int) -> None:
+        """Put a version whose key and value fields are already encoded; the hottest code of the store."""
+        changes = self.unwritten.changes
+        main = self.main
+        sub = self.sub
+        known = self._recent_versions.get(key) or self._newest(key)
+        if known is None:
+            create, version = self.mod, 1
+            packed_trailer = pack_trailer(PUT, main, sub, 0, 0)
+            self.keys.add(key)
+        else:
+            create, version, previous_main, previous_sub, old_lease = known
+            assert previous_main < main or (previous_main == main and previous_sub < sub), "it replaces an older one"
+            version += 1
+            packed_trailer = pack_trailer(PUT, main, sub, previous_main, previous_sub)
+            changes[old_key(key, previous_main, previous_sub)] = pack_old_version(PUT, main)
+            if old_lease and old_lease != lease:
+                changes[attachment_key(old_lease, key)] = None
+        record = key_value_frame(key_field, create, self._mod_field, version, value_field) + packed_trailer
+        changes[KV + key] = changes[log_key_parts(LOG, main, sub)] = record
+        if lease:
+            changes[attachment_key(lease, key)] = b""
+        self._recent_versions[key] = (create, version, main, sub, lease)
+        size = len(record)
+        self.size_in_use += size + LOG_KEY_BYTES
+        self.put_bytes += size
+        self.sub = sub + 1
+
+    def delete(self, key: bytes, record: bytes) -> None:
+        """Delete `key`, whose live version is `record`."""
+        changes = self.unwritten.changes
+        version = trailer(record)
+        assert version.kind == PUT, "only a live version is deleted"
+        lease = lease_of(record)
+        tombstone = tombstone_frame(key, self.mod) + pack_trailer(
+            TOMBSTONE, self.main, self.sub, version.main, version.sub
+        )
+        changes[KV + key] = None
+        changes[log_key_parts(LOG, self.main, self.sub)] = tombstone
+        changes[old_key(key, version.main, version.sub)] = pack_old_version(PUT, self.main)
+        changes[old_key(key, self.main, self.sub)] = pack_old_version(TOMBSTONE, 0)
+        if lease:
+            changes[attachment_key(lease, key)] = None
+        self._recent_versions.pop(key, None)
+        self._older_versions.pop(key, None)  # a key can be in both, and the older one would bring it back
+        self.keys.discard(key)
+        self.size_in_use += len(tombstone) + LOG_KEY_BYTES
+        self.sub += 1
+        self.count_pending(DELETION_BYTES + 5 * len(key))
+
+    def count_pending(self, size: int) -> None:
+        """Count changes that are larger than their request; write all versions if they exceed the limit."""
+        self._pending_bytes += size
+        if self._pending_bytes > self._pending_bytes_max:
+            self._pending_bytes = 0
+            self._write_early()
+
+    def record(self, key: bytes) -> bytes | None:
+        """Return the record of the live version of `key`, or None."""
+        return self.unwritten.get(KV + key)
+
+    def mod_revision(self, key: bytes) -> int:
+        """Return the mod revision of the live version of `key`, or 0; a put of the key then finds it in the cache."""
+        known = self._recent_versions.get(key) or self._newest(key)
+        if known is None:
+            return 0
+        self._recent_versions[key] = known
+        return known[2]
+
+    def lease_exists(self, lease: int) -> bool:
+        return self.unwritten.get(lease_key(lease)) is not None
+
+    def trim_cache(self) -> None:
+        """Limit the cache of versions; called between entries."""
+        if len(self._recent_versions) > CACHED_VERSIONS_MAX:
+            self._older_versions = self._recent_versions
+            self._recent_versions = {}
+
+    def _newest(self, key: bytes) -> Version | None:
+        """Return the live version of `key`, which is not in the new generation of the cache, or None."""
+        known = self._older_versions.get(key)
+        if known is not None:
+            return known
+        record = self.unwritten.get(KV + key)
+        if record is None:
+            return None
+        pair = KeyValue.FromString(key_value_bytes(record))
+        version = trailer(record)
+        return varint(pair.create_revision), pair.version, version.main, version.sub, pair.lease
+
+
+def check_put_shape(put: PutRequest) -> None:
+    """Refuse a put with contradictory fields (etcd-semantics, rules 5 and 14)."""
+    if not put.key:
+        raise ClientError(ErrorCode.EMPTY_KEY)
+    if put.ignore_value and put.value:
+        raise ClientError(ErrorCode.VALUE_PROVIDED)
+    if put.ignore_lease and put.lease:
+        raise ClientError(ErrorCode.LEASE_PROVIDED)
+
+
+def check_put_key(put: PutRequest, writer: KeyWriter) -> None:
+    """Refuse a put that keeps the value or lease of a key that does not exist (etcd-semantics, rule 14)."""
+    if (put.ignore_value or put.ignore_lease) and writer.record(put.key) is None:
+        raise ClientError(ErrorCode.KEY_NOT_FOUND)
+
+
+def check_put_lease(put: PutRequest, writer: KeyWriter) -> None:
+    """Refuse a put with a lease that does not exist (etcd-semantics, rule 14)."""
+    if put.lease and not writer.lease_exists(put.lease):
+        raise ClientError(ErrorCode.LEASE_NOT_FOUND)
+
+
+def do_put(put: PutRequest, writer: KeyWriter, room: Room) -> Encoded:
+    """Do a checked put; return the framed previous pair if requested, otherwise b""."""
+    value, lease = put.value, put.lease
+    previous = writer.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
+    if previous is not None and (put.ignore_value or put.ignore_lease):
+        pair = KeyValue.FromString(key_value_bytes(previous))
+        value = pair.value if put.ignore_value else value
+        lease = pair.lease if put.ignore_lease else lease
+    writer.put(put.key, value, lease)
+    if put.ignore_value:
+        writer.count_pending(len(value))
+    if not put.prev_kv or previous is None:
+        return b""
+    return frame(previous) if room.take(len(previous)) else _replaced_pairs(writer, b"\x12", writer.sub - 1)
+
+
+def do_delete(request: DeleteRangeRequest, writer: KeyWriter, room: Room) -> Encoded:
+    """Delete the range; return the response without header (etcd-semantics, rule 15)."""
+    start, end = request_bounds(request.key, request.range_end)
+    first = writer.sub
+    previous: list[bytes] = []
+    fits = request.prev_kv
+    for row_key, record in _live_pairs(writer, start, end):
+        writer.delete(row_key[1:], record)
+        fits = fits and room.take(len(record))
+        if fits:
+            previous.append(b"\x1a" + record[1:-TRAILER_BYTES])
+    if writer.sub == first:
+        return b""
+    made = b"\x10" + varint(writer.sub - first) + b"".join(previous)
+    if fits or not request.prev_kv:
+        return made
+    return joined([made, _replaced_pairs(writer, b"\x1a", first + len(previous))])
+
+
+def _replaced_pairs(writer: KeyWriter, tag: bytes, first: int) -> Postponed:
+    """Return the pairs that the open revision has replaced from sub-revision `first` on, as fields with `tag`."""
+    assert 0 <= first < writer.sub, "they are changes that the revision has made"
+    bounds = log_key(writer.main, first), log_key(writer.main, writer.sub)
+    return Postponed(partial(_replaced_pair_slices, writer.unwritten.engine, tag, bounds))
+
+
+def _replaced_pair_slices(engine: Engine, tag: bytes, bounds: tuple[bytes, bytes]) -> Slices:
+    fields: list[bytes] = []
+    budget = SliceBudget(SLICE_ROWS)
+    for _, record in engine.scan(*bounds):
+        pair = replaced_pair(engine, record)
+        fields.append(tag + pair[1:])
+        if budget.is_spent_by(pair):
+            yield b"".join(fields)
+            fields = []
+    return b"".join(fields)
+
+
+def _live_pairs(writer: KeyWriter, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the rows of a range while the caller deletes them. Blocks without live keys are skipped."""
+    if end == start + b"\x00":
+        record = writer.record(start)
+        if record is not None:
+            yield KV + start, record
+        return
+    yield from writer.keys.live_pairs(writer.unwritten, start, end)

@@ -1,0 +1,342 @@
+"""Converts a store to the buckets of an etcd snapshot, and builds a store from them.
+
+`storage.bbolt` reads and writes the file. Both directions keep the history from the compacted revision on, leases with
+their remaining time, users and roles, and the tables of v2. Members and alarms belong to the saved cluster and are
+omitted; only a store that continues the same cluster keeps its alarms.
+
+The tables of v2 are one more bucket, so that a restored store has its directories and times to live. etcd ignores the
+bucket. Its keys are numbers, because a path can be longer than a key of bbolt. A value has the length of a row's key in
+4 bytes, this key, and the row's value.
+
+Invariant: a store that is exported and built again has the same revision, leases and users, and the same HashKV at
+every revision above the compacted one.
+"""
+
+from collections.abc import Iterator
+from struct import Struct
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from protocol.errors import Corruption
+from protocol.node import STORAGE_VERSION
+from protocol.protobuf.auth_pb2 import Role, User
+from protocol.protobuf.lease_pb2 import Lease
+from protocol.protobuf.mvcc_pb2 import KeyValue
+from protocol.protobuf.rpc_pb2 import AlarmMember
+from protocol.types import Index, LeaseId, MemberId, Revision, Term
+from protocol.varint import varint
+from storage.alarms import alarm_key
+from storage.bbolt import BoltFile
+from storage.engine.engine import Engine
+from storage.leases import LEASE_COST_BYTES
+from storage.mvcc.encoding import tombstone_frame
+from storage.mvcc.records import (
+    ATTACHMENT,
+    ATTACHMENT_END,
+    AUTH_KEY,
+    KV,
+    LEASE,
+    LEASE_END,
+    LOG,
+    LOG_END,
+    PUT,
+    ROLE,
+    ROLE_END,
+    STATE_KEY,
+    TOMBSTONE,
+    USER,
+    USER_END,
+    LeaseRecord,
+    StoreState,
+    attachment_key,
+    key_value_bytes,
+    lease_key,
+    log_key,
+    old_key,
+    pack_lease,
+    pack_old_version,
+    pack_state,
+    pack_trailer,
+    parse_lease_key,
+    parse_log_key,
+    record_key,
+    trailer,
+    unpack_lease,
+    unpack_old_version,
+    unpack_state,
+)
+from storage.mvcc.write_batch import Reader, UnwrittenChanges
+from storage.mvcc.writer import LOG_KEY_BYTES
+from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_bytes, unpack_directory, unpack_event
+
+V2_BUCKET: Final = b"v2"
+_TABLES: Final = DIRECTORY + EVENT + EXPIRY
+_KEY_WITH_NUMBER_BYTES: Final = 9
+
+ROWS_PER_WRITE: Final = 10_000
+"""Number of changes per write while a store is built."""
+_REVISION: Final = Struct(">QcQ")
+_U64: Final = Struct(">Q")
+_AUTH_STATE: Final = Struct(">BBQ")
+_AUTH_FORMAT: Final = 1
+_NO_AUTH: Final = _AUTH_STATE.pack(_AUTH_FORMAT, False, 1)
+_STORAGE_VERSION: Final = STORAGE_VERSION.encode()
+Bucket = tuple[bytes, Iterator[tuple[bytes, bytes]]]
+
+
+def v2_pairs(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the pairs of the bucket."""
+    rows = (row for table in _TABLES for row in reader.scan(bytes((table,)), bytes((table + 1,))))
+    for number, (key, value) in enumerate(rows):
+        yield number.to_bytes(8, "big"), len(key).to_bytes(4, "big") + key + value
+
+
+def restored_row(reader: Reader, data: bytes) -> tuple[bytes, bytes] | None:
+    """Return the row in a value of the bucket; None for the event of a version that the store `reader` does not have.
+
+    Raises:
+        Corruption: it is no row of v2.
+    """
+    end = 4 + int.from_bytes(data[:4], "big")
+    key, value = data[4:end], data[end:]
+    table = key[:1]
+    if not key or end > len(data) or table not in _TABLES or (table != DIRECTORY and len(key) < _KEY_WITH_NUMBER_BYTES):
+        raise Corruption(f"{key[:20]!r} is no row of the v2 API")
+    if table == DIRECTORY:
+        unpack_directory(value)
+    elif table == EVENT and not unpack_event(value).directory:
+        main = parse_event_key(key)
+        if main and reader.get(log_key(main, 0)) is None:
+            return None
+    return key, value
+
+
+# --- store to snapshot -----------------------------------------------------------------------------
+
+
+def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
+    """Yield name and pairs of each bucket, in the order of the file."""
+    state = unpack_state(engine.get(STATE_KEY))
+    yield b"alarm", iter(())
+    _, enabled, revision = _AUTH_STATE.unpack(engine.get(AUTH_KEY) or _NO_AUTH)
+    yield b"auth", iter(((b"authEnabled", bytes((enabled,))), (b"authRevision", _U64.pack(revision))))
+    yield b"authRoles", ((key[1:], data) for key, data in engine.scan(ROLE, ROLE_END))
+    yield b"authUsers", ((key[1:], data) for key, data in engine.scan(USER, USER_END))
+    yield b"cluster", iter(((b"clusterVersion", _STORAGE_VERSION),))
+    yield b"key", _revisions(engine, state)
+    yield b"lease", _leases(engine)
+    yield b"members", iter(())
+    yield b"members_removed", iter(())
+    yield b"meta", iter(sorted(_meta(state).items()))
+    if next(v2_pairs(engine), None) is not None:
+        yield V2_BUCKET, v2_pairs(engine)
+
+
+def _revisions(engine: Engine, state: StoreState) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the readable history, without versions that compaction has not physically deleted yet."""
+    compacted = state.compacted
+    last = max(1, compacted)
+    for row_key, record in engine.scan(LOG, LOG_END):
+        main, sub = parse_log_key(row_key)
+        last = max(last, main)
+        is_tombstone = trailer(record).kind == TOMBSTONE
+        if main <= compacted and not (
+            main == compacted if is_tombstone else _newest(engine, record, main, sub, compacted)
+        ):
+            continue
+        if is_tombstone:
+            key = record_key(record)
+            yield _REVISION.pack(main, b"_", sub) + b"t", b"\x0a" + varint(len(key)) + key
+        else:
+            yield _REVISION.pack(main, b"_", sub), key_value_bytes(record)
+    if last < state.revision:
+        # A restore with a bumped revision left no record at the current one. etcd marks it with an empty record too.
+        yield _REVISION.pack(state.revision, b"_", 0), b""
+
+
+def _newest(engine: Engine, record: bytes, main: int, sub: int, compacted: int) -> bool:
+    """Return whether a read at the compacted revision finds this version."""
+    superseded = engine.get(old_key(record_key(record), main, sub))
+    return superseded is None or unpack_old_version(superseded).superseded_by > compacted
+
+
+def _leases(engine: Engine) -> Iterator[tuple[bytes, bytes]]:
+    for key, data in engine.scan(LEASE, LEASE_END):
+        record = unpack_lease(data)
+        remaining_s = 0 if record.remaining_ms < 0 else max(1, record.remaining_ms // 1000)
+        lease = Lease(ID=parse_lease_key(key), TTL=record.ttl_s, RemainingTTL=remaining_s)
+        yield key[1:], lease.SerializeToString()
+
+
+def _meta(state: StoreState) -> dict[bytes, bytes]:
+    meta = {
+        b"consistent_index": _U64.pack(state.applied),
+        b"storageVersion": _STORAGE_VERSION,
+        b"term": _U64.pack(state.term),
+    }
+    if state.compacted > 0:
+        revision = _REVISION.pack(state.compacted, b"_", 0)
+        meta |= {b"finishedCompactRev": revision, b"scheduledCompactRev": revision}
+    return meta
+
+
+# --- snapshot to store -----------------------------------------------------------------------------
+
+
+class RestoredStore(NamedTuple):
+    """Revisions and numbers of records in a restored store."""
+
+    revision: int
+    compacted: int
+    keys: int
+    leases: int
+    users: int
+
+
+class StoreBuilder:
+    """Fills an empty engine from a snapshot, with (`term`, `index`) as its applied entry."""
+
+    def __init__(self, engine: Engine, term: Term, index: Index) -> None:
+        self._unwritten = UnwrittenChanges(engine)
+        self._term = term
+        self._index = index
+        self._revision = 1
+        self._keys = 0
+        self._bytes = 0
+
+    def build(
+        self, file: BoltFile, *, bump: int = 0, mark_compacted: bool = False, keep_alarms: bool = False
+    ) -> RestoredStore:
+        """Fill the engine.
+
+        Args:
+            file: the snapshot.
+            bump: added to the current revision, so that it exceeds all revisions that clients have seen.
+            mark_compacted: mark all revisions before the new current one as compacted, so that watchers start again.
+            keep_alarms: the store continues the same cluster.
+
+        Raises:
+            Corruption: the file is damaged, or is not a snapshot of etcd or actd.
+        """
+        if b"key" not in file.buckets:
+            raise Corruption("this bbolt file has no bucket `key`: it is not a snapshot")
+        try:
+            for key, value in file.pairs(b"key"):
+                self._add_revision(key, value)
+            leases = sum(1 for _, value in file.pairs(b"lease") if self._add_lease(Lease.FromString(value)))
+            users = self._add_auth(file)
+            for _, value in file.pairs(V2_BUCKET):
+                self._add_v2_row(value)
+            if keep_alarms:
+                for key, _ in file.pairs(b"alarm"):
+                    alarm = AlarmMember.FromString(key)
+                    self._unwritten.changes[alarm_key((alarm.alarm, MemberId(alarm.memberID)))] = b""
+        except DecodeError as error:
+            raise Corruption(f"a record of the snapshot cannot be read: {error}") from error
+        self._remove_lost_attachments()
+        compacted = self._compacted_of(file)
+        self._revision = max(self._revision, compacted) + bump
+        if mark_compacted:
+            compacted = self._revision
+        self._finish(compacted)
+        return RestoredStore(self._revision, compacted, self._keys, leases, users)
+
+    def _add_revision(self, revision: bytes, value: bytes) -> None:
+        if len(revision) not in (_REVISION.size, _REVISION.size + 1) or revision[8:9] != b"_":
+            raise Corruption(f"{revision.hex()} is not an etcd revision")
+        main, _, sub = _REVISION.unpack_from(revision)
+        self._revision = main
+        if not value and len(revision) == _REVISION.size:
+            return  # a restore with a bumped revision leaves an empty record for the current revision
+        pair = KeyValue.FromString(value)
+        changes = self._unwritten.changes
+        before = self._unwritten.get(KV + pair.key)
+        previous_main = previous_sub = old_lease = 0
+        if before is not None:
+            version = trailer(before)
+            previous_main, previous_sub = version.main, version.sub
+            old_lease = KeyValue.FromString(key_value_bytes(before)).lease
+            changes[old_key(pair.key, previous_main, previous_sub)] = pack_old_version(PUT, main)
+            if old_lease:
+                changes[attachment_key(old_lease, pair.key)] = None
+        if len(revision) > _REVISION.size:
+            frame = tombstone_frame(pair.key, varint(main))
+            record = frame + pack_trailer(TOMBSTONE, main, sub, previous_main, previous_sub)
+            changes[KV + pair.key] = None
+            changes[old_key(pair.key, main, sub)] = pack_old_version(TOMBSTONE, 0)
+            self._keys -= before is not None
+        else:
+            record = b"\x12" + varint(len(value)) + value + pack_trailer(PUT, main, sub, previous_main, previous_sub)
+            changes[KV + pair.key] = record
+            self._keys += before is None
+            if pair.lease:
+                changes[attachment_key(pair.lease, pair.key)] = b""
+        changes[log_key(main, sub)] = record
+        self._bytes += len(record) + LOG_KEY_BYTES
+        self._write_some()
+
+    def _add_lease(self, lease: Lease) -> bool:
+        remaining_ms = lease.RemainingTTL * 1000 if lease.RemainingTTL > 0 else -1
+        record = LeaseRecord(lease.TTL, self._index, remaining_ms)
+        self._unwritten.changes[lease_key(LeaseId(lease.ID))] = pack_lease(record)
+        self._bytes += LEASE_COST_BYTES
+        self._write_some()
+        return True
+
+    def _add_v2_row(self, data: bytes) -> None:
+        row = restored_row(self._unwritten, data)
+        if row is not None:
+            key, value = row
+            self._unwritten.changes[key] = value
+            self._bytes += row_bytes(key, value)
+            self._write_some()
+
+    def _add_auth(self, file: BoltFile) -> int:
+        changes = self._unwritten.changes
+        for key, value in file.pairs(b"authRoles"):
+            Role.FromString(value)
+            changes[ROLE + key] = value
+        users = 0
+        for key, value in file.pairs(b"authUsers"):
+            User.FromString(value)
+            changes[USER + key] = value
+            users += 1
+        enabled = file.value(b"auth", b"authEnabled") == b"\x01"
+        revision = file.value(b"auth", b"authRevision")
+        number = _U64.unpack(revision)[0] if revision is not None and len(revision) == _U64.size else 1
+        changes[AUTH_KEY] = _AUTH_STATE.pack(_AUTH_FORMAT, enabled, max(1, number))
+        return users
+
+    def _remove_lost_attachments(self) -> None:
+        """Detach keys from leases that do not exist. As in etcd, such a key stays and names its lease."""
+        self._write()
+        for row_key in self._unwritten.scan_keys(ATTACHMENT, ATTACHMENT_END):
+            if self._unwritten.get(LEASE + row_key[1:9]) is None:
+                self._unwritten.changes[row_key] = None
+
+    @staticmethod
+    def _compacted_of(file: BoltFile) -> int:
+        known = [file.value(b"meta", name) for name in (b"finishedCompactRev", b"scheduledCompactRev")]
+        return max((_REVISION.unpack_from(value)[0] for value in known if value and len(value) >= 17), default=-1)
+
+    def _finish(self, compacted: int) -> None:
+        state = StoreState(
+            applied=self._index,
+            term=self._term,
+            revision=Revision(self._revision),
+            compacted=Revision(compacted),
+            cursor=Revision(0),
+            size=self._bytes,
+            size_in_use=self._bytes,
+        )
+        self._unwritten.changes[STATE_KEY] = pack_state(state)
+        self._write()
+
+    def _write_some(self) -> None:
+        if len(self._unwritten.changes) >= ROWS_PER_WRITE:
+            self._write()
+
+    def _write(self) -> None:
+        self._unwritten.engine.write(self._unwritten.changes.items())
+        self._unwritten.clear()

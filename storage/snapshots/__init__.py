@@ -1,1 +1,0 @@
-"""Snapshots: directories of checkpoints, and etcd's file format."""

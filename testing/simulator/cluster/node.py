@@ -1,0 +1,462 @@
+"""One simulated machine: its disk, its power, and the supervisor of its actors.
+
+Does what `actors.supervisor.supervisor` does with real processes: raft, wal and applier start and end together, a
+gateway is restarted alone, helpers end with the group, a machine without data joins through its contacts, and a removed
+member stops. Invariants: no incarnation is used twice; a machine without power runs nothing and keeps only its disk.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final, cast
+
+from actors.runtime.actor import Actor, Source
+from actors.runtime.bootstrap import JoinedCluster
+from actors.runtime.effects import Halt, SpawnHelper
+from actors.supervisor.children import HELPER_REQUESTERS
+from protocol.codec import decode, encode
+from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
+from protocol.node import InitialMember, NodeIdentity
+from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis, StoreId
+from protocol.urls import connect_urls
+from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
+from testing.simulator.cluster.joining_node import InquiringNode, JoiningNode
+from testing.simulator.cluster.node_clock import NodeClock
+from testing.simulator.cluster.watchdog import StallReason, Watchdog
+from testing.simulator.faults.read_bugs import ReadBug
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.storage.bit_rot import BitRot, flip_log_bit, flip_store_bit
+from testing.simulator.storage.faulty_disk import FaultyDisk, sync_duration_us
+from testing.simulator.storage.power_cut_disk import SimDisk
+
+if TYPE_CHECKING:
+    from testing.simulator.clients.history import Call
+    from testing.simulator.cluster.world import World
+
+RESTART_GROUP: Final = ("wal", "applier", "raft")
+"""The actors that start and end together, in start order: raft is last because it sends to both others."""
+STOP_ORDER: Final = (("gateway", *HELPERS), ("raft",), ("wal", "applier"))
+"""The gateway stops first because it accepts requests; wal and applier stop last because raft writes to them."""
+BACKOFF_US_MAX: Final = 200_000
+"""The longest delay before a supervisor restarts the group."""
+
+
+class SimNode:
+    """A machine with its actors."""
+
+    def __init__(
+        self, world: "World", initial_member: InitialMember, rng: random.Random, contacts: tuple[str, ...] | None = None
+    ) -> None:
+        """With `contacts` (peer URLs of members), the machine is no initial member: it joins when it is switched on."""
+        self.world = world
+        self.rng = rng
+        self.name = initial_member.name
+        self.member: MemberId = initial_member.member
+        """NO_MEMBER until it has joined."""
+        self.initial_members = () if contacts is not None else world.initial_members
+        """The initial members, which it uses until its log has a configuration."""
+        self.contacts = contacts or ()
+        self.joining_node: JoiningNode | InquiringNode | None = None
+        """The join request in progress, if there is one."""
+        self.peer_urls = initial_member.peer_urls
+        """The peer URLs in its configuration file."""
+        self.reachable_peer_urls = initial_member.peer_urls
+        """All peer URLs at which it can be reached."""
+        self.advertised_client_urls: tuple[str, ...] = ()
+        """The client URLs that it publishes. Empty: it publishes nothing."""
+        self.link = int(initial_member.member) if contacts is None else world.next_link()
+        """Its end of the network links."""
+        self.ended = False
+        """It was removed or decommissioned, and does not start again."""
+        self.store = StoreId(rng.getrandbits(63))
+        self.disk = world.actor_factory.make_disk(random.Random(rng.getrandbits(64)))
+        self.faulty_disk = FaultyDisk(self.disk, self.sync_latency_us)
+        self.processes: dict[str, Process] = {}
+        self.powered = False
+        self.bit_rot: BitRot | None = None
+        """A bit of the disk that was flipped while the machine was off. The actor that reads it must detect it."""
+        self.own_disk: tuple[SimDisk, StoreId] | None = None
+        """The member's own disk and store id while an empty disk is in its place."""
+        self._inquires = False
+        """With an empty disk, it asks the other members before it starts."""
+        self.boot_count = 0
+        self.watchdog = Watchdog(self)
+        self.slowdown_factor: dict[str, int] = {}
+        """By actor: the factor by which its turns are longer, because it gets little processor time."""
+        self._stopping: list[tuple[str, ...]] = []
+        self.read_bug = ReadBug(world.counts)
+        self._incarnation = 0
+        self.clock = NodeClock(lambda: world.now_us, rng, world.clock_drift, self._schedule_wakes)
+
+    # --- clock and disk --------------------------------------------------------------------------
+
+    def _schedule_wakes(self) -> None:
+        for process in self.processes.values():
+            process.schedule_wake()
+
+    def sync_latency_us(self) -> int:
+        """Return the duration of the next sync."""
+        fault_plan = self.world.fault_plan
+        latency = sync_duration_us(self.rng, self.world.sync_us_mean)
+        if self.world.faults_active and fault_plan.disk_stall and self.rng.random() < fault_plan.disk_stall:
+            self.world.counts["fault_disk_stall"] += 1
+            latency += self.rng.randrange(fault_plan.disk_stall_us_max)
+        return latency
+
+    def inject_bit_rot(self, where: str) -> None:
+        """Flip a bit of the log or of the store, if the machine is off and has data."""
+        if self.powered or self.bit_rot is not None or self.own_disk is not None:
+            return
+        self.bit_rot = flip_log_bit(self.disk, self.rng) if where == "wal" else flip_store_bit(self.disk, self.rng)
+        if self.bit_rot is not None:
+            self.world.note(self.name, "disk", f"rot:{self.bit_rot.where}")
+
+    def is_failure_expected(self, process: Process) -> bool:
+        """Return whether a fault explains the failure of an actor. Repairs a flipped bit that was detected."""
+        if self.bit_rot is not None and self.bit_rot.actor == process.name:
+            self.world.counts["bit_rot_noticed"] += 1
+            self._repair_bit_rot()
+            return True
+        return self.faulty_disk.failed or (self.own_disk is not None and process.name == "raft")
+
+    def insert_empty_disk(self, *, inquires: bool = False) -> None:
+        """Replace the disk by an empty one. Unless it `inquires`, the machine starts as if it had reached no member."""
+        assert not self.powered, f"{self.name} is on"
+        assert self.own_disk is None, f"{self.name} has an empty disk already"
+        self._repair_bit_rot()
+        self.own_disk = (self.disk, self.store)
+        self._inquires = inquires
+        self.disk = self.world.actor_factory.make_disk(random.Random(self.rng.getrandbits(64)))
+        self.store = StoreId(self.rng.getrandbits(63))
+        self.world.logs.replace_log(self.name)
+        self.world.note(self.name, "disk", "empty")
+
+    def restore_own_disk(self) -> None:
+        """Insert the member's own disk again."""
+        assert not self.powered, f"{self.name} is on"
+        if self.own_disk is not None:
+            self.disk, self.store = self.own_disk
+            self.own_disk = None
+            self.world.logs.restore_log(self.name)
+            self.world.note(self.name, "disk", "own")
+
+    def repair(self) -> None:
+        """End all faults of the machine: its own disk with free space, no flipped bit, a normal clock and processor."""
+        if self.own_disk is not None:
+            if self.powered:
+                self.lose_power("empty_disk")
+            self.restore_own_disk()
+        self.disk.capacity_bytes = None
+        self.faulty_disk.repair()
+        self.read_bug.reads_left = None
+        if not self.powered:
+            self._repair_bit_rot()
+        self.clock.set()
+        self.slow_down(tuple(self.slowdown_factor), 1)
+
+    def _repair_bit_rot(self) -> None:
+        if self.bit_rot is not None:
+            self.bit_rot.undo()
+            self.bit_rot = None
+
+    # --- power -----------------------------------------------------------------------------------
+
+    def boot(self) -> None:
+        """Switch the machine on and start its actors."""
+        assert not self.powered, f"{self.name} is already on"
+        self.powered = True
+        self.boot_count += 1
+        self.clock.set(ahead_us=self.rng.randrange(10**9))
+        self.faulty_disk = FaultyDisk(self.disk, self.sync_latency_us)
+        self.world.note(self.name, "supervisor", "boot")
+        if self.member == NO_MEMBER or (self.own_disk is not None and self._inquires):
+            self.joining_node = JoiningNode(self) if self.member == NO_MEMBER else InquiringNode(self)
+            self.joining_node.ask()
+            return
+        self._start_all()
+
+    def boot_if_off(self) -> None:
+        """Switch the machine on if it is off."""
+        if not self.powered:
+            self.boot()
+
+    def start_as_member(self, joined: JoinedCluster) -> None:
+        """Start as the member that the cluster has named in its reply."""
+        assert self.member == NO_MEMBER, f"{self.name} is {self.member:x} already"
+        assert joined.founding.cluster == self.world.cluster, f"{self.name} got a reply of another cluster"
+        self.member, self.initial_members = joined.member, joined.founding.initial_members
+        self.world.on_joined(self)
+        self._start_all()
+
+    def _start_all(self) -> None:
+        self.start_group()
+        if self.powered:
+            self.start_gateway()
+
+    def lose_power(self, why: str) -> None:
+        """Switch the machine off: all actors end, and unsynced bytes of the disk may be lost."""
+        assert self.powered, f"{self.name} is already off"
+        self.world.note(self.name, "supervisor", f"power_cut:{why}")
+        self.disk.crash()
+        self._go_down()
+
+    def update_join_urls(self, peer_urls: tuple[str, ...], contacts: tuple[str, ...]) -> None:
+        """Correct the configuration file of a machine that has not joined, and restart it."""
+        assert self.member == NO_MEMBER, f"{self.name} has joined"
+        self.peer_urls, self.contacts = peer_urls, contacts
+        if self.joining_node is not None:
+            self.joining_node = JoiningNode(self)
+            self.joining_node.ask()
+
+    def decommission(self) -> None:
+        """Take the machine out of service. It does not start again."""
+        self.ended = True
+        if self.powered:
+            self.lose_power("decommissioned")
+        else:
+            self.world.on_node_down(self)
+
+    def stop(self) -> None:
+        """Stop all actors in `STOP_ORDER`. The disk loses nothing."""
+        if not self.powered or self._stopping:
+            return
+        self.world.note(self.name, "supervisor", "stop")
+        self._stopping = list(STOP_ORDER)
+        time_limit_us = self.world.config.supervision.stop_timeout_ms * 1000
+        self.world.at(self.world.now_us + time_limit_us, self._expect_stopped, self.boot_count, time_limit_us)
+        self._stop_next()
+
+    def _stop_next(self) -> None:
+        while self._stopping:
+            running = [process for name, process in self.processes.items() if name in self._stopping[0]]
+            for process in running:
+                process.deliver(MailboxItem(Source("supervisor"), encode(StopActor())))
+            if running:
+                return
+            self._stopping.pop(0)
+        self.world.note(self.name, "supervisor", "stopped")
+        self._go_down()
+
+    def _expect_stopped(self, boot_count: int, time_limit_us: int) -> None:
+        if not self._stopping or self.boot_count != boot_count:
+            return
+        from_us = self.world.now_us - time_limit_us
+        if self.clock.unreliable_until_us > from_us or self.watchdog.any_stall_after(from_us):
+            self.lose_power("stopped_too_slowly")
+            return
+        raise SimulationFailed("stops when asked", f"{self.name} still runs {sorted(self.processes)}")
+
+    def _go_down(self) -> None:
+        self.powered = False
+        self.joining_node = None
+        self._stopping = []
+        for process in self.processes.values():
+            process.die()
+        self.processes.clear()
+        self.world.on_node_down(self)
+
+    # --- actors ----------------------------------------------------------------------------------
+
+    def start_group(self) -> None:
+        """Start wal, applier and raft with a new incarnation."""
+        self._incarnation += 1
+        incarnation = Incarnation(self._incarnation)
+        self.world.note(self.name, "supervisor", f"start_group:{incarnation}")
+        identity = self._identity(incarnation)
+        actor_factory = self.world.actor_factory
+        started = [
+            self._spawn(actor_factory.make_wal(self, identity), incarnation),
+            self._spawn(actor_factory.make_applier(self, identity), incarnation),
+            self._spawn(actor_factory.make_raft(self, identity), incarnation),
+        ]
+        for process in started:
+            process.links.update({name: incarnation for name in RESTART_GROUP if name != process.name})
+        self.world.observe_group(self)
+        for process in started:
+            if process.alive:
+                process.start()
+        if not self.powered:
+            return
+        gateway = self.processes.get("gateway")
+        if gateway is not None:
+            for name in RESTART_GROUP:
+                self._announce(name, incarnation, gateway)
+        self.watchdog.group_started()
+
+    def start_gateway(self) -> None:
+        """Start a gateway with a new incarnation."""
+        self._incarnation += 1
+        incarnation = Incarnation(self._incarnation)
+        self.world.note(self.name, "supervisor", f"start_gateway:{incarnation}")
+        process = self._spawn(self.world.actor_factory.make_gateway(self, self._identity(incarnation)), incarnation)
+        process.start()
+        for name in RESTART_GROUP:
+            if name in self.processes:
+                self._announce("gateway", incarnation, self.processes[name])
+        self.watchdog.gateway_started()
+
+    def kill_group(self, why: str) -> None:
+        """Kill wal, applier, raft and their helpers, and restart the group after a delay."""
+        if self._stopping:
+            # Some actors have stopped already and are not restarted, so the stop would never complete.
+            self.lose_power(why)
+            return
+        if not all(name in self.processes for name in RESTART_GROUP):
+            return
+        self.world.note(self.name, "supervisor", f"kill_group:{why}")
+        for name in list(self.processes):
+            if name != "gateway":
+                self.processes.pop(name).die()
+        self._start_after_backoff(self.start_group)
+
+    def kill_actor(self, name: str, why: str) -> None:
+        """Kill one actor of the group. The others run until the supervisor has noticed."""
+        process = self.processes.get(name)
+        if process is None or not process.alive:
+            return
+        self.world.note(self.name, name, f"kill:{why}")
+        process.die()
+        self.world.at(self.world.now_us + self.rng.randrange(5000), self._reap_group, process, why)
+
+    def _reap_group(self, process: Process, why: str) -> None:
+        if self.processes.get(process.name) is process:
+            self.kill_group(why)
+
+    def kill_gateway(self, why: str) -> None:
+        """Kill the gateway, and start another one after a delay."""
+        if "gateway" not in self.processes or self._stopping:
+            return
+        self.world.note(self.name, "supervisor", f"kill_gateway:{why}")
+        self.processes.pop("gateway").die()
+        self.world.on_gateway_down(self)
+        self._start_after_backoff(self.start_gateway)
+
+    def kill_helpers(self) -> None:
+        """Kill all snapshot helpers that run."""
+        for name in HELPERS:
+            if name in self.processes:
+                self._end_helper(self.processes[name], "killed by signal 9", clean=False)
+
+    def pause(self, name: str, duration_us: int, reason: StallReason = StallReason.NO_CPU) -> None:
+        """Stop one actor for `duration_us`."""
+        process = self.processes.get(name)
+        if process is None:
+            return
+        self.world.note(self.name, name, f"pause:{duration_us}")
+        process.pause(duration_us)
+        self.watchdog.on_stall(process, duration_us, reason)
+
+    def slow_down(self, names: Sequence[str], slowdown_factor: int) -> None:
+        """Make every turn of these actors `slowdown_factor` times as long, also after a restart."""
+        for name in names:
+            self.slowdown_factor[name] = slowdown_factor
+            if name in self.processes:
+                self.processes[name].slowdown_factor = slowdown_factor
+
+    def on_halt(self, process: Process, halt: Halt) -> None:
+        """Handle the end of an actor that halted."""
+        if self._stopping and not halt.failed:
+            process.die(clean=True)
+            del self.processes[process.name]
+            if process.name == "gateway":
+                self.world.on_gateway_down(self)
+            if not any(name in self.processes for name in self._stopping[0]):
+                self._stop_next()
+            return
+        if process.name not in (*RESTART_GROUP, "gateway"):
+            self._end_helper(process, halt.reason if halt.failed else "")
+            return
+        if halt.failed and not self.is_failure_expected(process):
+            raise SimulationFailed("no actor halts", f"{process!r}: {halt.reason}")
+        if halt.fatal and not halt.failed:
+            # It was removed from the cluster: the supervisor stops the other actors in order, and ends.
+            self.ended = True
+            process.die(clean=True)
+            del self.processes[process.name]
+            self.stop()
+        elif halt.fatal:
+            self.lose_power("halted")
+        elif process.name == "gateway":
+            self.kill_gateway("halted")
+        else:
+            self.kill_group("halted")
+
+    def spawn_helper(self, requester: Process, effect: SpawnHelper) -> None:
+        """Start a helper for `requester`. A running helper of the same kind is killed first."""
+        if not requester.alive or self._stopping:
+            return
+        old = self.processes.pop(effect.helper, None)
+        if old is not None:
+            old.die()
+        self.world.counts[effect.helper] += 1
+        self._incarnation += 1
+        incarnation = Incarnation(self._incarnation)
+        request = decode(encode(SpawnRequested(helper=effect.helper, arguments=effect.arguments)))
+        assert isinstance(request, SpawnRequested), "what is encoded is decoded"
+        actor = self.world.actor_factory.make_helper(self, self._identity(incarnation), request)
+        process = self._spawn(actor, incarnation)
+        if "peer_urls" in request.arguments:
+            other = request.arguments["to" if "to" in request.arguments else "sender"]
+            process.addresses[cast("MemberId", other)] = cast("tuple[str, ...]", request.arguments["peer_urls"])
+        self._announce(process.name, incarnation, requester)
+        process.start()
+
+    def _end_helper(self, process: Process, failure: str, *, clean: bool = True) -> None:
+        """Remove a helper that has ended, and notify the actor that requested it."""
+        process.die(clean=clean)
+        if self.processes.get(process.name) is not process:
+            return
+        del self.processes[process.name]
+        requester = self.processes.get(HELPER_REQUESTERS.get(process.name, "raft"))
+        if requester is not None:
+            ended = MailboxItem(Source("supervisor"), encode(HelperEnded(helper=process.name, failure=failure)))
+            self.world.at(self.world.now_us + self.rng.randrange(200, 5000), requester.deliver, ended)
+
+    # --- clients ---------------------------------------------------------------------------------
+
+    def submit(self, call: "Call", now: Millis) -> None:
+        """Pass a client's call to the gateway within its turn."""
+        gateway = self.processes["gateway"]
+        self.world.actor_factory.submit(gateway.actor, call, now)
+
+    def drain_answers(self, process: Process, leave_us: int) -> None:
+        """Take the responses that the gateway made in this turn, and send them to the clients at `leave_us`."""
+        for call_id, code, body in self.world.actor_factory.drain_answers(process.actor):
+            self.world.at(leave_us, self.world.on_answer, process, call_id, code, body)
+
+    # --- processes -------------------------------------------------------------------------------
+
+    def _spawn(self, actor: Actor, incarnation: Incarnation) -> Process:
+        links = {name: sibling.incarnation for name, sibling in self.processes.items()}
+        process = Process(self, actor, incarnation, links)
+        process.addresses = {each.member: connect_urls(each.peer_urls) for each in self.initial_members}
+        assert process.name not in self.processes, f"{process.name} of {self.name} runs already"
+        self.processes[process.name] = process
+        return process
+
+    def _identity(self, incarnation: Incarnation) -> NodeIdentity:
+        world = self.world
+        return NodeIdentity(
+            world.cluster,
+            self.member,
+            self.name,
+            self.store,
+            incarnation,
+            self.initial_members,
+            self.advertised_client_urls,
+            peer_urls=self.reachable_peer_urls[:1],
+        )
+
+    def _announce(self, actor: str, incarnation: Incarnation, receiver: Process) -> None:
+        message = ActorStarted(actor=actor, incarnation=incarnation)
+        at_us = self.world.now_us + self.rng.randrange(500)
+        self.world.at(at_us, receiver.deliver, MailboxItem(Source("supervisor"), encode(message)))
+
+    def _start_after_backoff(self, start: Callable[[], None]) -> None:
+        """Call `start` after the supervisor's back-off, unless the machine loses power before."""
+        boot_count = self.boot_count
+        delay_us = self.rng.randrange(1000, BACKOFF_US_MAX)
+        self.world.at(self.world.now_us + delay_us, self._start_if_on, start, boot_count)
+
+    def _start_if_on(self, start: Callable[[], None], boot_count: int) -> None:
+        if self.powered and self.boot_count == boot_count and not self._stopping:
+            start()

@@ -1,0 +1,87 @@
+"""All chaos scenarios, each with most clients on gRPC and on ZeroMQ; a seed selects a few for every test run."""
+
+import os
+import random
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from testing.chaos.faults.table import CHANGE_MEMBERS
+from testing.chaos.run_phases import run
+from testing.chaos.scenarios import SCENARIOS, Settings
+from testing.chaos.verdict.verdict import RunVerdict
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+"""Long timeouts: runs wait for a cluster slot of the machine."""
+SECONDS = 10.0
+TRANSPORTS = ("grpc", "zmq")
+ALL = [(name, transport) for name in SCENARIOS if name != "calm" for transport in TRANSPORTS]
+QUICK_SEED = int(os.environ.get("ACTD_CHAOS_SEED", "5"))
+QUICK = random.Random(QUICK_SEED).sample([pair for pair in ALL if SCENARIOS[pair[0]].nodes == 3], 4)
+"""The scenarios of a normal test run; `ACTD_CHAOS_SEED` selects others."""
+
+
+def shown(verdict: RunVerdict) -> str:
+    """Return everything that helps to understand a failure."""
+    events = [f"{event.at_us / 1e6:8.1f} s {event.kind} {event.text}" for event in verdict.events]
+    tails = [f"--- {name}\n{text[-4000:]}" for name, text in verdict.logs.items()]
+    return "\n".join([*verdict.safety, *verdict.liveness, *events, str(verdict.host_pauses), *tails])
+
+
+def mounting_is_allowed(directory: Path) -> bool:
+    """Return whether this user may mount a tmpfs."""
+    words = ["mount", "-t", "tmpfs", "-o", "size=65536", "actd-chaos", str(directory)]
+    if subprocess.run(words, check=False, capture_output=True).returncode:
+        return False
+    subprocess.run(["umount", str(directory)], check=True)
+    return True
+
+
+def run_scenario(name: str, transport: str, seed: int, directory: Path) -> None:
+    """Run a scenario; it must find no fault and have successful calls over both transports."""
+    if SCENARIOS[name].small_disks and not mounting_is_allowed(directory):
+        pytest.skip("small disks need the right to mount a tmpfs")
+    verdict = run(Settings(SCENARIOS[name], seed, SECONDS, transport=transport), directory / "run")
+    assert verdict.ok, shown(verdict)
+    assert verdict.faults, "the scenario has injected no fault"
+    outcomes = verdict.outcomes()
+    assert all(outcomes[f"{each} ok"] for each in TRANSPORTS), outcomes
+
+
+@pytest.mark.parametrize(("name", "transport"), QUICK)
+def test_selected_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path) -> None:
+    """A seed selects the scenarios."""
+    run_scenario(name, transport, QUICK_SEED, tmp_path)
+
+
+def test_cluster_shrinks_and_grows_without_losing_writes(tmp_path: Path) -> None:
+    """Members are removed under load, the leader first, and added again: three, one, three."""
+    scenario = replace(SCENARIOS["members"], nodes=3)
+    verdict = run(Settings(scenario, QUICK_SEED, 5.0), tmp_path / "run")
+    assert verdict.ok, shown(verdict)
+    assert verdict.faults["shrink-and-grow"], "the members must change"
+
+
+REPLACEMENTS = [(3, "replace-voter"), (3, "replace-learner"), *((5, name) for name in CHANGE_MEMBERS[1:])]
+"""A cluster of three can only add the new member after it has removed the lost one."""
+
+
+@pytest.mark.parametrize(
+    ("nodes", "fault"),
+    [pytest.param(*each, marks=[pytest.mark.chaos] * (each != REPLACEMENTS[0])) for each in REPLACEMENTS],
+)
+def test_lost_member_is_replaced_without_losing_writes(nodes: int, fault: str, tmp_path: Path) -> None:
+    """A node is lost under load; a new one with an empty disk joins, catches up and becomes leader."""
+    scenario = replace(SCENARIOS["replace-members"], nodes=nodes, faults=(fault,))
+    verdict = run(Settings(scenario, QUICK_SEED, 5.0), tmp_path / "run")
+    assert verdict.ok, shown(verdict)
+    assert verdict.faults[fault], "a member must be replaced"
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(("name", "transport"), ALL)
+def test_every_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path) -> None:
+    """Each scenario runs with both transports."""
+    run_scenario(name, transport, 1 + TRANSPORTS.index(transport), tmp_path)

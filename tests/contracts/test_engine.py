@@ -1,0 +1,251 @@
+"""The contract of `storage.engine.engine.Engine`, for RocksDB and the simulated engine."""
+
+import gc
+import os
+import random
+from collections.abc import Callable, Iterator
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from config.cluster import StorageConfig
+from protocol.errors import Corruption, DiskFailed
+from storage.engine.disk import PosixDisk
+from storage.engine.engine import PROGRESS_ROWS, Engine
+from storage.engine.rocksdb import RocksEngine
+from testing.simulator.storage.memory_engine import SimEngine
+
+OpenEngine = Callable[[str], Engine]
+
+
+@pytest.fixture(params=["rocks", "sim"])
+def open_engine(request: pytest.FixtureRequest, tmp_path: Path) -> OpenEngine:
+    """A function that opens the engine at a path."""
+    if request.param == "rocks":
+        return lambda path: RocksEngine(tmp_path, path, StorageConfig())
+    disk = PosixDisk(tmp_path)
+    return lambda path: SimEngine(disk, path)
+
+
+@pytest.fixture
+def engine(open_engine: OpenEngine) -> Iterator[Engine]:
+    """An open engine with three keys."""
+    engine = open_engine("store")
+    engine.write([(b"a", b"1"), (b"b", b"2"), (b"c", b"")])
+    yield engine
+    engine.close()
+
+
+def test_get_returns_last_value_or_none(engine: Engine) -> None:
+    """An empty value differs from a missing key."""
+    assert [engine.get(key) for key in (b"a", b"b", b"c", b"d")] == [b"1", b"2", b"", None]
+
+
+def test_write_applies_all_changes_in_order(engine: Engine) -> None:
+    """A later change of the same key replaces an earlier one; None deletes."""
+    engine.write([(b"a", None), (b"d", b"4"), (b"d", b"5"), (b"b", b"9"), (b"b", None), (b"never", None)])
+    assert list(engine.scan(b"", b"\xff")) == [(b"c", b""), (b"d", b"5")]
+
+
+def test_scans_report_progress(engine: Engine) -> None:
+    """Each scan reports at least once, and once per `PROGRESS_ROWS`."""
+    engine.write([(b"%05d" % number, b"") for number in range(2 * PROGRESS_ROWS + 1)])
+    reports = []
+    engine.on_progress = lambda: reports.append(1)
+    for scan in (
+        lambda: engine.scan(b"", b"b"),
+        lambda: engine.scan(b"", b"b", reverse=True),
+        lambda: engine.scan_keys(b"", b"b"),
+    ):
+        reports.clear()
+        rows = sum(1 for _ in scan())
+        assert rows // len(reports) <= PROGRESS_ROWS
+    reports.clear()
+    assert next(engine.scan(b"a", b"b")) == (b"a", b"1")
+    assert reports
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "keys"),
+    [
+        (b"a", b"c", [b"a", b"b"]),
+        (b"a\x00", b"c\x00", [b"b", b"c"]),
+        (b"", b"\xff", [b"a", b"b", b"c"]),
+        (b"b", b"b", []),
+        (b"c", b"a", []),
+        (b"bb", b"bz", []),
+    ],
+)
+def test_scan_is_half_open_in_both_directions(engine: Engine, start: bytes, end: bytes, keys: list[bytes]) -> None:
+    """A scan returns the keys with start <= key < end."""
+    assert [key for key, _ in engine.scan(start, end)] == keys
+    assert [key for key, _ in engine.scan(start, end, reverse=True)] == keys[::-1]
+    assert list(engine.scan_keys(start, end)) == keys
+
+
+def test_scan_does_not_see_later_writes(engine: Engine) -> None:
+    """Not even writes between the call and the first step."""
+    forward, backward, keys = (
+        engine.scan(b"a", b"z"),
+        engine.scan(b"a", b"z", reverse=True),
+        engine.scan_keys(b"", b"z"),
+    )
+    started = engine.scan(b"a", b"z")
+    first = next(started)
+    engine.write([(b"a", b"new"), (b"b", None), (b"d", b"4")])
+    engine.delete_range(b"c", b"d")
+    assert list(forward) == [(b"a", b"1"), (b"b", b"2"), (b"c", b"")]
+    assert list(backward) == [(b"c", b""), (b"b", b"2"), (b"a", b"1")]
+    assert list(keys) == [b"a", b"b", b"c"]
+    assert [first, *started] == [(b"a", b"1"), (b"b", b"2"), (b"c", b"")]
+
+
+def test_seeker_finds_pairs_as_of_its_creation(engine: Engine) -> None:
+    """It returns the first pair from a key on, in any order of calls."""
+    first_from = engine.seeker(b"c")
+    engine.write([(b"a", b"9"), (b"aa", b""), (b"b", None)])
+    assert [first_from(key) for key in (b"", b"a\0", b"a", b"b\0")] == [(b"a", b"1"), (b"b", b"2"), (b"a", b"1"), None]
+
+
+def test_scan_can_be_closed_early(engine: Engine) -> None:
+    """The engine can be used afterwards."""
+    scan = engine.scan(b"a", b"z")
+    next(scan)
+    scan.close()  # type: ignore[attr-defined]
+    engine.write([(b"a", b"2")])
+    assert engine.get(b"a") == b"2"
+
+
+def test_scan_bounds_are_kept_while_memory_is_reused(engine: Engine) -> None:
+    """The binding must not pass pointers to freed memory to RocksDB."""
+    rng = random.Random(1)
+    keys = sorted({rng.randbytes(rng.randrange(1, 4)) for _ in range(300)})
+    engine.write([(key, b"v") for key in keys])
+    everything = sorted({*keys, b"a", b"b", b"c"})
+    for _ in range(300):
+        start, end = sorted((rng.randbytes(2), rng.randbytes(2)))
+        scans = [engine.scan(start, end), engine.scan(start, end, reverse=True)]
+        junk = [rng.randbytes(rng.randrange(1, 40)) for _ in range(50)]
+        wanted = [key for key in everything if start <= key < end]
+        assert [key for key, _ in scans[0]] == wanted
+        assert [key for key, _ in scans[1]] == wanted[::-1]
+        del junk
+    gc.collect()
+
+
+def test_delete_range_excludes_its_end(engine: Engine) -> None:
+    """An empty range deletes nothing."""
+    engine.delete_range(b"a", b"c")
+    engine.delete_range(b"x", b"x")
+    assert list(engine.scan(b"", b"\xff")) == [(b"c", b"")]
+    assert engine.get(b"a") is None
+
+
+def test_closed_store_keeps_flushed_and_unflushed_writes(open_engine: OpenEngine) -> None:
+    """`close` flushes."""
+    engine = open_engine("store")
+    engine.write([(b"a", b"1")])
+    engine.flush()
+    engine.write([(b"b", b"2")])
+    engine.close()
+    engine = open_engine("store")
+    assert list(engine.scan(b"", b"\xff")) == [(b"a", b"1"), (b"b", b"2")]
+    engine.close()
+
+
+def test_checkpoint_is_independent_of_store(open_engine: OpenEngine) -> None:
+    """Later writes to one do not change the other."""
+    engine = open_engine("store")
+    engine.write([(b"a", b"1"), (b"b", b"2")])
+    engine.flush()
+    engine.checkpoint("copy")
+    engine.write([(b"a", b"3")])
+    copy = open_engine("copy")
+    assert list(copy.scan(b"", b"\xff")) == [(b"a", b"1"), (b"b", b"2")]
+    copy.write([(b"c", b"4")])
+    assert engine.get(b"c") is None
+    copy.close()
+    engine.close()
+
+
+def test_checkpoint_includes_unflushed_writes(open_engine: OpenEngine) -> None:
+    """The applier reports the current applied index for a checkpoint."""
+    engine = open_engine("store")
+    engine.write([(b"a", b"1")])
+    engine.checkpoint("copy")
+    engine.close()
+    copy = open_engine("copy")
+    assert copy.get(b"a") == b"1"
+    copy.close()
+
+
+def test_compact_range_changes_no_data(engine: Engine) -> None:
+    """With and without bounds."""
+    engine.write([(bytes([65 + n % 26]), os.urandom(64)) for n in range(500)])
+    engine.delete_range(b"B", b"M")
+    before = list(engine.scan(b"", b"\xff"))
+    engine.compact_range(b"A", b"C")
+    engine.compact_range(None, None)
+    assert list(engine.scan(b"", b"\xff")) == before
+    assert engine.disk_bytes() > 0
+
+
+def test_random_writes_match_a_dict(engine: Engine) -> None:
+    """For writes, deletions and range deletions."""
+    rng = random.Random(7)
+    model = dict(engine.scan(b"", b"\xff"))
+    for _ in range(60):
+        changes = [(rng.randbytes(1) + b"k", rng.choice([None, rng.randbytes(3)])) for _ in range(10)]
+        engine.write(changes)
+        for key, value in changes:
+            if value is None:
+                model.pop(key, None)
+            else:
+                model[key] = value
+        if rng.random() < 0.2:
+            start, end = sorted((rng.randbytes(1), rng.randbytes(1)))
+            engine.delete_range(start, end)
+            model = {key: value for key, value in model.items() if not start <= key < end}
+        if rng.random() < 0.1:
+            engine.flush()
+        rows = list(engine.scan(b"", b"\xff\xff"))
+        assert rows == sorted(model.items())
+        assert all(one < other for (one, _), (other, _) in pairwise(rows))
+
+
+def test_error_of_failed_open_contains_path(tmp_path: Path) -> None:
+    """For a path that is a file."""
+    (tmp_path / "store").write_text("no directory")
+    with pytest.raises(DiskFailed, match=f"{tmp_path / 'store'}: cannot be opened"):
+        RocksEngine(tmp_path, "store", StorageConfig())
+
+
+def test_read_of_damaged_block_raises_corruption(tmp_path: Path) -> None:
+    """The error names the damaged file."""
+    store = RocksEngine(tmp_path, "store", StorageConfig())
+    keys = [b"%04d" % number for number in range(400)]
+    store.write([(key, random.Random(key).randbytes(200)) for key in keys])
+    store.close()
+    [table] = (tmp_path / "store").glob("*.sst")
+    data = bytearray(table.read_bytes())
+    data[len(data) // 3] ^= 0x55
+    table.write_bytes(data)
+    store = RocksEngine(tmp_path, "store", StorageConfig())
+    damaged = 0
+    for key in keys:
+        try:
+            assert store.get(key) == random.Random(key).randbytes(200)
+        except Exception as error:  # noqa: BLE001 - which it is, is the question
+            classify_error = store.classify_error(error)
+            assert isinstance(classify_error, Corruption), classify_error
+            assert table.name in str(classify_error)
+            damaged += 1
+    assert 2 <= damaged < 100
+    with pytest.raises(Corruption, match=table.name):
+        list(store.scan(b"", b"\xff"))
+    with pytest.raises(Corruption, match=table.name):
+        list(store.scan(b"", b"\xff", reverse=True))
+    ours = ValueError("not RocksDB's")
+    assert store.classify_error(ours) is ours
+    store.close()
