@@ -59,6 +59,10 @@ CYCLES_LEFT = {
 These are the simulated world, its nodes and their processes, which refer to each other, but only in types. Protocols
 in their place would repeat some thirty members of `World` and `SimNode`, each with a single implementation.
 """
+GATEWAY = "actors.gateway."
+LAYERS = ("core", "services", "apis", "transports")
+"""The gateway's folders from the bottom up. Above them are only the modules that assemble it."""
+ASSEMBLY = ("actor", "loop", "main")
 
 
 @cache
@@ -175,3 +179,34 @@ def test_client_library_imports_neither_grpc_nor_protobuf() -> None:
     assert client, "there is no package actd"
     wrong = [label(path) for path in client if libraries(path) & {"grpc", "google"}]
     assert not wrong, f"these need protobuf or grpc: {wrong}"
+
+
+def gateway_parts() -> dict[str, set[str]]:
+    """Return the imports between the gateway's parts: the modules of its assembly, and what is directly in a layer."""
+
+    def part(module: str) -> str:
+        return ".".join(module.removeprefix(GATEWAY).split(".")[:2])
+
+    parts: dict[str, set[str]] = {}
+    for module, imported in import_graph().items():
+        if module.startswith(GATEWAY) and not module.endswith("__init__"):
+            others = {part(name) for name in imported if name.startswith(GATEWAY)} - {part(module)}
+            parts.setdefault(part(module), set()).update(others)
+    return parts
+
+
+def test_layers_of_the_gateway_import_only_downward() -> None:
+    heights = {name: height for height, name in enumerate(LAYERS)} | dict.fromkeys(ASSEMBLY, len(LAYERS))
+    parts = gateway_parts()
+    assert {part.partition(".")[0] for part in parts} == set(heights), "each module is in a layer or of the assembly"
+    upward = [
+        f"{part} imports {other}"
+        for part, others in parts.items()
+        for other in others
+        if heights[other.partition(".")[0]] > heights[part.partition(".")[0]]
+    ]
+    assert not upward, "\n".join(upward)
+
+
+def test_folders_of_one_layer_of_the_gateway_import_one_way() -> None:
+    assert not modules_in_cycles(gateway_parts())

@@ -1,4 +1,4 @@
-"""Rules of style: sizes, banned calls, docstrings, and tests that can fail. Each test lists all violations."""
+"""Rules of style: names, sizes, banned calls, docstrings, and tests that can fail. Each test lists all violations."""
 
 import ast
 import inspect
@@ -58,6 +58,22 @@ def each_test() -> Iterator[tuple[Path, Function]]:
 def place(path: Path, line: int) -> str:
     """Return a position for a report."""
     return f"{path.relative_to(ROOT)}:{line}"
+
+
+def is_well_named(path: Path) -> bool:
+    """Return whether a file's name has no `and`, and does not add its folder's name, singular or plural, to another."""
+    name, folder = (
+        {word.removesuffix("s") for word in text.split("_") if word not in ("", "test")}
+        for text in (path.stem, path.parent.name)
+    )
+    return "and" not in name and not folder < name
+
+
+def test_files_are_named_after_one_thing_without_their_folder() -> None:
+    assert not any(is_well_named(Path(path)) for path in ("wal/writer_and_repair.py", "runs/run_report.py"))
+    assert all(is_well_named(Path(path)) for path in ("wal/writer.py", "engine/engine.py", "raft/read_index.py"))
+    wrong = [place(path, 1) for path in (*modules(), *suites()) if not is_well_named(path)]
+    assert not wrong, "rename these:\n" + "\n".join(wrong)
 
 
 def test_modules_and_functions_stay_small() -> None:
