@@ -166,7 +166,6 @@ class AuthConfig(BaseModel):
 
     @property
     def token_options(self) -> TokenOptions:
-        """The parsed value of `token`."""
         return parse_token_options(self.token)
 
 
@@ -310,7 +309,6 @@ class ClusterConfig(BaseModel):
         raise ConfigError(f"there is no node {name!r}; the nodes are {', '.join([node.name for node in self.nodes])}")
 
     def member_id(self, name: str) -> MemberId:
-        """Return the member id of the node called `name`."""
         return member_id_of(list(self.node(name).peer_urls), self.token)
 
     @property
@@ -318,7 +316,6 @@ class ClusterConfig(BaseModel):
         return cluster_id_of([self.member_id(node.name) for node in self.nodes])
 
     def founding(self) -> InitialCluster:
-        """Return the cluster with its initial members."""
         initial_members = tuple(
             InitialMember(self.member_id(node.name), node.name, node.peer_urls, node.client_urls) for node in self.nodes
         )

@@ -62,9 +62,7 @@ class Registry(Protocol):
         """Return the registered members, the first one first."""
         ...
 
-    def register(self, own: Registration) -> None:
-        """Add a member."""
-        ...
+    def register(self, own: Registration) -> None: ...
 
 
 def join_registry(registry: Registry, own: Registration, pause: Callable[[str], None]) -> str:

@@ -93,7 +93,6 @@ def describe(problem: ErrorDetails) -> str:
 
 
 def describe_with_key(problem: ErrorDetails) -> str:
-    """Return a message with the key, the problem and the solution."""
     place = problem["loc"]
     where = ".".join(str(part) for part in place)
     if where in _REMOVED:

@@ -127,7 +127,6 @@ class TlsConfig(BaseModel):
 
     @property
     def enabled(self) -> bool:
-        """Whether there is a certificate for TLS."""
         return bool(self.cert_file) or self.auto_tls
 
     @property

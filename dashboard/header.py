@@ -12,7 +12,6 @@ from dashboard.responses import BadRequest, answer, json_body
 
 
 async def summary(request: Request) -> Response:
-    """Return the members, the leader and the revision."""
     client = await clients_of(request).at_leader()
     members = await client.members(linearizable=False)
     status = await client.status()
@@ -50,7 +49,6 @@ async def log_in(request: Request) -> Response:
 
 
 async def log_out(request: Request) -> Response:
-    """End the login of this request."""
     logins: Logins = request.app.state.logins
     await logins.log_out(request.headers[SESSION_HEADER])
     return answer({})

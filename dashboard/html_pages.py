@@ -38,7 +38,6 @@ _PAGE: Final = """<!doctype html>
 
 
 def page(view: View, views: Sequence[View]) -> str:
-    """Return the HTML of one view."""
     links = "".join(
         f'<a href="/{entry.name}"{" aria-current=page" if entry is view else ""}>{escape(entry.title)}</a>'
         for entry in views

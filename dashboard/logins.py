@@ -59,7 +59,6 @@ class Logins:
         return token
 
     async def log_out(self, token: str) -> None:
-        """End a login."""
         login = self._logins.pop(token, None)
         if login is not None:
             await login.clients.close()
@@ -80,7 +79,6 @@ class Logins:
         return login
 
     async def close(self) -> None:
-        """End all logins and close all clients."""
         for token in list(self._logins):
             await self.log_out(token)
         await self._anonymous.clients.close()

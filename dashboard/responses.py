@@ -27,12 +27,10 @@ class BadRequest(Exception):
 
 
 def answer(data: Any) -> Response:
-    """Return a JSON response."""
     return JSONResponse(data)
 
 
 async def json_body(request: Request) -> dict[str, Any]:
-    """Return the JSON object in the body of a request."""
     try:
         body = await request.json()
     except ValueError as error:
@@ -58,7 +56,6 @@ def describe(error: Exception) -> tuple[int, str]:
 
 
 async def on_error(request: Request, error: Exception) -> Response:
-    """Return the response for an error of a handler."""
     status, text = describe(error)
     if isinstance(error, Unavailable) and not error.outcome_unknown:
         health: HealthHistory = request.app.state.health

@@ -59,6 +59,5 @@ class UserClients:
             await self._earlier.pop(0).close()
 
     async def close(self) -> None:
-        """Close all clients."""
         for client in (self.current, *self._earlier, *self._members.values()):
             await client.close()

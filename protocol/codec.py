@@ -26,7 +26,6 @@ _unpack: Final = msgpack.unpackb
 
 
 def encode(message: Message) -> bytes:
-    """Return the bytes of `message`. `decode` reverses this."""
     return pack((message.kind, message.__dict__))
 
 

@@ -76,7 +76,6 @@ _KIND_NAMES: Final[dict[int, str]] = {kind.value: kind.name.lower() for kind in 
 
 
 def entry_kind_name(kind: int) -> str:
-    """Return the name of an entry's kind for people."""
     return _KIND_NAMES.get(kind, f"kind {kind}")
 
 
@@ -91,7 +90,6 @@ class Entry(NamedTuple):
 
     @property
     def position(self) -> LogPosition:
-        """Term and index of the entry."""
         return LogPosition(self.term, self.index)
 
 

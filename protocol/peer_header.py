@@ -30,7 +30,6 @@ class PeerHeader(NamedTuple):
     """The receiving actor: "raft", "snapshot_sender" or "snapshot_receiver"."""
 
     def pack(self) -> bytes:
-        """Return the header's bytes. `unpack` reverses this."""
         assert len(self.actor) <= ACTOR_NAME_BYTES_MAX, f"the name {self.actor} is too long for a peer header"
         return _HEADER.pack(
             _MAGIC,

@@ -48,7 +48,6 @@ def is_root(path: bytes) -> bool:
 
 
 def parent_of(path: bytes) -> bytes:
-    """Return the path of the directory that contains `path`."""
     end = path.rindex(b"/")
     return path[:end] if b"/" in path[:end] else path[: end + 1]
 
@@ -229,5 +228,4 @@ class V2Error(Exception):
 
     @property
     def http_status(self) -> int:
-        """The status of the HTTP response."""
         return _HTTP_STATUS.get(self.code, 400)

@@ -56,7 +56,6 @@ class Configuration:
 
     @property
     def joint(self) -> bool:
-        """Whether two majorities are needed."""
         return bool(self.outgoing)
 
     def is_voter(self, member: MemberId) -> bool:
@@ -72,7 +71,6 @@ class Configuration:
         return tuple(sorted({*self.voters, *self.outgoing}))
 
     def encode(self) -> bytes:
-        """Return the bytes that `decode` reads."""
         members = [(member, *self.members[member]) for member in sorted(self.members)]
         packed: bytes = msgpack.packb(
             (
@@ -150,7 +148,6 @@ class Configuration:
         return tuple(member for member in (*self.removed, *gone) if member not in members)[-REMOVED_REMEMBERED_MAX:]
 
     def leave_joint(self) -> "Configuration":
-        """Return the configuration that follows the joint one."""
         assert self.joint, "only a joint configuration can be left"
         learners = tuple(sorted({*self.learners, *self.learners_next}))
         alive = {*self.voters, *learners}

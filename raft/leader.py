@@ -70,7 +70,6 @@ class Replication:
         self._changes.tick()
 
     def _send_heartbeats(self, leading: LeaderState, *, to_lazy_followers: bool) -> None:
-        """Send followers a heartbeat with the latest read round."""
         state = self._state
         leading.round_wanted = False
         if to_lazy_followers:

@@ -27,12 +27,10 @@ class Log:
 
     @property
     def first_index(self) -> Index:
-        """Return the index of the first entry in memory."""
         return Index(self.mark.index + 1)
 
     @property
     def bytes_in_memory(self) -> int:
-        """Return the data bytes of all entries in memory."""
         return self._ends[-1] - self._begin if self._ends else 0
 
     def bytes_between(self, after: Index, last: Index) -> int:
@@ -72,7 +70,6 @@ class Log:
         return tuple(self._entries[first - self.first_index : last - self.mark.index])
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries after the last one."""
         term, index = self.last
         end = self._ends[-1] if self._ends else self._begin
         for entry in entries:

@@ -77,7 +77,6 @@ class PendingWrites:
 
     @property
     def idle(self) -> bool:
-        """Whether all writes are on disk."""
         return not self._in_flight and not self.mark_in_flight
 
     def oldest_write_at(self) -> Millis | None:
@@ -107,7 +106,6 @@ class PendingWrites:
         self.mark_in_flight = False
 
     def acknowledge(self, ticket: int) -> None:
-        """Note that all writes up to `ticket` are on disk."""
         assert ticket <= self.ticket, f"ticket {ticket} was never issued, the last one is {self.ticket}"
         self.acknowledged = max(self.acknowledged, ticket)
         while self._in_flight and self._in_flight[0][0] <= ticket:

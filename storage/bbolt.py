@@ -71,7 +71,6 @@ class BoltWriter:
         self._name = b""
 
     def begin(self, name: bytes) -> None:
-        """Open the next bucket."""
         assert self._bucket is None, f"bucket {self._name!r} is open"
         self._bucket, self._name = _Tree(self), name
 
@@ -81,7 +80,6 @@ class BoltWriter:
         self._bucket.add(0, key, value)
 
     def end(self) -> None:
-        """Close the open bucket."""
         assert self._bucket is not None, "no bucket is open"
         root = self._bucket.finish()
         self._bucket = None

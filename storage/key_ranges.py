@@ -72,7 +72,6 @@ class _Tree(Generic[Value]):
         return reach
 
     def match(self, keys: list[bytes]) -> Iterator[tuple[Value, int, int]]:
-        """See `KeyRanges.match`."""
         pending = [(0, len(self.ranges))]
         while pending:
             low, high = pending.pop()
@@ -154,7 +153,6 @@ class KeyRanges(Generic[Value]):
                 self._trees = [_Tree(list(self._bounded.values()))] if self._bounded else []
 
     def contains(self, key: bytes) -> bool:
-        """Return whether any key or range contains `key`."""
         return key in self._keys or next(self.match([key]), None) is not None
 
     def match(self, keys: list[bytes]) -> Iterator[tuple[Value, int, int]]:

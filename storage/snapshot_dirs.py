@@ -32,7 +32,6 @@ def safe_name(name: str) -> str:
 
 
 def snapshot_path(name: str) -> str:
-    """Return the directory of a snapshot to send."""
     return f"{SNAPSHOT_DIR}/{safe_name(name)}"
 
 
@@ -42,7 +41,6 @@ def export_dir(name: str) -> str:
 
 
 def export_path(name: str) -> str:
-    """Return the path of an exported snapshot's file."""
     return f"{export_dir(name)}/snapshot.db"
 
 

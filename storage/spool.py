@@ -148,7 +148,6 @@ class SpoolDirectory:
             raise ClientError(ErrorCode.SPOOL_FAILED) from error
 
     def remove(self, path: str) -> None:
-        """Remove a file if it is there."""
         with suppress(DiskFailed):
             self.disk.remove(path)
 

@@ -51,7 +51,6 @@ class Browser:
         return self._process.pid
 
     def call(self, method: str, session: str = "", **parameters: Any) -> dict[str, Any]:
-        """Run a command and return its result."""
         self._last_id += 1
         number = self._last_id
         command = {"id": number, "method": method, "params": parameters} | ({"sessionId": session} if session else {})
@@ -77,7 +76,6 @@ class Browser:
         return decoded
 
     def open(self, url: str, width: int = 1360, height: int = 820) -> "Page":
-        """Return a new page that shows `url`."""
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         page = Page(self, self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"])
         for domain in ("Page", "Runtime", "Log", "Network"):
@@ -88,7 +86,6 @@ class Browser:
         return page
 
     def close(self) -> None:
-        """End the process."""
         os.close(self._write)
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(5)
@@ -108,11 +105,9 @@ class Page:
         self._session = session
 
     def call(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """Run a command for this page."""
         return self._browser.call(method, self._session, **parameters)
 
     def go(self, url: str) -> None:
-        """Load another page."""
         self.call("Page.navigate", url=url)
         self.wait_for("document.readyState === 'complete' && location.href !== 'about:blank'")
 
@@ -137,11 +132,9 @@ class Page:
         raise AssertionError(f"not within {WAIT_S} s: {condition}\n{shown}\n{self.errors()}")
 
     def text(self, selector: str = "body") -> str:
-        """Return the visible text of an element."""
         return str(self.evaluate(f"document.querySelector({json.dumps(selector)})?.innerText ?? ''"))
 
     def wait_for_text(self, text: str, selector: str = "body") -> None:
-        """Return once an element shows a text."""
         self.wait_for(f"document.querySelector({json.dumps(selector)})?.innerText.includes({json.dumps(text)})")
 
     def click(self, selector: str, text: str = "") -> None:
@@ -171,7 +164,6 @@ class Page:
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
 
     def screenshot(self, path: Path) -> None:
-        """Write a picture of the window."""
         path.write_bytes(base64.b64decode(self.call("Page.captureScreenshot", format="png")["data"]))
 
     def errors(self) -> list[str]:
@@ -197,7 +189,6 @@ class Page:
 
 @contextlib.contextmanager
 def running_browser(directory: Path) -> Iterator[Browser]:
-    """Return a context with a browser."""
     browser = Browser(directory / "profile")
     try:
         yield browser

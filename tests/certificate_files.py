@@ -44,7 +44,6 @@ class CertificateFiles:
         return path
 
     def config(self, **settings: Any) -> TlsConfig:
-        """Return the TLS settings of a server with the server certificate."""
         return TlsConfig(cert_file=str(self.cert_file), key_file=str(self.key_file), **settings)
 
     def context(self, client: str = "", *, alpn: tuple[str, ...] = ("http/1.1",)) -> ssl.SSLContext:

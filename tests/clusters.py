@@ -139,11 +139,9 @@ class Cluster(ActdCluster):
         wait_until(serves, timeout_s, f"{name} serves")
 
     def member(self, name: str) -> int:
-        """Return a node's member id."""
         return load_config(self.file).member_id(name)
 
     def hashes(self, revision: int) -> dict[str, int]:
-        """Return each node's hash at a revision."""
         found: dict[str, int] = {}
         for name in self.names:
             with self.client(name) as client:

@@ -72,7 +72,6 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def etcd_rounds(request: pytest.FixtureRequest) -> range:
-    """The rounds of random requests that are compared with etcd."""
     first = int(request.config.getoption("--etcd-first-round"))
     return range(first, first + int(request.config.getoption("--etcd-rounds")))
 

@@ -40,7 +40,6 @@ class WalWriter:
         self.add(METADATA, self._metadata)
 
     def add(self, kind: int, data: bytes) -> None:
-        """Append a record."""
         self._crc = google_crc32c.extend(self._crc, data)
         self._frame(WalRecord(type=kind, crc=self._crc, data=data))
 
@@ -51,7 +50,6 @@ class WalWriter:
             self.add(STATE, LogState(term=entry.term, commit=entry.index).SerializeToString())
 
     def snapshot(self, term: int, index: int) -> None:
-        """Append the position of a snapshot."""
         self.add(SNAPSHOT, SnapshotPosition(term=term, index=index).SerializeToString())
 
     def _frame(self, record: WalRecord) -> None:
@@ -74,7 +72,6 @@ def put(index: int, key: bytes, term: int = 1) -> LogEntry:
 
 
 def request(index: int, made: LoggedRequest, term: int = 1) -> LogEntry:
-    """Return the entry of any request."""
     return LogEntry(type=0, term=term, index=index, data=made.SerializeToString())
 
 

@@ -43,7 +43,6 @@ class FlagNode:
         self.process: Process | None = None
 
     def start(self) -> None:
-        """Start the node and return immediately."""
         command = [*self._command, *self.arguments]
         self.process = Process(command, self.log_file, cwd=self.directory, environment=self._environment)
 
@@ -67,13 +66,11 @@ class FlagNode:
 
     @property
     def pid(self) -> int:
-        """The pid of the node's main process."""
         assert self.process is not None, "it was started"
         return self.process.pid
 
     @property
     def ended(self) -> bool:
-        """Whether the main process has ended."""
         return self.process is None or self.process.poll() is not None
 
     @property
@@ -87,7 +84,6 @@ class FlagNode:
         return [json.loads(line) for line in self.log.splitlines()]
 
     def actors(self) -> dict[str, psutil.Process]:
-        """Return the processes of the actors, by role."""
         found = {}
         for child in psutil.Process(self.pid).children(recursive=True):
             with contextlib.suppress(psutil.NoSuchProcess, psutil.ZombieProcess, IndexError):
@@ -107,7 +103,6 @@ class FlagNode:
 
 
 def etcdctl(endpoints: str, *arguments: str, timeout: str = "50s") -> str:
-    """Run etcdctl; return its output."""
     command = ["etcdctl", f"--endpoints={endpoints}", f"--command-timeout={timeout}", *arguments]
     done = subprocess.run(
         command, capture_output=True, text=True, check=False, env={**os.environ, "ETCDCTL_API": "3"}, timeout=60
@@ -138,7 +133,6 @@ class FlagCluster:
         self.nodes = [FlagNode(directory, f"s{at + 1}", self.arguments(directory, at)) for at in range(3)]
 
     def arguments(self, directory: Path, at: int) -> list[str]:
-        """Return the flags of one node."""
         client = f"http://127.0.0.1:{self.client[at]}"
         return [
             f"--name=s{at + 1}", "--data-dir", str(directory / f"s{at + 1}"),
@@ -152,7 +146,6 @@ class FlagCluster:
         ]  # fmt: skip
 
     def endpoint(self, at: int) -> str:
-        """Return a node's address for clients."""
         return f"127.0.0.1:{self.client[at]}"
 
     @contextlib.contextmanager

@@ -43,7 +43,6 @@ class LeaseModel(RuleBasedStateMachine):
 
     @rule(lease=leases)
     def revoke(self, lease: int) -> None:
-        """Revoke a lease if it exists."""
         if self.promises.pop(lease, None) is not None:
             self.world.revoke(lease)
 

@@ -34,7 +34,6 @@ class LeaseWorld:
 
     @property
     def leases(self) -> list[int]:
-        """The ids of the leases in the store."""
         return sorted(lease for lease, _ in self._rows())
 
     def _rows(self) -> list[tuple[int, int]]:
@@ -83,17 +82,14 @@ class LeaseWorld:
     # --- clients ---------------------------------------------------------------------------------
 
     def grant(self, lease: int, ttl_s: int) -> None:
-        """Grant a lease."""
         assert not self.driver.grant(lease, ttl_s).code
         self._follow()
 
     def revoke(self, lease: int) -> None:
-        """Revoke a lease."""
         assert not self.driver.revoke(lease).code
         self._follow()
 
     def attach(self, lease: int, *keys: bytes) -> None:
-        """Put keys that are attached to a lease."""
         for key in keys:
             assert not self.driver.put(key, lease=lease).code
 

@@ -43,14 +43,12 @@ class ZmqLoadClient:
         self._client = cluster.client(*names, timeout_s=timeout_s)
 
     def put(self, key: str, value: str) -> int:
-        """Write a pair."""
         try:
             return self._client.put(key, value).revision
         except ActdError as error:
             raise NotAnswered(str(error)) from error
 
     def get(self, key: str) -> tuple[str | None, int]:
-        """Read a key."""
         try:
             found = self._client.range(key)
         except ActdError as error:
@@ -58,7 +56,6 @@ class ZmqLoadClient:
         return (found.pairs[0].text if found.pairs else None), found.revision
 
     def close(self) -> None:
-        """Close the client."""
         self._client.close()
 
 
@@ -82,18 +79,15 @@ class GrpcLoadClient:
         return answer
 
     def put(self, key: str, value: str) -> int:
-        """Write a pair."""
         request = rpc.PutRequest(key=key.encode(), value=value.encode())
         return rpc.PutResponse.FromString(self._call("Put", request.SerializeToString())).header.revision
 
     def get(self, key: str) -> tuple[str | None, int]:
-        """Read a key."""
         request = rpc.RangeRequest(key=key.encode())
         found = rpc.RangeResponse.FromString(self._call("Range", request.SerializeToString()))
         return (found.kvs[0].value.decode() if found.kvs else None), found.header.revision
 
     def close(self) -> None:
-        """Close the channel."""
         self._channel.close()
 
 

@@ -21,7 +21,6 @@ class SmallDisk(Namespace):
         return Path(f"/proc/{self.pid}/root{self._directory}")
 
     def free_bytes(self) -> int:
-        """Return the free space."""
         status = os.statvfs(self.path)
         return status.f_bavail * status.f_frsize
 

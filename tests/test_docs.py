@@ -56,7 +56,6 @@ def code_in(page: Path) -> Iterator[str]:
 
 
 def test_hexdump_in_protocol_page_equals_the_codecs_output() -> None:
-    """The example is in docs/protocol.md."""
     dump = re.search(r"(?:^    (?:[0-9a-f]{2} ?)+\n)+", PROTOCOL, re.MULTILINE)
     assert dump is not None
     hello = ClientHello(protocol_version=2, client="me", cluster=ClusterId(0))
@@ -74,7 +73,6 @@ def test_every_error_code_is_documented() -> None:
 
 
 def test_every_method_number_is_documented() -> None:
-    """The table contains each method of the code."""
     for number, method in METHODS_BY_NUMBER.items():
         assert re.search(rf"^\| {number} \|", PROTOCOL, re.MULTILINE), method.name
 
@@ -119,7 +117,6 @@ def test_every_folder_is_in_the_list_of_folders() -> None:
 
 
 def test_every_message_is_documented() -> None:
-    """The generated page contains each message, and each message has its own docstring."""
     page = docs.messages_page()
     for kind, cls in REGISTRY.items():
         if cls.__module__.startswith("protocol."):
@@ -128,7 +125,6 @@ def test_every_message_is_documented() -> None:
 
 
 def test_every_configuration_key_has_a_description() -> None:
-    """The file `cluster.toml` contains each key."""
     shipped = tomllib.loads((ROOT / "cluster.toml").read_text())
     for section, field in ClusterConfig.model_fields.items():
         assert section in shipped, section
@@ -204,7 +200,6 @@ def test_tests_and_functions_in_pages_exist() -> None:
 
 
 def test_cited_rules_of_etcd_exist() -> None:
-    """Each "etcd-semantics, rule N" in code, tests and pages refers to a rule of that page."""
     page = (DOCS / "reference" / "etcd-semantics.md").read_text()
     rules = {int(number) for number in re.findall(r"^(\d+)\. ", page, re.MULTILINE)}
     assert rules == set(range(1, max(rules) + 1))

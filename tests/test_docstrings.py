@@ -42,7 +42,6 @@ def shown_in(module: ModuleType) -> list[str]:
 
 
 def test_interactive_examples_give_their_output() -> None:
-    """They begin with `>>>`."""
     results = [doctest.testmod(importlib.import_module(name)) for name, text in SOURCES.items() if ">>> " in text]
     assert results
     assert not any(result.failed for result in results)
@@ -59,12 +58,10 @@ def test_interactive_examples_give_their_output() -> None:
     ],
 )
 def test_bytes_in_example_are_those_of_the_encoder(module: ModuleType, data: bytes) -> None:
-    """They are written in hexadecimal."""
     assert data.hex(" ") in shown_in(module)
 
 
 def test_values_in_examples_are_those_of_the_encoders() -> None:
-    """Messages, JSON, log entries and options."""
     assert json.dumps(msgpack.unpackb(codec.encode(EntriesApplied(applied=Index(7))))) in shown_in(codec)
     put = PutRequest(key=b"foo", lease=5)
     assert json_codec.json_codec(put.DESCRIPTOR).render(put) in shown_in(json_codec)

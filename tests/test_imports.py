@@ -78,7 +78,6 @@ def modules() -> list[Path]:
 
 @cache
 def imports(path: Path) -> set[str]:
-    """Return the dotted names of all imports in a module."""
     found: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
@@ -123,7 +122,6 @@ def package_of(name: str) -> str | None:
 
 
 def label(path: Path) -> str:
-    """Return the path for a report."""
     return str(path.relative_to(ROOT))
 
 

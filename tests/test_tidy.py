@@ -35,13 +35,11 @@ def modules() -> list[Path]:
 
 @cache
 def suites() -> list[Path]:
-    """Return all test modules."""
     return sorted((ROOT / "tests").rglob("test_*.py"))
 
 
 @cache
 def syntax_tree(path: Path) -> ast.Module:
-    """Return the parsed module."""
     return ast.parse(path.read_text())
 
 
@@ -51,12 +49,10 @@ def functions(path: Path) -> Iterator[Function]:
 
 
 def each_test() -> Iterator[tuple[Path, Function]]:
-    """Yield all test functions."""
     return ((path, node) for path in suites() for node in functions(path) if node.name.startswith("test_"))
 
 
 def place(path: Path, line: int) -> str:
-    """Return a position for a report."""
     return f"{path.relative_to(ROOT)}:{line}"
 
 
@@ -77,7 +73,6 @@ def test_files_are_named_after_one_thing_without_their_folder() -> None:
 
 
 def test_modules_and_functions_stay_small() -> None:
-    """The limits are `MODULE_LINES_MAX` and `FUNCTION_LINES_MAX`."""
     long = [place(path, 1) for path in modules() if path.read_text().count("\n") > MODULE_LINES_MAX]
     long += [
         f"{place(path, node.lineno)}: {node.name}"
@@ -89,7 +84,6 @@ def test_modules_and_functions_stay_small() -> None:
 
 
 def test_banned_patterns_are_not_used() -> None:
-    """The message names the alternative."""
     found = [
         f"{place(path, number)}: use {better}: {line.strip()}"
         for path in (*modules(), *suites())

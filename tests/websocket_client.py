@@ -61,7 +61,6 @@ class WebSocket:
         return self._events.pop(0)
 
     def send(self, value: Any) -> None:
-        """Send a value as JSON, or a string unchanged."""
         self._send(TextMessage(value if isinstance(value, str) else json.dumps(value)))
 
     def receive(self) -> Any:
@@ -79,7 +78,6 @@ class WebSocket:
                 return None
 
     def close(self) -> None:
-        """Send a close frame and close the socket."""
         self._send(CloseConnection(code=1000))
         self.disconnect()
 

@@ -84,7 +84,6 @@ class SingleNodeCore(Gateway):
             super().submit(call_id, method, body, now, deadline, credentials)
 
     def cancel(self, call_id: int) -> None:
-        """Count the cancellation and cancel the call."""
         self.cancelled += 1
         super().cancel(call_id)
 
@@ -111,7 +110,6 @@ class SingleNodeCore(Gateway):
         return any(room.waiting for room in self.calls.rooms if isinstance(room, Batcher))
 
     def carry_out(self, now: Millis) -> None:
-        """Carry out the messages in `held`."""
         held, self.held = self.held, []
         for message in held:
             if isinstance(message, gateway_raft.ProposeBatch):
@@ -134,7 +132,6 @@ class SingleNodeCore(Gateway):
                 self._feed_events(request, now)
 
     def _export(self, message: gateway_applier.ExportSnapshot, now: Millis) -> None:
-        """Export the file `snapshot`."""
         self.exports += 1
         spool = None
         if self.snapshot:
@@ -195,11 +192,9 @@ class SingleNode:
 
     @property
     def endpoint(self) -> str:
-        """The address for clients."""
         return f"tcp://{self.address}"
 
     def start(self) -> "SingleNode":
-        """Start serving, with a new incarnation."""
         self.life = Incarnation(self.life + 1)
         identity = NodeIdentity(self.cluster, self.member, self.name, StoreId(3), self.life, ())
         self.core = SingleNodeCore(identity, self.config, self.store)
@@ -246,7 +241,6 @@ class SingleNode:
         wait_until(lambda: len(self.core.asked) >= count, TIMEOUT_S, f"{count} calls have arrived")
 
     def drain(self) -> None:
-        """Start an orderly stop."""
         self.asyncio_loop.call_soon_threadsafe(self.loop.stop)
 
     def kill(self) -> None:
@@ -263,7 +257,6 @@ class SingleNode:
         self.asyncio_loop.stop()
 
     def join(self) -> None:
-        """Wait until the node has ended."""
         assert self._thread is not None, "it was started"
         self._thread.join(TIMEOUT_S)
         assert not self._thread.is_alive(), "the loop did not end"
@@ -299,7 +292,6 @@ class RawZmqClient:
         self.socket.connect(endpoint)
 
     def send(self, *messages: Message) -> None:
-        """Send each message in a frame."""
         for message in messages:
             self.socket.send(codec.encode(message))
 
@@ -310,12 +302,10 @@ class RawZmqClient:
         return codec.decode(self.socket.recv())
 
     def greet(self, cluster: int = 0) -> ClientHelloReply:
-        """Send `ClientHello` and return the answer."""
         self.send(ClientHello(protocol_version=2, client="test", cluster=ClusterId(cluster)))
         reply = self.receive()
         assert isinstance(reply, ClientHelloReply), reply
         return reply
 
     def close(self) -> None:
-        """Close the socket."""
         self._context.destroy(linger=0)

@@ -22,13 +22,11 @@ class Context(zmq.Context[zmq.Socket[bytes]]):
     kept: list[zmq.Socket[bytes]] = []  # noqa: RUF012 - pyzmq keeps attributes of contexts for itself
 
     def socket(self, *arguments: Any, **options: Any) -> Any:
-        """Open a socket."""
         made = super().socket(*arguments, **options)
         self.kept.append(made)
         return made
 
     def close_all(self) -> None:
-        """Close all sockets and the context."""
         for one in self.kept:
             one.close(linger=0)
         self.kept.clear()

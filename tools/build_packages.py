@@ -40,7 +40,6 @@ class PlatformDistribution(Distribution):
     """A distribution with compiled modules: its wheel is only for this platform and version of Python."""
 
     def has_ext_modules(self) -> bool:
-        """Return whether there are compiled modules."""
         return True
 
 
@@ -81,7 +80,6 @@ def add_compiled_modules(directory: Path) -> None:
 
 
 def build_wheel(directory: Path, into: Path, **metadata: Any) -> None:
-    """Build a wheel from the packages in `directory`."""
     with chdir(directory), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "setup.py install is deprecated")  # only this command calls it
         setup(

@@ -115,7 +115,6 @@ def affected_tests(changed: Sequence[str], importers: Mapping[str, Sequence[str]
 
 
 def is_test(name: str) -> bool:
-    """Return whether a file contains tests."""
     return name.startswith("tests/") and Path(name).name.startswith("test_")
 
 

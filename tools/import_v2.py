@@ -77,7 +77,6 @@ class V2Server:
             self._headers["Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
 
     def close(self) -> None:
-        """Close the connection."""
         self._connection.close()
 
     def call(self, method: str, path: str, body: str = "", content_type: str = "") -> tuple[Any, int]:
@@ -113,7 +112,6 @@ class V2Server:
         return nodes, index
 
     def change(self, method: str, path: str, **parameters: str) -> None:
-        """Change a node."""
         if method == "PUT":
             self.call(method, f"/v2/keys{quote(path)}", urlencode(parameters), "application/x-www-form-urlencoded")
         else:

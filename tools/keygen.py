@@ -40,7 +40,6 @@ Name = Annotated[str, typer.Argument(help="name of the files")]
 
 
 def print_written(path: Path, what: str) -> None:
-    """Print the path and the description of a new file."""
     typer.echo(f"{path}  {what}")
 
 

@@ -121,7 +121,6 @@ class Launcher:
 
     @property
     def has_ended(self) -> bool:
-        """Whether all nodes have ended."""
         return not self._running
 
     def _fork(self, node: NodeConfig) -> None:

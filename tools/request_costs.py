@@ -51,7 +51,6 @@ class Node:
         return process.pid if process else 0
 
     def stop(self) -> None:
-        """Stop the node and delete its data."""
         self._cluster.close()
         self._directory.cleanup()
 
@@ -146,7 +145,6 @@ def unauthenticated_client(node: Node, kind: ExpensiveRequest, pieces: list[byte
 
 
 def cost_of(node: Node, kind: ExpensiveRequest, size: int) -> Cost:
-    """Send one kind of request and return its cost."""
     greeting = [wire.PREFACE + wire.settings(())] if kind.port == "http2" else []
     pieces = [*greeting, *kind.make(size)]
     gateway, applier = node.pid("gateway"), node.pid("applier")

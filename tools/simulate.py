@@ -232,7 +232,6 @@ def _work(options: Options) -> None:
 
 
 def _record(seed: int, options: Options, file: Path) -> Report:
-    """Run a seed and write a recording."""
     with file.open("w") as opened:
         recording = Recording(opened)
         recording.begin(seed, _command(seed, options).removesuffix(" --status"))
@@ -242,7 +241,6 @@ def _record(seed: int, options: Options, file: Path) -> Report:
 
 
 def _timed(seed: int, options: Options, show: Show | None = None) -> Report:
-    """Run a seed and record its CPU time."""
     began_s = time.process_time()
     report = _run(seed, options, show)
     report.cpu_s = time.process_time() - began_s
@@ -250,7 +248,6 @@ def _timed(seed: int, options: Options, show: Show | None = None) -> Report:
 
 
 def _run(seed: int, options: Options, show: Show | None = None) -> Report:
-    """Run a seed in the mode given by the options."""
     if options.core:
         return run_core_seed(seed, schedule=CoreMembershipRequests(seed) if options.member_requests else None)
     for mode, run in MODES.items():
@@ -260,7 +257,6 @@ def _run(seed: int, options: Options, show: Show | None = None) -> Report:
 
 
 def _flags(options: Options) -> list[str]:
-    """Return the command-line flags for these options."""
     flags = small_limits.flags()
     if options.core:
         return [*flags, "--core", "--member-requests"] if options.member_requests else [*flags, "--core"]
@@ -321,7 +317,6 @@ def _print_summary(console: Console, reports: list[Report], took_s: float) -> No
 
 
 def _print_counts(console: Console, title: str, counts: dict[str, int]) -> None:
-    """Print counts in columns."""
     words = [f"{kind.removeprefix('fault_')} {count}" for kind, count in sorted(counts.items())]
     console.print(f"[bold]{title}[/]")
     console.print(Columns(words, equal=True, padding=(0, 2)))

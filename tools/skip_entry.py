@@ -63,7 +63,6 @@ def skip_entry(directory: Path, index: int) -> str:
 
 
 def describe(entry: Entry) -> str:
-    """Return a description of an entry."""
     text = f"entry {entry.index} of term {entry.term} ({entry_kind_name(entry.kind)}, {len(entry.data)} bytes)"
     if entry.kind != EntryKind.COMMANDS:
         return text

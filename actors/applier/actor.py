@@ -156,7 +156,6 @@ class AppliedReports:
         return self._raft_due if applied != self.raft_knows and (due is None or self._raft_due < due) else due
 
     def end_turn(self, store: MvccStore, now: Millis, effects: list[Effect]) -> None:
-        """Add the reports that are due."""
         applied = store.applied
         if applied != self.raft_knows and (
             now >= self._raft_due
@@ -380,7 +379,6 @@ class ApplierActor:
         return effects
 
     def end_turn(self, now: Millis) -> list[Effect]:
-        """Report what this turn applied."""
         self._now = now
         store = self.store
         if store is None or self._stopped:
@@ -556,7 +554,6 @@ class ApplierActor:
 
     @property
     def _has_job(self) -> bool:
-        """Whether a background job uses the engine."""
         return self._checkpoints.flushing > 0 or self._defragmentation.is_running
 
     def _defragment(self, store: MvccStore) -> Effect:
@@ -573,7 +570,6 @@ class ApplierActor:
         return [self._reports.update_gateway(store, self._now), *answers, *self._handle_after_background()]
 
     def _handle_after_background(self) -> list[Effect]:
-        """Handle the messages that waited for a background job."""
         waiting, self._held_for_job = self._held_for_job, deque()
         return self._handle_waiting(waiting)
 

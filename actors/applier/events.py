@@ -184,7 +184,6 @@ class EventPublisher:
     # --- requests of the gateway -------------------------------------------------------------------
 
     def handle(self, message: EventRequest, store: MvccStore | None) -> list[LocalMessage]:
-        """Return the answers to a message of the gateway."""
         if isinstance(message, SubscribeEvents):
             return self.follow(message, store)
         if isinstance(message, ReadEvents):
@@ -219,7 +218,6 @@ class EventPublisher:
         return self.publish(store)
 
     def gateway_started(self, incarnation: Incarnation, store: MvccStore | None) -> None:
-        """End the session of the previous gateway."""
         if incarnation != self._incarnation:
             self.stop(store)
 

@@ -66,7 +66,6 @@ class SnapshotExports:
         return [SpawnHelper(HELPER, {"name": name})]
 
     def gateway_started(self) -> None:
-        """Drop the exports of the previous gateway."""
         self._waiting.clear()
         self._is_current_dropped = True
 
@@ -106,5 +105,4 @@ class SnapshotExports:
 
 
 def is_export(name: str) -> bool:
-    """Whether the checkpoint with this name belongs to an export."""
     return name.startswith(PREFIX)

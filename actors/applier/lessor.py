@@ -423,7 +423,6 @@ class Lessor:
         return recorded
 
     def _schedule_checkpoints(self, upkeep: LeaseUpkeep) -> None:
-        """Schedule the next checkpoint of each lease that `upkeep` checkpointed."""
         for lease, granted, remaining_ms in upkeep.recorded:
             timer = self._matching_timer(lease, granted)
             if timer is not None and remaining_ms >= 0:

@@ -42,7 +42,6 @@ class Defragmentation:
 
     @property
     def is_running(self) -> bool:
-        """Whether a table is being rewritten."""
         return bool(self._tables_left)
 
     def begin(self, engine: Engine) -> RunInBackground:
@@ -137,7 +136,6 @@ class HashChecks:
 
     @property
     def busy(self) -> bool:
-        """Whether `advance` has work."""
         return self._slices is not None
 
     def store_opened(self) -> None:

@@ -62,11 +62,9 @@ class ReadQueue:
 
     @property
     def in_progress(self) -> int:
-        """The number of running jobs."""
         return len(self._jobs)
 
     def has_work(self, store: MvccStore) -> bool:
-        """Return whether `advance` has work."""
         return bool(self._jobs) or (bool(self._after_compaction) and not store.compacting)
 
     def oldest_needed(self, store: MvccStore) -> int:

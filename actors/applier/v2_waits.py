@@ -85,7 +85,6 @@ class V2Waits:
         return _answer((message.wait_number,), V2Response(200, newest, store.applied, store.term, b""))
 
     def gateway_started(self) -> None:
-        """Forget the waits of the previous gateway."""
         self._searching.clear()
         self._later.clear()
         self._later_order.clear()
@@ -93,7 +92,6 @@ class V2Waits:
         self._parked_groups.clear()
 
     def has_work(self, store: MvccStore) -> bool:
-        """Return whether `advance` has something to read."""
         if self._searching or (self._parked and self._next_main <= store.revision):
             return True
         return bool(self._later_order) and self._later_order[0][0] <= store.revision

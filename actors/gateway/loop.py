@@ -49,9 +49,7 @@ class Listener(Protocol):
         """Whether all output has been written."""
         ...
 
-    def stop(self) -> None:
-        """Close all sockets immediately."""
-        ...
+    def stop(self) -> None: ...
 
 
 class GatewayLoop(BaseActorLoop):

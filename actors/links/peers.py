@@ -258,7 +258,6 @@ class PeerListener:
         return not is_from_joining_node(header) and receiver != (self._identity.cluster, self._identity.member)
 
     def _is_trusted(self, packet: bytes) -> bool:
-        """Whether a packet comes from a known member."""
         try:
             header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
         except PeerFault:
@@ -307,5 +306,4 @@ class PeerListener:
         return known
 
     def close(self) -> None:
-        """Stop listening."""
         self.pull_socket.close()

@@ -62,7 +62,6 @@ class SocketPoller:
             self._open[descriptor] = what
 
     def modify(self, descriptor: int, events: int) -> None:
-        """Change the events to wait for."""
         self._epoll.modify(descriptor, events)
 
     def unregister(self, descriptor: int) -> None:
@@ -132,7 +131,6 @@ class SocketPoller:
             take(what)
 
     def close(self) -> None:
-        """Close all sockets and end the threads that connect."""
         for cancelled in self.dialling:
             cancelled.set()
         for connection in self._open.values():

@@ -228,7 +228,6 @@ class PullSocket:
         sender.connection.close()
 
     def close(self) -> None:
-        """Close the listeners and all connections."""
         for listener in self._listeners:
             self._sockets.unregister(listener.fileno())
             listener.close()

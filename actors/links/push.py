@@ -232,7 +232,6 @@ class PushSocket:
     # --- the connection -----------------------------------------------------------------------------
 
     def use_connection(self, connection: Connection) -> None:
-        """Use a new connection to this socket's address."""
         self._connection = connection
         self._parser = ZmtpParser(COMMAND_BYTES_MAX)
         self._waits_to_write = False
@@ -424,7 +423,6 @@ class _Dial:
         self._dialling.add(self.cancelled)
 
     def cancel(self) -> None:
-        """End the thread."""
         self.cancelled.set()
         self._dialling.discard(self.cancelled)
 

@@ -85,7 +85,6 @@ class PyzmqPullSocket:
         self._sockets.again(self._read)
 
     def close(self) -> None:
-        """Stop listening."""
         if not self._closed:
             self._closed = True
             self._sockets.unregister(self._descriptor)

@@ -124,9 +124,7 @@ class Connection(Protocol):
         """Read all data that has arrived, up to the size of `buffer`; return its size, 0 after the end."""
         ...
 
-    def close(self) -> None:
-        """Close the connection."""
-        ...
+    def close(self) -> None: ...
 
 
 Connect = Callable[[str], Connection]

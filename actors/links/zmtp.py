@@ -82,7 +82,6 @@ class ZmtpParser:
 
     @property
     def unfinished(self) -> bool:
-        """Whether a frame is incomplete."""
         return bool(self._parts)
 
     def feed(self, data: bytes) -> list[bytes]:
@@ -192,7 +191,6 @@ def total_bytes(parts: list[bytes]) -> int:
 
 
 def pack_packet(head: bytes, bodies: list[bytes]) -> bytes:
-    """Return the packet with header `head` and messages `bodies`."""
     return b"".join(packet_parts(head, bodies))
 
 

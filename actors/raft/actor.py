@@ -64,7 +64,6 @@ class LogReplay:
         self._logged_at = Millis(0)
 
     def on_recovered(self, part: raft_wal.LogRecovered) -> None:
-        """Keep the next part of the log."""
         self._entries.extend(part.entries)
         if part.final:
             self._final_part = part

@@ -74,7 +74,6 @@ class SnapshotTransferMetrics:
         metrics.gauge(self._key("inflights_total"), 1)
 
     def ended(self, now: Millis, *, succeeded: bool) -> None:
-        """Count the transfer as a success or a failure."""
         metrics = self._metrics
         metrics.gauge(self._key("inflights_total"), 0)
         metrics.count(self._key("success" if succeeded else "failures"))

@@ -63,7 +63,6 @@ class SnapshotScheduler:
 
     @property
     def waiting(self) -> bool:
-        """Whether there is a `deadline`."""
         return bool(self._retry_at)
 
     @property
@@ -296,6 +295,5 @@ def _is_in_the_way(core: Raft, to: MemberId) -> bool:
 
 
 def _needs_snapshot(core: Raft, member: MemberId) -> bool:
-    """Whether `member` needs entries that were cut."""
     progress = core.leading.progress.get(member) if core.leading is not None else None
     return progress is not None and progress.state is ProgressState.SNAPSHOT

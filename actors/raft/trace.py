@@ -41,7 +41,6 @@ def id_text(member: MemberId) -> str:
 
 
 def describe_state(core: Raft) -> Record:
-    """Return the record of a member's state."""
     configuration, log, leading = core.configuration, core.log, core.leading
     return {
         "type": "state",
@@ -91,7 +90,6 @@ class RaftTrace:
         self._due = Millis(0)
 
     def add_event(self, event: str, fields: Mapping[str, object], now: Millis) -> None:
-        """Keep an event of the log."""
         self._events.append({"type": "event", "at": now, "event": event, "fields": dict(fields)})
         self._unreported_events = min(self._unreported_events + 1, len(self._events))
 

@@ -11,9 +11,7 @@ DURING: Final = "during"
 class Abortable(Protocol):
     """A connection or its transport."""
 
-    def abort(self) -> None:
-        """Close the connection immediately."""
-        ...
+    def abort(self) -> None: ...
 
 
 def report_error(error: Exception, during: str) -> None:

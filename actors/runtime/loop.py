@@ -68,7 +68,6 @@ class BaseActorLoop:
     # --- messages ----------------------------------------------------------------------------------
 
     def _receive_packets(self) -> list[tuple[Source, list[bytes]]]:
-        """Return the packets of the node's other actors that have arrived."""
         assert self._links is not None, "only an actor with links receives packets"
         sources = self._sources
         return [
@@ -176,7 +175,6 @@ class BaseActorLoop:
 
 
 def now_ms() -> Millis:
-    """Return the monotonic clock in milliseconds."""
     return Millis(time.monotonic_ns() // 1_000_000)
 
 

@@ -191,7 +191,6 @@ def run_applier(context: ProcessContext) -> int:
 
 
 def run_snapshot_sender(context: ProcessContext) -> int:
-    """Send one snapshot to one follower."""
     from actors.snapshot_transfer import SnapshotSender
 
     actor = SnapshotSender(context.identity, context.disk(), context.arguments)
@@ -199,7 +198,6 @@ def run_snapshot_sender(context: ProcessContext) -> int:
 
 
 def run_snapshot_receiver(context: ProcessContext) -> int:
-    """Receive one snapshot."""
     from actors.snapshot_transfer import SnapshotReceiver
 
     actor = SnapshotReceiver(context.identity, context.disk(), context.arguments)

@@ -393,7 +393,6 @@ class DataDirectory:
             raise StartRefused(f"{self.path}: cannot be written: {error.strerror}") from error
 
     def clear_socket(self, actor: str, incarnation: Incarnation) -> None:
-        """Remove the socket file of a dead actor."""
         (self.path / self.sockets / f"{actor}.{incarnation}").unlink(missing_ok=True)
 
     def _make_sockets_directory(self) -> None:
@@ -465,7 +464,6 @@ class DataDirectory:
 
 
 def _founder(entry: dict[str, Any]) -> InitialMember:
-    """Return an initial member from its entry in the identity file."""
     return InitialMember(
         MemberId(int(entry["member"], 16)),
         entry["name"],

@@ -73,7 +73,6 @@ class SupervisorLink:
 
     @staticmethod
     def pair() -> tuple["SupervisorLink", "SupervisorLink"]:
-        """Return two connected ends."""
         left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         progress = Progress()
         return SupervisorLink(left, progress), SupervisorLink(right, progress)

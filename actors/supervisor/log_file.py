@@ -32,7 +32,6 @@ class RotatingLog:
         self._file = open_log(path)
 
     def write(self, text: str) -> int:
-        """Write a part of a line."""
         return self._file.write(text)
 
     def flush(self) -> None:

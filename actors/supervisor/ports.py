@@ -48,7 +48,6 @@ def _check_port(name: str, key: str, address: Address) -> None:
 
 
 def is_locked(directory: Path) -> bool:
-    """Whether a process holds the lock of a data directory."""
     try:
         lock = os.open(directory / LOCK_FILE, os.O_RDWR)
     except OSError:

@@ -63,7 +63,6 @@ _REMEDIES: Final = {
 
 
 def load_certificate(context: ssl.SSLContext, cert_file: Path, key_file: Path) -> None:
-    """Load the certificate that this node shows, and its key."""
     try:
         # Without a callback, OpenSSL asks for the password at the terminal.
         context.load_cert_chain(cert_file, key_file, password=lambda: b"")

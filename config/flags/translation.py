@@ -387,7 +387,6 @@ def _tls_table(settings: Settings, flags: dict[str, str]) -> dict[str, Any]:
 
 
 def error_text(settings: Settings, problem: ErrorDetails) -> str:
-    """Return a message with the flag and the problem."""
     key_path = ".".join(str(part) for part in problem["loc"])
     text = describe(problem)
     for phrase, flag_phrase in FLAG_PHRASES.items():

@@ -103,7 +103,6 @@ class Settings:
         """The source of each value: a flag, a variable or a key of the file."""
 
     def warn(self, event: str, **fields: object) -> None:
-        """Log a warning at the start."""
         self.warnings.append(StartWarning(event, fields))
 
     def take(self, flag: Flag, value: str, where: str) -> None:

@@ -28,7 +28,6 @@ async def read_leases(client: AsyncClient) -> tuple[list[LeaseTimeResult], int]:
 
 
 def described(lease: LeaseTimeResult) -> dict[str, Any]:
-    """Return a lease as JSON."""
     return {
         "id": f"{lease.lease:x}",
         "ttl_s": lease.ttl_s,

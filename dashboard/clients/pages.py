@@ -30,7 +30,6 @@ async def leases(request: Request) -> Response:
 
 
 async def locks(request: Request) -> Response:
-    """Return the locks and elections."""
     client = client_of(request)
     found, count = await lease_lists.read_leases(client)
     read = {"leases": len(found), "keys": sum(len(lease.keys) for lease in found)}

@@ -12,7 +12,6 @@ FROM_KEY: Final = b"\0"
 
 
 async def read_access(client: AsyncClient) -> dict[str, Any]:
-    """Return all users with their roles, and all roles with their permissions."""
     status = await client.auth.status()
     users, roles = await client.auth.users(), await client.auth.roles()
     roles_of_users = await asyncio.gather(*(client.auth.user_roles(user) for user in users))
@@ -28,7 +27,6 @@ async def read_access(client: AsyncClient) -> dict[str, Any]:
 
 
 def described(permission: Permission) -> dict[str, str]:
-    """Return a permission as JSON."""
     return {"kind": permission.kind, "range": range_text(permission.key, permission.range_end)}
 
 

@@ -57,7 +57,6 @@ class HealthHistory:
             await asyncio.sleep(INTERVAL_S if len(self.points) > 1 else INTERVAL_S / 5)
 
     async def collect(self) -> None:
-        """Add one point."""
         names = list(self._urls)
         found = await asyncio.gather(*(self._read(name) for name in names))
         if any(point is not None for point in found) or self.points:

@@ -70,7 +70,6 @@ async def read_events(client: AsyncClient, key: bytes, until: int = 0) -> tuple[
 
 
 async def oldest_revision(client: AsyncClient) -> int:
-    """Return the oldest revision that was not compacted."""
     async with asyncio.timeout(OLDEST_TIMEOUT_S):
         try:
             # The store refuses a watch from a compacted revision, and names the oldest one that it has.

@@ -109,7 +109,6 @@ async def events(request: Request) -> Response:
 
 
 async def oldest(request: Request) -> Response:
-    """Return the oldest revision that can be read."""
     return answer({"revision": await oldest_revision(client_of(request))})
 
 
@@ -150,7 +149,6 @@ async def put(request: Request) -> Response:
 
 
 async def delete(request: Request) -> Response:
-    """Delete a key."""
     body = await json_body(request)
     key, seen = key_bytes(_field(body, "key", str)), _field(body, "seen_revision", int)
     return answer({"revision": await writes.delete(client_of(request), key, seen)})

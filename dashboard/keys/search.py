@@ -67,7 +67,6 @@ async def _next_events(watch: AsyncIterator[WatchEvent]) -> list[dict[str, Any]]
 
 
 def described(event: WatchEvent) -> dict[str, Any]:
-    """Return an event as JSON, with the beginning of the value."""
     return {
         "kind": event.kind,
         "key": key_text(event.key),

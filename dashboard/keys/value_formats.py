@@ -21,7 +21,6 @@ class Format(NamedTuple):
 
 
 def formats_of(value: bytes) -> list[Format]:
-    """Return the formats of a value."""
     shown = value[:SHOWN_BYTES_MAX]
     found: list[Format] = []
     if len(shown) == len(value):
@@ -51,7 +50,6 @@ def _structured(value: bytes) -> list[Format]:
 
 
 def to_yaml(parsed: Any) -> str:
-    """Return parsed JSON as YAML."""
     text: str = yaml.dump(parsed, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
     return text
 

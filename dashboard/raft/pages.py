@@ -46,7 +46,6 @@ async def control(request: Request) -> Response:
 
 
 async def transfer_leadership(request: Request, name: str) -> None:
-    """Make the member with this name the leader."""
     members = await client_of(request).members(linearizable=False)
     target = next((member.id for member in members if member.name == name), None)
     if target is None:

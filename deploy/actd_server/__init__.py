@@ -9,7 +9,6 @@ from pathlib import Path
 
 
 def run_actd() -> int:
-    """Run the command `actd` and return its exit status."""
     sys.path.insert(0, str(Path(__file__).parent))
     from tools.actd import main
 

@@ -263,7 +263,6 @@ class AuthStore:
         self._increment_revision()
 
     def revoke_role(self, request: rpc.AuthUserRevokeRoleRequest) -> None:
-        """Revoke a role from a user."""
         if self.enabled and request.name == ROOT and request.role == ROOT:
             raise ClientError(ErrorCode.INVALID_AUTH_MANAGEMENT)
         user = self._user(request.name)

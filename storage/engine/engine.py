@@ -80,9 +80,7 @@ class Engine(Protocol):
     """Called by every scan, once per `PROGRESS_ROWS`; set by the owner of the engine."""
 
     @property
-    def timings(self) -> Timings:
-        """Durations of the engine's operations, and its clock."""
-        ...
+    def timings(self) -> Timings: ...
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None. Raises the database's own errors; see `classify_error`."""

@@ -64,7 +64,6 @@ class EtcdMembers:
 
     @property
     def voters(self) -> frozenset[MemberId]:
-        """The members that vote."""
         return frozenset(member for member, known in self.members.items() if not known.is_learner)
 
     def apply(self, entry: LogEntry) -> None:

@@ -131,7 +131,6 @@ class CommandHandlers:
         return header_frame(self._prefix, varint(revision), self._term_bytes)
 
     def _run(self, origin: Origin, kinds_and_bodies: list[Any], *, encode: bool) -> list[Result]:
-        """Apply the commands of an entry in order, and return their results."""
         results: list[Result] = []
         self._room.left = self.room_bytes if encode else 0
         handlers = self._unchecked_commands
@@ -312,7 +311,6 @@ class CommandHandlers:
 
     @property
     def has_hash_checks(self) -> bool:
-        """Return whether `take_hash_checks` has something to return."""
         return self._check is not None or bool(self._member_hashes)
 
     @property

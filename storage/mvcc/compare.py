@@ -88,7 +88,6 @@ class _Pass:
         return 2 * index + (index < len(self._operands) and self._operands[index] == field)
 
     def add(self, key: bytes, field: Any) -> None:
-        """Add the next pair."""
         rank = self._rank(field)
         self._less.add(rank, key)
         self._greater.add(-rank, key)

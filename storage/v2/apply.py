@@ -26,12 +26,10 @@ EXPIRES_METRIC: Final = "etcd_debugging_store_expires_total"
 
 
 def write_metric(action: V2Action, *, failed: bool = False) -> str:
-    """Return the counter of one kind of change."""
     return f'etcd_debugging_store_writes_{"failed_" if failed else ""}total{{action="{ACTION_NAMES[action]}"}}'
 
 
 def read_metric(*, recursive: bool, failed: bool = False) -> str:
-    """Return the counter of one kind of read."""
     if not (recursive or failed):
         return _PLAIN_READS
     action = "getRecursive" if recursive else "get"

@@ -81,7 +81,6 @@ def _is_directory_event(reader: Reader, main: int) -> bool:
 
 
 def _directory_event(reader: Reader, main: int, record: EventRecord) -> Event | None:
-    """Return the event of a created, changed or removed directory."""
     path = record.directory
     previous: Node | None = None
     if record.action in V2_REMOVALS or record.action == V2Action.UPDATE:

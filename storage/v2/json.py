@@ -61,14 +61,12 @@ def without_nodes(text: bytes) -> bytes:
 
 
 def error_json(error: V2Error, index: int) -> bytes:
-    """Return the response to a refused request."""
     cause = f'"cause":{_string(error.cause)},' if error.cause else ""
     text = f'{{"errorCode":{error.code:d},"message":"{ERROR_TEXTS[error.code]}",{cause}"index":{index}}}\n'
     return text.encode()
 
 
 def file_json(node: Node, now_ns: int) -> bytes:
-    """Return the response to a read of a file."""
     return f'{{"action":"get","node":{_node(node, now_ns)}}}\n'.encode()
 
 

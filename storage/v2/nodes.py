@@ -52,7 +52,6 @@ class Node:
 
 
 def path_error(code: V2ErrorCode, path: bytes) -> V2Error:
-    """Return an error that names a path."""
     return V2Error(code, path_in_space(path))
 
 

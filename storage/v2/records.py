@@ -140,5 +140,4 @@ def range_below(table: bytes, path: bytes) -> tuple[bytes, bytes]:
 
 
 def index_of(main: int, sub: int) -> int:
-    """Return the v2 index of a change."""
     return main * INDEXES_PER_REVISION + min(sub, SUB_MAX)

@@ -97,7 +97,6 @@ class SegmentScan(NamedTuple):
 
     @property
     def path(self) -> str:
-        """Path relative to the data directory."""
         return f"{WAL_DIR}/{self.name}"
 
     @property

@@ -130,7 +130,6 @@ class _Run:
             time.sleep(0.05)
 
     def _check_history(self) -> None:
-        """Run every check on the recorded history."""
         self._note("checking the history")
         verdict = self._verdict
         verdict.feed_status = self._feed.text()

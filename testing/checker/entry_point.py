@@ -32,7 +32,6 @@ class CheckResult:
         return self.verdict.answer == SearchOutcome.LINEARIZABLE
 
     def text(self) -> str:
-        """Return the result as text."""
         count = len(self.history.operations)
         if self.passed:
             return f"linearizable: {count:,} operations, {self.verdict.steps:,} steps"
@@ -56,7 +55,6 @@ class CheckResult:
         return "\n".join(lines)
 
     def line(self, number: int) -> str:
-        """Return one operation as a line of text."""
         operation = self.history.operations[number]
         end = "…" if operation.returned is None else str(operation.returned)
         server = f" at {operation.server}" if operation.server else ""

@@ -114,7 +114,6 @@ def answered(
     server: str = "",
     tag: str = "",
 ) -> Operation:
-    """Return a call that succeeded."""
     call = CALLS[type(request)]
     plain, answer = message_to_dict(request), message_to_dict(response)
     return Operation(client, call, plain, invoked, returned, Outcome.OK, answer, server=server, tag=tag)
@@ -155,7 +154,6 @@ _CODES_BY_TEXT: Final = {error.text: code for code, error in reversed(WIRE_ERROR
 
 
 def write_history(file: TextIO, history: History) -> None:
-    """Write a complete history."""
     file.write(header_line(history.unit, history.leases))
     for operation in history.operations:
         file.write(operation.to_json() + "\n")

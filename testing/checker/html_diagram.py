@@ -52,7 +52,6 @@ rect { stroke: none; } rect:hover { stroke: var(--ink); stroke-width: 1.5; }
 
 
 def render_page(check_result: CheckResult) -> str:
-    """Return the page for the result of a check."""
     operations = check_result.history.operations
     bad = check_result.contradiction.numbers if check_result.contradiction is not None else []
     shown = _chosen(operations, [*bad, *check_result.related])

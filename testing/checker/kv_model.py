@@ -83,7 +83,6 @@ class Store:
         return undo
 
     def undo(self, undo: Undo) -> None:
-        """Revert the newest commit."""
         for key, pair in undo.previous:
             revisions, pairs = self._versions[key]
             assert revisions[-1] == self.revision, "commits are undone in reverse order"
@@ -189,7 +188,6 @@ class Store:
         return [merged[name] for name in sorted(merged)]
 
     def _pairs_at_revision(self, revision: int, key: str, range_end: str) -> list[Pair]:
-        """Return the pairs in a range at `revision`."""
         if revision == self.revision:
             return self._current_pairs(key, range_end, {})
         names = _keys_in_range(self._all_keys, key, range_end) if range_end else [key] if key in self._versions else []
@@ -319,7 +317,6 @@ def fingerprint_of(mark: tuple[Any, ...]) -> int:
 
 
 def branch_of(request: MessageDict, succeeded: bool) -> list[MessageDict]:
-    """Return the operations of a txn's branch."""
     branch: list[MessageDict] = request.get("success" if succeeded else "failure", [])
     return branch
 

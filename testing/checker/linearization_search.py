@@ -411,7 +411,6 @@ class _Search:
     # --- conflicts -------------------------------------------------------------------------------
 
     def _record_conflict(self, text: str, *items: Item, expected: MessageDict | None = None) -> None:
-        """Record a conflict of the first of `items`."""
         self._keep_furthest_conflict(Conflict(f"#{items[0].number} {text}", items, self._store.revision, expected))
 
     def _keep_furthest_conflict(self, conflict: Conflict) -> None:

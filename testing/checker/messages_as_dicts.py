@@ -47,7 +47,6 @@ CALLS: Final = {cls: name for name, cls in (*REQUESTS.items(), *ANSWERS.items())
 
 
 def message_to_dict(message: Message) -> MessageDict:
-    """Return a message as a dict."""
     header = isinstance(message, ResponseHeader)
     return {
         field.name: _plain_value(field, value)

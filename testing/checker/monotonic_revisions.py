@@ -29,6 +29,5 @@ def find_revision_decrease(operations: Sequence[Operation]) -> tuple[int, int] |
 
 
 def revision_of(operation: Operation) -> int:
-    """Return the revision in the header of a response."""
     revision: int = operation.answer["header"]["revision"]
     return revision

@@ -92,7 +92,6 @@ class _Effects:
         self.deletes: list[tuple[str, str | None]] = []
 
     def add(self, name: str, request: MessageDict) -> None:
-        """Add an operation."""
         if name == "request_put":
             self.puts[request.get("key", "")] = None if request.get("ignore_value") else request.get("value", "")
         elif name == "request_delete_range":

@@ -97,7 +97,6 @@ def problem_of(history: History, feed: Mapping[int, Mapping[str, str | None]] | 
 
 
 def items_of(operations: Iterable[Operation]) -> Iterator[Item]:
-    """Yield the items for operations, numbered by their index."""
     for number, operation in enumerate(operations):
         item = item_of(number, operation)
         if item is not None:

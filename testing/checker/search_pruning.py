@@ -96,7 +96,6 @@ class Observations:
             yield from self._made[revision]
 
     def next_put(self, key: str, revision: int) -> int | None:
-        """Return the next revision after `revision` that certainly put `key`."""
         puts = self._puts.get(key, [])
         place = bisect_right(puts, revision)
         return puts[place] if place < len(puts) else None

@@ -30,7 +30,6 @@ def describe_request(call: str, request: MessageDict) -> str:
 
 
 def describe_answer(operation: Operation) -> str:
-    """Return the result of an operation as text."""
     if operation.outcome == Outcome.UNKNOWN:
         return "outcome unknown" + (f" ({operation.error})" if operation.error else "")
     if operation.outcome == Outcome.FAILED:
@@ -58,7 +57,6 @@ def describe_value(value: str) -> str:
 
 
 def describe_range(request: MessageDict) -> str:
-    """Return a key or a range as text."""
     key, end = describe_value(request.get("key", ""))[1:-1], request.get("range_end", "")
     if not end:
         return key

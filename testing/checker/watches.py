@@ -58,7 +58,6 @@ class WatchRecord:
 
     @property
     def received(self) -> list[Event]:
-        """All events, in order."""
         return [event for response in self.responses for event in response.events]
 
     def wants(self, event: Event) -> bool:

@@ -70,7 +70,6 @@ def put_and_delete_in_turn(number: int) -> rpc.RequestOp:
 
 
 def empty_txn(_number: int) -> rpc.RequestOp:
-    """Return the smallest operation."""
     return rpc.RequestOp(request_txn=rpc.TxnRequest())
 
 

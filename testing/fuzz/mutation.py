@@ -18,7 +18,6 @@ class Mutator:
         self._words = words
 
     def mutate(self, corpus: Sequence[bytes]) -> bytes:
-        """Return a mutated copy of a random input."""
         rng = self._rng
         data = bytearray(rng.choice(corpus))
         for _ in range(rng.randint(1, CHANGES_MAX)):

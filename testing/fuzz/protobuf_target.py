@@ -144,7 +144,6 @@ def run(data: bytes) -> None:
 
 
 def _messages() -> list[Message]:
-    """Return messages of many shapes."""
     pair = {"key": "aw==", "value": "dmFs" * 50, "mod_revision": "7", "lease": "-1"}
     inner: list[dict[str, Any]] = [{"request_range": {"key": "YQ==", "limit": -1}}]
     for _ in range(12):

@@ -27,7 +27,6 @@ HANG_S_MAX: Final = 30
 
 
 def peak_mib() -> float:
-    """Return the peak memory of this process."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 

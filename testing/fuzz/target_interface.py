@@ -44,13 +44,11 @@ class FuzzedData:
         return int.from_bytes(self.take(size), "big") % below
 
     def take(self, size: int) -> bytes:
-        """Return up to `size` bytes."""
         taken = self._data[self._at : self._at + size]
         self._at += len(taken)
         return taken
 
     def rest(self) -> bytes:
-        """Return all remaining bytes."""
         return self.take(len(self._data))
 
     def __bool__(self) -> bool:

@@ -41,7 +41,6 @@ class _Socket:
         self.sent: list[bytes] = []
 
     def send_multipart(self, parts: list[bytes], _flags: int) -> None:
-        """Record a frame."""
         self.sent.append(parts[1])
 
     def getsockopt(self, _option: int) -> int:
@@ -60,12 +59,10 @@ class _SocketlessEndpoint(ZmqEndpoint):
         self._socket = socket
 
     def take(self, route: bytes, frame: bytes) -> None:
-        """Receive a frame of a client."""
         for _ in self._handle_message([route, frame], 1000.0) or ():
             pass
 
     def forget_all(self) -> None:
-        """Disconnect all clients."""
         holders = [client.holder for client in self.clients.values()]
         for route in list(self.clients):
             self.forget(route)

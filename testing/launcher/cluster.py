@@ -144,7 +144,6 @@ class Cluster(ABC):
 
     @property
     def network(self) -> Network:
-        """The links between the nodes."""
         assert self._network is not None, "the cluster was made with `proxied=True`"
         return self._network
 

@@ -64,7 +64,6 @@ class Network:
         self._ask([list(permutations(self._names, 2) if links is None else links), changes])
 
     def heal(self) -> None:
-        """Remove all faults."""
         self.shape(mode="open", delay_ms=0.0, jitter_ms=0.0, loss=0.0)
 
     def close(self) -> None:

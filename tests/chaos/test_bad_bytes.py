@@ -119,7 +119,6 @@ def test_forged_peer_messages_are_refused(unharmed: Cluster) -> None:
 
 
 def put_over_grpc(address: str, value: bytes) -> grpc.StatusCode:
-    """Put a value over gRPC and return the status."""
     options = [("grpc.max_send_message_length", -1)]
     with grpc.insecure_channel(address, options) as channel:
         request = rpc.PutRequest(key=b"big", value=value).SerializeToString()
@@ -160,7 +159,6 @@ OVERSIZED: dict[str, Callable[[str], bool]] = {
 
 @pytest.mark.parametrize("case", OVERSIZED)
 def test_oversized_request_at_the_client_port_is_refused(shared_cluster: Cluster, case: str) -> None:
-    """The response has the right status, or the node closes the connection."""
     assert OVERSIZED[case](shared_cluster.client_address("n1"))
 
 

@@ -104,13 +104,11 @@ DAMAGES = (
 
 
 def lock_the_directory(node: Path) -> str:
-    """Make the directory read-only."""
     node.chmod(0o500)
     return f"{node}: cannot be written: Permission denied"
 
 
 def lock_the_log(node: Path) -> str:
-    """Make the log read-only."""
     for path in segments(node):
         path.chmod(0o400)
     (node / "wal").chmod(0o500)
@@ -118,7 +116,6 @@ def lock_the_log(node: Path) -> str:
 
 
 def lock_the_store(node: Path) -> str:
-    """Make the store read-only."""
     (node / "store").chmod(0o500)
     return f"{node}/store: cannot be opened: .*Permission denied"
 
@@ -155,7 +152,6 @@ def two_of_three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def value(number: int) -> str:
-    """Return the value of a key."""
     return f"value {number} ".ljust(300, ".")
 
 
@@ -219,7 +215,6 @@ def test_read_only_directory_stops_its_node_with_a_reason(
 
 
 def test_read_only_file_system_stops_its_node_with_a_reason(two_of_three: Cluster, tmp_path: Path) -> None:
-    """The error is `Read-only file system`."""
     disk = SmallDisk(tmp_path / "n2", "64m")
     try:
         source = str(two_of_three.data / "n2")

@@ -30,7 +30,6 @@ def processes_in(directory: Path) -> list[psutil.Process]:
 
 
 def is_alive(process: psutil.Process) -> bool:
-    """Return whether a process has not ended."""
     with contextlib.suppress(psutil.NoSuchProcess):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     return False
@@ -50,8 +49,6 @@ def test_killed_run_leaves_no_process(tmp_path: Path) -> None:
 
 
 def test_failed_run_leaves_no_process(tmp_path: Path) -> None:
-    """An exception during a run ends its cluster."""
-
     def give_up(line: str) -> None:
         raise RuntimeError(f"enough of {line}")
 

@@ -31,7 +31,6 @@ def shown(verdict: RunVerdict) -> str:
 
 
 def mounting_is_allowed(directory: Path) -> bool:
-    """Return whether this user may mount a tmpfs."""
     words = ["mount", "-t", "tmpfs", "-o", "size=65536", "actd-chaos", str(directory)]
     if subprocess.run(words, check=False, capture_output=True).returncode:
         return False
@@ -52,7 +51,6 @@ def run_scenario(name: str, transport: str, seed: int, directory: Path) -> None:
 
 @pytest.mark.parametrize(("name", "transport"), QUICK)
 def test_selected_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path) -> None:
-    """A seed selects the scenarios."""
     run_scenario(name, transport, QUICK_SEED, tmp_path)
 
 
@@ -83,5 +81,4 @@ def test_lost_member_is_replaced_without_losing_writes(nodes: int, fault: str, t
 @pytest.mark.chaos
 @pytest.mark.parametrize(("name", "transport"), ALL)
 def test_every_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path) -> None:
-    """Each scenario runs with both transports."""
     run_scenario(name, transport, 1 + TRANSPORTS.index(transport), tmp_path)

@@ -56,7 +56,6 @@ def missing(cluster: Cluster, count: int, node: str, prefix: str = "k") -> list[
 
 
 def run_sockets(cluster: Cluster) -> list[Path]:
-    """Return the sockets of the nodes."""
     return [path for name in cluster.names for path in sockets_directory(cluster.data / name).glob("*")]
 
 
@@ -142,7 +141,6 @@ def test_second_launch_of_running_cluster_is_refused(make_cluster: MakeCluster) 
 
 @pytest.mark.parametrize("key", ["client", "peer", "zmq"])
 def test_port_in_use_is_refused(make_cluster: MakeCluster, key: str) -> None:
-    """The error before the start names the node, the key and the address."""
     cluster = make_cluster()
     port = cluster.ports["n2"][("client", "peer", "zmq").index(key)]
     with socket.create_server(("127.0.0.1", port)):
@@ -234,7 +232,6 @@ def test_other_users_cannot_read_data_of_a_node(make_cluster: MakeCluster) -> No
 
 
 def test_log_level_warning_prints_nothing_for_a_normal_start(make_cluster: MakeCluster) -> None:
-    """With `--log-level warning` the launcher prints only the state of the cluster."""
     cluster = make_cluster(nodes=1)
     launcher = cluster.launch(options=("--log-level", "warning"))
     cluster.await_leader()

@@ -62,8 +62,6 @@ def test_lease_revoked_by_another_client_is_lost(shared_cluster: Cluster) -> Non
 
 
 def test_asyncio_lease_is_kept_alive_and_revoked(shared_cluster: Cluster) -> None:
-    """The lease exists for longer than its TTL, and ends with its context."""
-
     async def hold() -> None:
         async with AsyncClient([shared_cluster.zmq(name) for name in ("n1", "n2", "n3")]) as client:
             async with client.lease(SHORT_TTL_S) as lease:

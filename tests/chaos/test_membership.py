@@ -31,7 +31,6 @@ class GrowingCluster:
 
     @property
     def peer_urls(self) -> dict[str, str]:
-        """Return the peer URL of each node."""
         return {name: f"http://127.0.0.1:{ports[1]}" for name, ports in self.first.ports.items()}
 
     def add(self, name: str, *, learner: bool = False) -> int:
@@ -58,12 +57,10 @@ class GrowingCluster:
             known.names.append(name)
 
     def members(self) -> dict[int, Member]:
-        """Return the members by id."""
         with self.first.client(*self.serving()) as client:
             return {member.id: member for member in client.members()}
 
     def leader(self) -> str:
-        """Return the node that reports to be leader."""
         found: list[str] = []
 
         def leads() -> bool:
@@ -98,7 +95,6 @@ class GrowingCluster:
 
 @pytest.fixture
 def growing(tmp_path: Path) -> Iterator[GrowingCluster]:
-    """A cluster of one node that serves."""
     made = GrowingCluster(tmp_path)
     with running(made.first):
         made.first.start()

@@ -18,7 +18,6 @@ class TlsCluster(GrowingCluster):
 
     @property
     def peer_urls(self) -> dict[str, str]:
-        """Return the peer URL of each node."""
         return {name: url.replace("http:", "https:") for name, url in super().peer_urls.items()}
 
 

@@ -34,7 +34,6 @@ app(sys.argv[sys.argv.index("tools.launch") + 1 :])
 
 
 def skip(directory: Path, index: str) -> subprocess.CompletedProcess[str]:
-    """Run `actd skip-entry`."""
     command = [sys.executable, "-m", "tools.actd", "skip-entry", str(directory), index]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 

@@ -147,7 +147,6 @@ def test_follower_behind_the_log_gets_a_snapshot(make_cluster: MakeCluster) -> N
 
 
 def kill_helper(cluster: Cluster, helper: str, nodes: list[str]) -> None:
-    """Wait until one of the nodes has a helper process, and kill it."""
     pids: list[int] = []
 
     def seen() -> bool:

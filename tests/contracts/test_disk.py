@@ -13,7 +13,6 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 
 @pytest.fixture(params=["posix", "simulated"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
-    """An empty disk of each implementation."""
     return PosixDisk(tmp_path) if request.param == "posix" else SimDisk(random.Random(1))
 
 
@@ -29,13 +28,11 @@ def test_written_bytes_are_read(disk: Disk) -> None:
 
 
 def test_open_of_missing_file_fails_with_its_path(disk: Disk) -> None:
-    """`DiskFailed` contains the path."""
     with pytest.raises(DiskFailed, match="nowhere"):
         disk.open("nowhere")
 
 
 def test_allocation_extends_with_zeros_and_keeps_content(disk: Disk) -> None:
-    """The allocated space is read as zeros."""
     file = disk.open("f", create=True)
     file.write_at(0, b"abc")
     file.allocate(4096)
@@ -55,7 +52,6 @@ def test_truncated_bytes_are_zeros_after_extension(disk: Disk) -> None:
 
 
 def test_names_are_sorted_and_directory_is_renamed_with_its_files(disk: Disk) -> None:
-    """The files are in the renamed directory, and can be removed there."""
     disk.make_dir("a/b")
     for name in ("2", "1"):
         disk.open(f"a/b/{name}", create=True).close()
@@ -71,7 +67,6 @@ def test_names_are_sorted_and_directory_is_renamed_with_its_files(disk: Disk) ->
 
 
 def test_rename_to_nonempty_directory_fails(disk: Disk) -> None:
-    """The directory keeps its files."""
     disk.make_dir("old")
     disk.make_dir("new")
     disk.open("new/keep", create=True).close()
@@ -99,7 +94,6 @@ def test_missing_path_is_in_the_error(disk: Disk) -> None:
 
 
 def test_make_dir_creates_parents_and_accepts_existing_directory(disk: Disk) -> None:
-    """An existing directory keeps its files."""
     disk.make_dir("a/b/c")
     disk.open("a/b/c/f", create=True).close()
     disk.make_dir("a/b/c")
@@ -111,7 +105,6 @@ def test_make_dir_creates_parents_and_accepts_existing_directory(disk: Disk) -> 
 
 
 def test_open_with_create_keeps_existing_content(disk: Disk) -> None:
-    """Two open files with the same path share their content."""
     first = disk.open("f", create=True)
     first.write_at(0, b"abc")
     second = disk.open("f", create=True)
@@ -123,7 +116,6 @@ def test_open_with_create_keeps_existing_content(disk: Disk) -> None:
 
 
 def test_rename_replaces_file_and_keeps_it_open(disk: Disk) -> None:
-    """Writes through the open file reach the new name."""
     for name in ("old", "new"):
         file = disk.open(name, create=True)
         file.write_at(0, name.encode())
@@ -140,7 +132,6 @@ def test_rename_replaces_file_and_keeps_it_open(disk: Disk) -> None:
 
 
 def test_large_writes_and_reads_are_complete(disk: Disk) -> None:
-    """For 3 MB of data."""
     data = random.Random(3).randbytes(3_000_001)
     file = disk.open("f", create=True)
     file.write_at(7, data)
@@ -151,7 +142,6 @@ def test_large_writes_and_reads_are_complete(disk: Disk) -> None:
 
 
 def test_each_file_sync_is_measured(tmp_path: Path) -> None:
-    """`observe_sync` is called with the seconds of each sync."""
     seconds: list[float] = []
     file = PosixDisk(tmp_path, seconds.append).open("f", create=True)
     file.write_at(0, b"x")
@@ -184,7 +174,6 @@ def test_file_is_not_written_or_synced_after_failed_sync() -> None:
 
 
 def test_crash_keeps_synced_content_and_can_lose_other_content() -> None:
-    """For synced content in a file with a synced name."""
     lost = 0
     for seed in range(60):
         disk = SimDisk(random.Random(seed))
@@ -243,8 +232,6 @@ def test_crash_keeps_synced_names_and_can_lose_other_changes() -> None:
 
 
 def test_crash_is_deterministic() -> None:
-    """The same seed gives the same disk."""
-
     def left(seed: int) -> list[tuple[str, bytes]]:
         disk = SimDisk(random.Random(seed))
         for number in range(20):
@@ -272,7 +259,6 @@ def test_write_to_full_disk_fails() -> None:
 
 
 def test_removed_and_truncated_files_free_their_space() -> None:
-    """Later writes succeed."""
     disk = SimDisk(random.Random(1), capacity_bytes=1000)
     disk.make_dir("d")
     for take, give in (

@@ -21,7 +21,6 @@ OpenEngine = Callable[[str], Engine]
 
 @pytest.fixture(params=["rocks", "sim"])
 def open_engine(request: pytest.FixtureRequest, tmp_path: Path) -> OpenEngine:
-    """A function that opens the engine at a path."""
     if request.param == "rocks":
         return lambda path: RocksEngine(tmp_path, path, StorageConfig())
     disk = PosixDisk(tmp_path)
@@ -38,18 +37,15 @@ def engine(open_engine: OpenEngine) -> Iterator[Engine]:
 
 
 def test_get_returns_last_value_or_none(engine: Engine) -> None:
-    """An empty value differs from a missing key."""
     assert [engine.get(key) for key in (b"a", b"b", b"c", b"d")] == [b"1", b"2", b"", None]
 
 
 def test_write_applies_all_changes_in_order(engine: Engine) -> None:
-    """A later change of the same key replaces an earlier one; None deletes."""
     engine.write([(b"a", None), (b"d", b"4"), (b"d", b"5"), (b"b", b"9"), (b"b", None), (b"never", None)])
     assert list(engine.scan(b"", b"\xff")) == [(b"c", b""), (b"d", b"5")]
 
 
 def test_scans_report_progress(engine: Engine) -> None:
-    """Each scan reports at least once, and once per `PROGRESS_ROWS`."""
     engine.write([(b"%05d" % number, b"") for number in range(2 * PROGRESS_ROWS + 1)])
     reports = []
     engine.on_progress = lambda: reports.append(1)
@@ -78,7 +74,6 @@ def test_scans_report_progress(engine: Engine) -> None:
     ],
 )
 def test_scan_is_half_open_in_both_directions(engine: Engine, start: bytes, end: bytes, keys: list[bytes]) -> None:
-    """A scan returns the keys with start <= key < end."""
     assert [key for key, _ in engine.scan(start, end)] == keys
     assert [key for key, _ in engine.scan(start, end, reverse=True)] == keys[::-1]
     assert list(engine.scan_keys(start, end)) == keys
@@ -109,7 +104,6 @@ def test_seeker_finds_pairs_as_of_its_creation(engine: Engine) -> None:
 
 
 def test_scan_can_be_closed_early(engine: Engine) -> None:
-    """The engine can be used afterwards."""
     scan = engine.scan(b"a", b"z")
     next(scan)
     scan.close()  # type: ignore[attr-defined]
@@ -135,7 +129,6 @@ def test_scan_bounds_are_kept_while_memory_is_reused(engine: Engine) -> None:
 
 
 def test_delete_range_excludes_its_end(engine: Engine) -> None:
-    """An empty range deletes nothing."""
     engine.delete_range(b"a", b"c")
     engine.delete_range(b"x", b"x")
     assert list(engine.scan(b"", b"\xff")) == [(b"c", b"")]
@@ -143,7 +136,6 @@ def test_delete_range_excludes_its_end(engine: Engine) -> None:
 
 
 def test_closed_store_keeps_flushed_and_unflushed_writes(open_engine: OpenEngine) -> None:
-    """`close` flushes."""
     engine = open_engine("store")
     engine.write([(b"a", b"1")])
     engine.flush()
@@ -155,7 +147,6 @@ def test_closed_store_keeps_flushed_and_unflushed_writes(open_engine: OpenEngine
 
 
 def test_checkpoint_is_independent_of_store(open_engine: OpenEngine) -> None:
-    """Later writes to one do not change the other."""
     engine = open_engine("store")
     engine.write([(b"a", b"1"), (b"b", b"2")])
     engine.flush()
@@ -181,7 +172,6 @@ def test_checkpoint_includes_unflushed_writes(open_engine: OpenEngine) -> None:
 
 
 def test_compact_range_changes_no_data(engine: Engine) -> None:
-    """With and without bounds."""
     engine.write([(bytes([65 + n % 26]), os.urandom(64)) for n in range(500)])
     engine.delete_range(b"B", b"M")
     before = list(engine.scan(b"", b"\xff"))
@@ -192,7 +182,6 @@ def test_compact_range_changes_no_data(engine: Engine) -> None:
 
 
 def test_random_writes_match_a_dict(engine: Engine) -> None:
-    """For writes, deletions and range deletions."""
     rng = random.Random(7)
     model = dict(engine.scan(b"", b"\xff"))
     for _ in range(60):
@@ -215,14 +204,12 @@ def test_random_writes_match_a_dict(engine: Engine) -> None:
 
 
 def test_error_of_failed_open_contains_path(tmp_path: Path) -> None:
-    """For a path that is a file."""
     (tmp_path / "store").write_text("no directory")
     with pytest.raises(DiskFailed, match=f"{tmp_path / 'store'}: cannot be opened"):
         RocksEngine(tmp_path, "store", StorageConfig())
 
 
 def test_read_of_damaged_block_raises_corruption(tmp_path: Path) -> None:
-    """The error names the damaged file."""
     store = RocksEngine(tmp_path, "store", StorageConfig())
     keys = [b"%04d" % number for number in range(400)]
     store.write([(key, random.Random(key).randbytes(200)) for key in keys])

@@ -73,7 +73,6 @@ def child(root: Path, step: str) -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize("step", STEPS)
 def test_killed_store_has_data_of_its_applied_index(tmp_path: Path, step: str) -> None:
-    """The store equals one that applied the same entries and was not killed."""
     durable = run_and_kill(tmp_path, step)
     assert durable == (0 if step == "nothing" else ENTRIES)
     assert_has_prefix(tmp_path, "store", at_least=durable)

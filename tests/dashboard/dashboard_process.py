@@ -41,11 +41,9 @@ class Dashboard:
 
     @property
     def resident_bytes(self) -> int:
-        """The memory of the process."""
         return int(psutil.Process(self.process.pid).memory_info().rss)
 
     def close(self) -> None:
-        """Stop the process."""
         self.process.terminate()
         with self.process:
             self.process.wait(30)
@@ -53,7 +51,6 @@ class Dashboard:
 
 @contextlib.contextmanager
 def running_dashboard(endpoints: Sequence[str]) -> Iterator[Dashboard]:
-    """Return a context with a dashboard."""
     dashboard = Dashboard(endpoints)
     try:
         yield dashboard

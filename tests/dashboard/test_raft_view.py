@@ -81,7 +81,6 @@ def test_leader_is_killed_in_the_page_and_replaced(page: Page, tmp_path: Path) -
 
 
 def test_member_is_paused_and_stopped_in_the_page(page: Page) -> None:
-    """A paused leader is replaced, and follows when it continues."""
     leader = page.evaluate(LEADER)
     for button, status in (("Pause", "paused"), ("Continue", "follower"), ("Stop", "stopped")):
         page.click(f"button[aria-label='{button} {leader}']")

@@ -65,7 +65,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def dashboard(cluster: Cluster) -> Iterator[Dashboard]:
-    """A dashboard of the cluster."""
     with running_dashboard([cluster.zmq(name) for name in cluster.names]) as started:
         yield started
 
@@ -103,7 +102,6 @@ def test_history_of_a_key_leads_back_to_an_earlier_value(page: Page, cluster: Cl
 
 
 def test_heading_describes_the_selected_version(page: Page, cluster: Cluster) -> None:
-    """Each number has its name."""
     with cluster.client() as client:
         first = client.put("/versions", "old").revision
         client.put("/versions", "longer")
@@ -163,7 +161,6 @@ def test_busy_key_shows_its_last_value(page: Page, cluster: Cluster) -> None:
 
 
 def test_key_is_created_with_a_time_to_live(page: Page, cluster: Cluster) -> None:
-    """Its value is shown in each format in which it is readable."""
     page.click("button", "New key")
     page.type("/made/here")
     page.evaluate("document.querySelector('textarea').focus()")
@@ -207,7 +204,6 @@ def test_store_is_shown_as_it_was(page: Page, cluster: Cluster) -> None:
 
 
 def test_change_of_a_changed_key_is_refused(page: Page, cluster: Cluster) -> None:
-    """The editor keeps its text."""
     with cluster.client() as client:
         client.put("/edited", "one")
         page.show("/keys?key=/edited")
@@ -251,7 +247,6 @@ def test_names_and_values_are_never_markup(page: Page, cluster: Cluster) -> None
 
 
 def test_clients_view_shows_who_uses_the_cluster(page: Page, cluster: Cluster, tmp_path: Path) -> None:
-    """It has watches, locks with holder and queue, and leases."""
     with cluster.client() as client, client.watch("/shop/config/"):
         page.show("/clients")
         page.wait_for_text("/shop/config/*")
@@ -266,7 +261,6 @@ def test_clients_view_shows_who_uses_the_cluster(page: Page, cluster: Cluster, t
 
 
 def test_clients_view_limits_long_lists(page: Page, cluster: Cluster) -> None:
-    """It shows the first of many watches, and says so."""
     with cluster.client() as client, cluster.client() as other:
         for one, number in itertools.product((client, other), range(300)):
             one.watch(f"/watched/{number}")
@@ -310,7 +304,6 @@ def test_keys_and_clients_are_shown_while_a_member_is_killed(page: Page, cluster
 
 
 def test_each_view_follows_a_cluster_under_load(page: Page, cluster: Cluster) -> None:
-    """Each page shows new data without being loaded again."""
     with Load(cluster).running():
         for path, place in (
             ("/raft", ".members-table tbody tr:has(.leader) td:last-child"),

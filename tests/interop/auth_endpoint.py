@@ -54,7 +54,6 @@ class AuthGrpcEndpoint(GrpcEndpoint):
         return answer_of(future)
 
     def log_in(self, user: str, password: str) -> Answer:
-        """Log in and store the token."""
         status, response = self.answer(rpc.AuthenticateRequest(name=user, password=password))
         if status == "OK":
             self.tokens[user] = response.token

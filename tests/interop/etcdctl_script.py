@@ -191,7 +191,6 @@ class EtcdctlRunner:
         self._endpoint = endpoint
 
     def close(self) -> None:
-        """Close the connection."""
         self._endpoint.channel.close()
 
     def _learner(self) -> str:
@@ -200,7 +199,6 @@ class EtcdctlRunner:
         return f"{found[0]:x}" if found else "1234"
 
     def run(self, words: str, stdin: str = "") -> "subprocess.CompletedProcess[bytes]":
-        """Run one command."""
         assert ETCDCTL is not None, "the tests check it"
         names = {
             "lease": f"{LEASE_IDS[0]:x}",

@@ -51,11 +51,9 @@ class GrpcEndpoint:
         return self._methods[type(request)].future(request, timeout=timeout_s, wait_for_ready=True)
 
     def answer(self, request: Message, timeout_s: float = CALL_S) -> Answer:
-        """Send a request; return its response."""
         return answer_of(self.ask(request, timeout_s))
 
     def keep_alive(self, *leases: int, timeout_s: float = CALL_S) -> list[rpc.LeaseKeepAliveResponse]:
-        """Send keep-alives on one stream; return the responses."""
         stream = self.channel.stream_stream(
             "/etcdserverpb.Lease/LeaseKeepAlive",
             request_serializer=rpc.LeaseKeepAliveRequest.SerializeToString,

@@ -124,7 +124,6 @@ class Kubelet:
                 self.containers[name] = (wanted[name], process)
 
     def close(self) -> None:
-        """Kill all containers."""
         self._stop.set()
         self._thread.join(START_S)
         for _, process in self.containers.values():
@@ -196,7 +195,6 @@ class Machine:
         wait_until(self.healthy, START_S, lambda: f"{self.name} is healthy: {self.logs()}")
 
     def logs(self) -> str:
-        """Return the ends of all logs of containers."""
         return "\n".join(f"{process.name}: {process.log[-3000:]}" for _, process in self.kubelet.containers.values())
 
     def close(self) -> None:

@@ -50,7 +50,6 @@ def test_etcdctl_lists_and_uses_three_nodes(three: FlagCluster) -> None:
 
 
 def test_ids_equal_those_of_etcd_with_the_same_flags(three: FlagCluster, tmp_path: Path) -> None:
-    """The ids are those of the cluster and of every member."""
     client, peer = free_ports(2)
     arguments = [
         str(ETCD), "--name=s1", f"--data-dir={tmp_path}/etcd", "--log-level=error",

@@ -184,7 +184,6 @@ def _sorted(answer: Answer) -> Any:
 
 
 def test_refusals_have_etcds_text(endpoints: tuple[AuthGrpcEndpoint, AuthGrpcEndpoint, Cluster, str]) -> None:
-    """The requests are sent with and without authentication enabled."""
     pair = endpoints[:2]
     assert both(pair, "", rpc.AuthEnableRequest())[0] == "FAILED_PRECONDITION"
     for endpoint in pair:
@@ -250,7 +249,6 @@ def test_watch_requires_read_permission(
 
 
 def first_of_watch(endpoint: AuthGrpcEndpoint, user: str, key: bytes, end: bytes) -> rpc.WatchResponse:
-    """Return the first response to a watcher."""
     call = endpoint.channel.stream_stream(
         "/etcdserverpb.Watch/Watch",
         request_serializer=rpc.WatchRequest.SerializeToString,
@@ -325,7 +323,6 @@ def etcdctl(address: str, user: str, words: Sequence[str]) -> tuple[int, str, st
 def test_etcdctl_auth_commands_have_the_same_output(
     endpoints: tuple[AuthGrpcEndpoint, AuthGrpcEndpoint, Cluster, str],
 ) -> None:
-    """The script has `user`, `role`, `auth` and `--user`, with errors."""
     _, _, cluster, address = endpoints
     for user, *words in SCRIPT:
         expected = etcdctl(address, user, words)
@@ -336,7 +333,6 @@ def test_etcdctl_auth_commands_have_the_same_output(
 
 
 def client_of(cluster: Cluster, node: str, user: str = "", password: str = "") -> Client:
-    """Return a client of one node."""
     return Client(cluster.zmq(node), timeout_s=30, user=user, password=password)
 
 

@@ -58,7 +58,6 @@ def both_are_installed() -> None:
 
 
 def etcdctl(address: str, arguments: list[str], stdin: str) -> "subprocess.CompletedProcess[str]":
-    """Run etcdctl with one endpoint."""
     assert ETCDCTL is not None, "the fixture checks it"
     return subprocess.run(
         [ETCDCTL, f"--endpoints={address}", *arguments],
@@ -73,7 +72,6 @@ def etcdctl(address: str, arguments: list[str], stdin: str) -> "subprocess.Compl
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The client address of a new etcd with one member."""
     with running_etcd(tmp_path_factory.mktemp("etcd")) as address:
         yield address
 
@@ -97,7 +95,6 @@ def _keep_revision(line: "re.Match[str]") -> str:
 
 
 def test_etcdctl_script_has_the_same_output(etcd: str, actd: str) -> None:
-    """Each line has the same output, exit status and error."""
     with_output = 0
     for number, (arguments, stdin) in enumerate(SCRIPT):
         theirs, ours = (words(etcdctl(address, arguments, stdin)) for address in (etcd, actd))

@@ -142,7 +142,6 @@ class Contents(NamedTuple):
 
 
 def contents(engine: Engine) -> Contents:
-    """Return the contents of a store."""
     buckets = {name: dict(pairs) for name, pairs in etcd_buckets(engine)}
     users = {key: User.FromString(value) for key, value in buckets[b"authUsers"].items()}
     passwords = {user.name.decode(): user.password for user in users.values()}
@@ -158,7 +157,6 @@ def contents(engine: Engine) -> Contents:
 
 
 def hash_of(engine: Engine) -> int:
-    """Return HashKV at the current revision."""
     state = unpack_state(engine.get(STATE_KEY))
     slices = hash_slices(engine, state.revision, state.compacted, 1 << 30)
     while True:

@@ -35,7 +35,6 @@ class Etcdctl:
         self.endpoints = cluster.etcdctl_endpoints
 
     def run(self, *arguments: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
-        """Run etcdctl and return the completed process."""
         assert ETCDCTL is not None, "the fixture checks it"
         return subprocess.run(
             [ETCDCTL, f"--endpoints={self.endpoints}", *arguments],
@@ -54,13 +53,11 @@ class Etcdctl:
         return done.stdout
 
     def revision(self) -> int:
-        """Return the store's revision."""
         return int(json.loads(self("get", "revision", "-w", "json"))["header"]["revision"])
 
 
 @pytest.fixture
 def ctl(shared_cluster: Cluster) -> Etcdctl:
-    """Return a runner with all endpoints of the cluster."""
     return Etcdctl(shared_cluster)
 
 
@@ -82,13 +79,11 @@ def test_put_and_get(ctl: Etcdctl) -> None:
 
 
 def test_prefix_and_keys_only(ctl: Etcdctl, keys: str) -> None:
-    """A prefix returns its keys in order; `--keys-only` leaves out the values."""
     assert ctl("get", keys, "--prefix") == f"{keys}a\n3\n{keys}b\n1\n{keys}c\n2\n"
     assert ctl("get", keys, "--prefix", "--keys-only").split() == [keys + "a", keys + "b", keys + "c"]
 
 
 def test_limit_and_sort(ctl: Etcdctl, keys: str) -> None:
-    """`--limit` applies after `--sort-by` and `--order`."""
     assert ctl("get", keys, "--prefix", "--limit=2") == f"{keys}a\n3\n{keys}b\n1\n"
     assert ctl("get", keys, "--prefix", "--sort-by=value", "--print-value-only") == "1\n2\n3\n"
     assert ctl("get", keys, "--prefix", "--sort-by=key", "--order=DESCEND", "--limit=1") == f"{keys}c\n2\n"
@@ -96,7 +91,6 @@ def test_limit_and_sort(ctl: Etcdctl, keys: str) -> None:
 
 
 def test_old_revision(ctl: Etcdctl, keys: str) -> None:
-    """`--rev` reads a past revision; a future one is an error."""
     before = ctl.revision()
     ctl("put", keys + "a", "new")
     assert ctl("get", keys + "a", "--print-value-only") == "new\n"
@@ -107,19 +101,16 @@ def test_old_revision(ctl: Etcdctl, keys: str) -> None:
 
 
 def test_delete_prefix_prints_deleted_pairs(ctl: Etcdctl, keys: str) -> None:
-    """`del --prefix --prev-kv` prints the count and the deleted pairs."""
     assert ctl("del", keys, "--prefix", "--prev-kv") == f"3\n{keys}a\n3\n{keys}b\n1\n{keys}c\n2\n"
     assert ctl("get", keys, "--prefix") == ""
     assert ctl("del", keys, "--prefix") == "0\n"
 
 
 def test_put_prints_previous_pair(ctl: Etcdctl, keys: str) -> None:
-    """`put --prev-kv` prints the replaced pair."""
     assert ctl("put", keys + "b", "new", "--prev-kv") == f"OK\n{keys}b\n1\n"
 
 
 def test_interactive_transaction(ctl: Etcdctl, keys: str) -> None:
-    """An interactive transaction runs the branch that its conditions select."""
     lines = [f'value("{keys}a") = "3"', "", f"put {keys}a won", f"get {keys}b", "", f"put {keys}a lost", "", ""]
     text = "\n".join(lines)
     assert ctl("txn", "--interactive", stdin=text).endswith(f"SUCCESS\n\nOK\n\n{keys}b\n1\n")
@@ -144,7 +135,6 @@ def test_compaction(ctl: Etcdctl, keys: str) -> None:
 
 
 def test_endpoint_health(ctl: Etcdctl, shared_cluster: Cluster) -> None:
-    """Every endpoint is healthy, in simple and in table format."""
     done = ctl.run("endpoint", "health")
     assert done.returncode == 0, done.stderr
     for name in shared_cluster.names:
@@ -158,7 +148,6 @@ def test_endpoint_health(ctl: Etcdctl, shared_cluster: Cluster) -> None:
 
 
 def test_endpoint_status_table(ctl: Etcdctl, shared_cluster: Cluster) -> None:
-    """The table has a row for every endpoint, one leader, and no errors."""
     rows = table(ctl("endpoint", "status", "-w", "table"))
     header, *members = rows
     assert header[:2] == ["ENDPOINT", "ID"]
@@ -172,7 +161,6 @@ def test_endpoint_status_table(ctl: Etcdctl, shared_cluster: Cluster) -> None:
 
 @pytest.mark.usefixtures("keys")
 def test_endpoint_hashkv(ctl: Etcdctl, shared_cluster: Cluster) -> None:
-    """All members have the same hash, and each revision has a different one."""
     revision = ctl.revision()
     hashes: set[str] = set()
     for at in (revision, revision - 1):
@@ -185,7 +173,6 @@ def test_endpoint_hashkv(ctl: Etcdctl, shared_cluster: Cluster) -> None:
 
 
 def test_member_list(ctl: Etcdctl, shared_cluster: Cluster) -> None:
-    """Every member is listed as started, with its URLs."""
     expected = {
         f"{shared_cluster.member(name):x}, started, {name}, http://127.0.0.1:{shared_cluster.ports[name][1]}, "
         f"http://{shared_cluster.client_address(name)}, false"

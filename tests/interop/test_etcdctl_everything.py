@@ -50,7 +50,6 @@ def test_script_has_the_same_output(runners: tuple[EtcdctlRunner, EtcdctlRunner]
 
 
 def test_every_explanation_is_documented() -> None:
-    """docs/compatibility.md has a row for each difference."""
     page = COMPATIBILITY.read_text()
     assert not [row for row in EXPLAINED.values() if f"| {row} |" not in page]
 
@@ -76,7 +75,6 @@ def test_every_subcommand_is_tested() -> None:
 
 
 def test_make_mirror_works_in_both_directions(runners: tuple[EtcdctlRunner, EtcdctlRunner]) -> None:
-    """Existing and new pairs are mirrored from etcd to actd, and from actd to etcd."""
     for number, (source, target) in enumerate((runners, runners[::-1])):
         _mirror(source, target, f"mirrored/{number}/")
 

@@ -21,7 +21,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 @pytest.fixture(scope="module", autouse=True)
 def etcdctl_is_installed() -> None:
-    """Skip the tests without etcdctl."""
     need_etcd("etcdctl")
 
 
@@ -48,13 +47,11 @@ class Watching:
             self.output += line
 
     def send(self, line: str) -> None:
-        """Write a line to an interactive watch."""
         assert self.process.stdin is not None, "stdin is a pipe"
         self.process.stdin.write(line + "\n")
         self.process.stdin.flush()
 
     def close(self) -> None:
-        """Stop the process."""
         self.process.kill()
         self.process.wait(60)
         self._thread.join(60)
@@ -67,7 +64,6 @@ class Watching:
         wait_until(lambda: self.output == text, 30, lambda: f"{text!r}, printed was {self.output!r}")
 
     def until(self, condition: Callable[[str], object]) -> None:
-        """Wait until the output satisfies a condition."""
         wait_until(lambda: condition(self.output), 30, lambda: f"printed was {self.output!r}")
 
 
@@ -95,14 +91,12 @@ def put_once(client: Client, key: str, value: str) -> None:
 
 @pytest.fixture(name="kv")
 def make_kv(shared_cluster: Cluster) -> Iterator[Kv]:
-    """The KV service of one member."""
     kv = Kv(shared_cluster.client_address("n1"))
     yield kv
     kv.close()
 
 
 def test_watch_with_revision_prints_history(shared_cluster: Cluster, kv: Kv) -> None:
-    """`watch --rev` prints the events since that revision, and then new ones."""
     first = kv.put(b"h/k", b"1")
     kv.put(b"h/k", b"2")
     with watching(shared_cluster, "h/k", f"--rev={first}") as watch:
@@ -112,7 +106,6 @@ def test_watch_with_revision_prints_history(shared_cluster: Cluster, kv: Kv) -> 
 
 
 def test_watch_prefix_prints_previous_pairs(shared_cluster: Cluster, kv: Kv) -> None:
-    """`watch --prefix --prev-kv` prints the previous pair before each event."""
     first = kv.put(b"p/a", b"1")
     with watching(shared_cluster, "p/", "--prefix", "--prev-kv", f"--rev={first + 1}") as watch:
         kv.put(b"p/b", b"x")
@@ -122,7 +115,6 @@ def test_watch_prefix_prints_previous_pairs(shared_cluster: Cluster, kv: Kv) -> 
 
 
 def test_watch_range_prints_keys_in_the_range(shared_cluster: Cluster, kv: Kv) -> None:
-    """`watch key end` excludes the end."""
     first = kv.put(b"r/a")
     for key in (b"r/b", b"r/c", b"r/d"):
         kv.put(key)
@@ -131,7 +123,6 @@ def test_watch_range_prints_keys_in_the_range(shared_cluster: Cluster, kv: Kv) -
 
 
 def test_interactive_watch_accepts_watches_and_progress(shared_cluster: Cluster, kv: Kv) -> None:
-    """Two watches and a progress request are written to stdin."""
     first = kv.put(b"i/a", b"1")
     kv.put(b"i/b", b"2")
     with watching(shared_cluster, "-i") as watch:
@@ -196,7 +187,6 @@ def test_watch_on_follower_survives_death_of_leader_and_applier(cluster: Cluster
 
 
 def test_watcher_without_events_receives_progress(make_cluster: Callable[..., Cluster]) -> None:
-    """With `progress_notify`, the watcher of an unchanged key receives the current revision."""
     cluster = make_cluster(1, watch={"progress_notify_interval_ms": 200})
     cluster.start()
     kv, stream = Kv(cluster.client_address("n1")), WatchStream(cluster.client_address("n1"))

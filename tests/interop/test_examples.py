@@ -54,7 +54,6 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
 
 @pytest.fixture
 def client(store: Store) -> Iterator[Client]:
-    """A client with the default settings."""
     with Client(store.endpoints, timeout_s=START_S) as made:
         yield made
 
@@ -128,7 +127,6 @@ def test_nginx_serves_registered_instances(start: StartExample, store: Store, tm
 def test_cached_pages_are_fetched_again_after_settings_change(
     start: StartExample, store: Store, client: Client
 ) -> None:
-    """Invalid settings are ignored."""
     fetched: list[str] = []
 
     class Server(BaseHTTPRequestHandler):
@@ -158,7 +156,6 @@ def test_cached_pages_are_fetched_again_after_settings_change(
 
 
 def test_feature_is_enabled_for_percentage_of_users(start: StartExample, store: Store, client: Client) -> None:
-    """Users who have it keep it when the percentage increases."""
     (port,) = free_ports(1)
     start("feature_flags.py", "--port", port)
     wait_until(lambda: get(port) == (200, "{}"), START_S, "the application answers")
@@ -260,7 +257,6 @@ def test_advised_file_servers_listen_only_on_loopback() -> None:
 
 @pytest.mark.parametrize("store", ["one node"], indirect=True)
 def test_rotation_without_role_database_or_server_prints_one_line(store: Store, administrator: str) -> None:
-    """The line has the reason, and refers to the preparation."""
     command = [sys.executable, str(ROOT / "examples" / "database_connections.py"), "rotate", "absent"]
     environment = os.environ | {"ACTD_ENDPOINTS": ",".join(store.endpoints)}
     for change, reason in (("", 'role "absent"'), ("dbname=shop", 'database "shop"'), ("port=1", "refused")):

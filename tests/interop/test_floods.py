@@ -41,7 +41,6 @@ class GrpcClient:
             self.token = [("token", rpc.AuthenticateResponse.FromString(login).token)]
 
     def call(self, path: str, request: Any) -> bytes:
-        """Return the response of a unary call."""
         method = self.channel.unary_unary(f"/etcdserverpb.{path}")
         return method(request.SerializeToString(), timeout=TIMEOUT_S, metadata=self.token)  # type: ignore[no-any-return]
 
@@ -128,7 +127,6 @@ def http1(target: bytes, authorization: bytes, body: bytes = b"") -> bytes:
 
 
 def zmtp_handshake(connection: socket.socket) -> None:
-    """Begin a connection as a DEALER."""
     ready = b"\5READY\x0bSocket-Type\0\0\0\6DEALER"
     connection.sendall(b"\xff" + bytes(8) + b"\x7f\3\0" + b"NULL".ljust(52, b"\0") + bytes((4, len(ready))) + ready)
     assert b"READY" in b"".join(connection.recv(1) for _ in range(64 + 8))

@@ -49,7 +49,6 @@ class Pinger:
         return float(slowest)
 
     def close(self) -> None:
-        """Stop the process."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait(60)
@@ -105,7 +104,6 @@ def put_small(endpoint: GrpcEndpoint, count: int, value: bytes) -> int:
 
 
 def read(span: tuple[bytes, bytes], **options: int) -> rpc.RangeRequest:
-    """Return a range request."""
     return rpc.RangeRequest(key=span[0], range_end=span[1], **options)  # type: ignore[arg-type]
 
 
@@ -152,7 +150,6 @@ def deletion(endpoint: GrpcEndpoint) -> None:
 def test_pings_are_answered_during_expensive_requests(
     endpoint: GrpcEndpoint, pinger: Pinger, work: Callable[[GrpcEndpoint], None]
 ) -> None:
-    """No response to a ping exceeds the limit."""
     assert_pings_answered(pinger, lambda: work(endpoint))
 
 

@@ -25,7 +25,6 @@ Pair = tuple[GrpcEndpoint, GrpcEndpoint]
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    """A new etcd and a new node of actd."""
     need_etcd()
     directory = tmp_path_factory.mktemp("against")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", nodes=1)) as cluster:
@@ -115,12 +114,10 @@ def test_unknown_missing_and_repeated_fields(pair: Pair, method: str, body: byte
     ids=["etcd's own", "long", "binary", "unknown compression"],
 )
 def test_metadata_and_unknown_compression(pair: Pair, options: dict[str, Any]) -> None:
-    """All metadata is accepted; an unknown compression is refused with the same text."""
     same(*(endpoint.raw(KV + "Put", put(2_000).SerializeToString(), **options) for endpoint in pair))
 
 
 @pytest.mark.parametrize("service", [b"", b"\x0a\x04nope"])
 def test_health_service(pair: Pair, service: bytes) -> None:
-    """Only the health of the whole server is known."""
     theirs, ours = (endpoint.raw("/grpc.health.v1.Health/Check", service) for endpoint in pair)
     assert ours == theirs

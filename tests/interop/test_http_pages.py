@@ -70,7 +70,6 @@ Counters = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
 def page(cluster: Cluster, path: str, node: str = "n1") -> tuple[int, str]:
-    """Return the status and the text of a page."""
     try:
         with urllib.request.urlopen(f"http://{cluster.client_address(node)}{path}", timeout=20) as answer:
             return answer.status, answer.read().decode()

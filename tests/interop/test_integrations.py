@@ -69,7 +69,6 @@ class Site:
         (self.directory / (copy or name)).write_text(text)
 
     def run_script(self, name: str) -> None:
-        """Run commands of etcdctl."""
         environment = os.environ | {"ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": self._endpoints}
         subprocess.run(["sh", "-e", name], cwd=self.directory, env=environment, check=True, timeout=WAIT_S)
 
@@ -116,7 +115,6 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 @pytest.fixture
 def site(tmp_path: Path, cluster: Cluster) -> Iterator[Site]:
-    """The files of the page."""
     with contextlib.closing(Site(tmp_path / "site", cluster)) as made:
         yield made
 
@@ -255,7 +253,6 @@ def await_renewal(cluster: Cluster, client: Client, lease: int) -> None:
 
 
 def test_tooz_keeps_its_lock_until_the_holder_dies(site: Site, cluster: Cluster, client: Client) -> None:
-    """The dead worker also leaves its group."""
     packages = str(python_packages("tooz"))
     site.start("nginx", program("nginx"), "-p", ".", "-c", "nginx.conf")
     wait_until(lambda: request(site.ports[2479], "/version")[0] == 200, WAIT_S, "nginx runs")

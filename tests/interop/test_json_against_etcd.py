@@ -105,7 +105,6 @@ WATCHES: list[tuple[str, int]] = [
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    """The addresses of a new etcd and a new node of actd."""
     need_etcd()
     directory = tmp_path_factory.mktemp("json")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", nodes=1)) as cluster:

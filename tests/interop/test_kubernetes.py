@@ -63,7 +63,6 @@ def documented(heading: str) -> list[str]:
 
 
 def apply(machine: Machine, text: str, options: str = "", *, fails: bool = False) -> str:
-    """Run `kubectl apply` with a manifest."""
     return machine.run(f"kubectl apply {options} -f - <<'END'\n{text}\nEND", fails=fails)
 
 
@@ -79,7 +78,6 @@ def watched(machine: Machine, file: Path, *resource: str) -> Iterator[None]:
 
 
 def leader_of(machines: list[Machine]) -> Machine:
-    """Return the machine whose member is the leader."""
     (status,) = json.loads(machines[0].run(f"{ETCDCTL} endpoint status -w json"))
     listed = json.loads(machines[0].run(f"{ETCDCTL} member list -w json"))["members"]
     (name,) = [member["name"] for member in listed if member["ID"] == status["Status"]["leader"]]

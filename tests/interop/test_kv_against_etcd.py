@@ -63,7 +63,6 @@ class Pair:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    """A new etcd and a new cluster of actd."""
     need_etcd()
     directory = tmp_path_factory.mktemp("against")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", raft=STABLE_LEADER)) as cluster:

@@ -50,7 +50,6 @@ def load(endpoint: GrpcEndpoint, keys: int) -> None:
 
 
 def nested(txns: list[rpc.TxnRequest]) -> rpc.TxnRequest:
-    """Return a txn that contains these txns."""
     return rpc.TxnRequest(success=[rpc.RequestOp(request_txn=txn) for txn in txns])
 
 

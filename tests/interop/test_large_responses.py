@@ -36,14 +36,12 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def load(node: Cluster) -> None:
-    """Put `PAIRS`."""
     endpoint = GrpcEndpoint(node.client_address("n1"))
     for key, value in PAIRS:
         assert endpoint.answer(rpc.PutRequest(key=key, value=value), CALL_S)[0] == "OK"
 
 
 def pairs(found: Any) -> list[tuple[bytes, bytes]]:
-    """Return the keys and values of pairs."""
     return [(pair.key, pair.value) for pair in found]
 
 
@@ -54,7 +52,6 @@ def peak_bytes(node: Cluster) -> int:
 
 
 def test_range_arrives_on_every_transport_without_growing_the_gateway(node: Cluster) -> None:
-    """The transports are gRPC, ZeroMQ, JSON and v2."""
     address, before = node.client_address("n1"), peak_bytes(node)
     assert pairs(GrpcEndpoint(address).answer(rpc.RangeRequest(**RANGE), CALL_S)[1].kvs) == PAIRS
     with node.client(timeout_s=CALL_S) as client:

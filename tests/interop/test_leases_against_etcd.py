@@ -51,7 +51,6 @@ SCRIPT = [
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Cluster]]:
-    """A new etcd, and a new cluster of actd."""
     need_etcd("etcdctl")
     directory = tmp_path_factory.mktemp("leases")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", raft=STABLE_LEADER)) as cluster:
@@ -84,7 +83,6 @@ def _revision(endpoint: GrpcEndpoint) -> int:
 
 
 def etcdctl(address: str, arguments: list[str]) -> "subprocess.CompletedProcess[str]":
-    """Run etcdctl with one endpoint."""
     assert ETCDCTL is not None, "the fixture checks it"
     command = [ETCDCTL, f"--endpoints={address}", *arguments]
     environment = CTL_ENVIRONMENT
@@ -115,7 +113,6 @@ class Script:
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 def test_etcdctl_lease_commands_have_the_same_output(addresses: tuple[str, Cluster], node: str) -> None:
-    """The script runs on the leader and on followers."""
     etcd, cluster = addresses
     theirs, ours = Script(etcd), Script(cluster.client_address(node))
     for arguments in SCRIPT:

@@ -126,7 +126,6 @@ def test_etcdctl_member_commands_have_the_same_output(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three members."""
     with running(Cluster(tmp_path_factory.mktemp("members"), raft=STABLE_LEADER)) as made:
         made.start()
         yield made
@@ -203,7 +202,6 @@ class Repair:
         return answer[1].member.ID if answer[0] == "OK" else 0
 
     def remove(self, member: int) -> None:
-        """Remove a member."""
         self._change(rpc.MemberRemoveRequest(ID=member))
 
     def play(self) -> list[str]:

@@ -14,7 +14,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def url(port: int) -> str:
-    """Return the URL of a port on loopback."""
     return f"http://127.0.0.1:{port}"
 
 
@@ -37,11 +36,9 @@ class Members:
         ]  # fmt: skip
 
     def etcdctl(self, at: int, *words: str) -> str:
-        """Run etcdctl at a member; return its output."""
         return etcdctl(url(self.client[at]), *words)
 
     def follower(self) -> tuple[int, str]:
-        """Return the number and the id of a follower."""
         for at in range(3):
             status = json.loads(self.etcdctl(at, "endpoint", "status", "-w", "json"))[0]["Status"]
             if status["leader"] != status["header"]["member_id"]:
@@ -59,7 +56,6 @@ class Members:
 
 @pytest.fixture
 def members(tmp_path: Path) -> Iterator[Members]:
-    """The running cluster."""
     need_etcd("etcdctl")
     made = Members(tmp_path)
     with contextlib.ExitStack() as stack:
@@ -72,7 +68,6 @@ def members(tmp_path: Path) -> Iterator[Members]:
 
 
 def test_follower_updates_its_own_peer_url_before_or_after_it_moves(members: Members) -> None:
-    """It serves all the time in between."""
     at, member = members.follower()
     first, second = members.unused
     members.etcdctl(at, "member", "update", member, f"--peer-urls={url(first)}")
@@ -88,7 +83,6 @@ def test_follower_updates_its_own_peer_url_before_or_after_it_moves(members: Mem
 def test_removed_member_stops_although_the_others_end_right_after_the_commit(
     members: Members, through_itself: bool
 ) -> None:
-    """A removal through the member itself gets its response."""
     at, member = members.follower()
     members.etcdctl(at if through_itself else (at + 1) % 3, "member", "remove", member)
     removed = members.nodes[at]

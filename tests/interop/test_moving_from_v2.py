@@ -121,7 +121,6 @@ def test_running_servers_keys_are_imported(tmp_path: Path) -> None:
 
 
 def test_server_without_api_v2_is_refused(tmp_path: Path) -> None:
-    """The message says how to turn it on."""
     need_etcd()
     with running_etcd(tmp_path) as address:
         status, text = run_import(f"http://{address}", f"--to=http://{address}")

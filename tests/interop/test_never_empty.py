@@ -39,7 +39,6 @@ class Member(FlagNode):
         shutil.rmtree(self.data)
 
     def await_line(self, text: str) -> None:
-        """Wait until the log has `text`."""
         wait_until(lambda: text in self.log, START_S, lambda: f"{text} in {self.log}")
 
     def await_refusal(self, text: str) -> None:

@@ -41,7 +41,6 @@ class ChangingCluster:
         self.nodes = {name: FlagNode(directory, name, self.arguments(name, plain=True)) for name in NAMES}
 
     def arguments(self, name: str, *, plain: bool) -> list[str]:
-        """Return the flags of a member."""
         client, peer = f"https://127.0.0.1:{self.client[name]}", f"http://127.0.0.1:{self.plain[name]}"
         return [
             f"--name={name}", f"--data-dir={name}.data", f"--initial-cluster={self.initial}",
@@ -54,7 +53,6 @@ class ChangingCluster:
         ]  # fmt: skip
 
     def peer_url(self, name: str) -> str:
-        """Return the https URL of a member."""
         return f"https://127.0.0.1:{self.secure[name]}"
 
     def etcdctl(self, name: str, *words: str) -> str:
@@ -112,7 +110,6 @@ class SecuredCluster:
         self.nodes: dict[str, FlagNode] = {}
 
     def start(self, name: str, *more: str, data: str = "data") -> None:
-        """Start a member."""
         client, peer = self.client[name], self.peer[name]
         initial = ",".join(f"{each}={self.peer[each]}" for each in NAMES)
         self.nodes[name] = FlagNode(self.directory, name, [
@@ -135,11 +132,9 @@ class SecuredCluster:
         ]
 
     def etcdctl(self, name: str, *words: str) -> str:
-        """Run etcdctl; return its output."""
         return etcdctl(self.client[name], *self.command(name, *words)[1:])
 
     def close(self) -> None:
-        """Kill all members."""
         for node in self.nodes.values():
             node.close()
 

@@ -55,7 +55,6 @@ def test_commands_of_the_readme_run_the_shipped_cluster_file_on_pyzmq(tmp_path: 
 
 
 def test_node_with_pyzmq_links_survives_death_of_every_actor(node: Cluster) -> None:
-    """No acknowledged write is lost."""
     assert uses_libzmq(node.processes_of("n1")["applier"])
     load = Load(node)
     with load.running():

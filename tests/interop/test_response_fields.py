@@ -71,7 +71,6 @@ class FieldCheck:
         self._metadata = [("token", response.token)]
 
     def close(self) -> None:
-        """Close the connection."""
         self._channel.close()
 
 
@@ -129,7 +128,6 @@ def check_leases_and_services(check: FieldCheck) -> None:
 
 
 def check_maintenance(check: FieldCheck) -> None:
-    """Call the RPCs for operators."""
     status = check.call("Status", rpc.StatusRequest(), "downgradeInfo header")
     assert status.dbSize >= status.dbSizeInUse > 0, "etcdctl divides by the size"
     check.call("MoveLeader", rpc.MoveLeaderRequest(targetID=status.leader), "")

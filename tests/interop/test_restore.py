@@ -23,7 +23,6 @@ KEYS = 3000
 
 
 def etcdctl(*arguments: str) -> str:
-    """Run etcdctl; return its output."""
     assert ETCDCTL is not None, "the fixture checks it"
     environment = CTL_ENVIRONMENT
     done = subprocess.run(
@@ -108,7 +107,6 @@ def test_etcdctl_accepts_the_saved_snapshot(saved: Saved) -> None:
 
 
 def test_client_saves_the_same_file_as_etcdctl(saved: Saved, tmp_path: Path) -> None:
-    """The files are equal byte for byte."""
     path = tmp_path / "ours.db"
     with Client(saved.endpoint) as client:
         result = client.snapshot(path)
@@ -192,7 +190,6 @@ def test_damaged_or_invalid_snapshot_is_refused(saved: Saved, tmp_path: Path) ->
 
 
 def test_cancelled_snapshot_streams_do_not_affect_the_next_one(saved: Saved) -> None:
-    """The client cancels several snapshots after their first response."""
     endpoint = GrpcEndpoint(saved.address)
     call = endpoint.channel.unary_stream(
         "/etcdserverpb.Maintenance/Snapshot",

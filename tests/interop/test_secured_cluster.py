@@ -74,11 +74,9 @@ class Secured:
 
     @property
     def alice_key(self) -> str:
-        """The file with alice's private key."""
         return f"{self.keys}/alice-key.pem"
 
     def metrics(self, name: str) -> str:
-        """Return a node's metrics page."""
         url = f"https://{self.cluster.client_address(name)}/metrics"
         return run("curl", "-sS", *self.etcdctl, url).stdout
 
@@ -90,7 +88,6 @@ class Secured:
 
 
 def run(*command: str) -> "subprocess.CompletedProcess[str]":
-    """Run a client program."""
     environment = {**os.environ, "ETCDCTL_API": "3"}
     return subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment, check=False)
 
@@ -105,12 +102,10 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 
 def endpoints(secured: Secured) -> str:
-    """Return the endpoints of all nodes for etcdctl."""
     return ",".join(f"https://{secured.cluster.client_address(name)}" for name in secured.cluster.names)
 
 
 def test_etcdctl_works_with_a_certificate(secured: Secured) -> None:
-    """The certificate options of etcdctl work on every member; all URLs in the member list are https."""
     need_etcd("etcdctl")
     with_long_timeouts = ["etcdctl", "--dial-timeout=50s", "--command-timeout=50s", *secured.etcdctl]
     base = [*with_long_timeouts, "--endpoints", endpoints(secured)]
@@ -195,7 +190,6 @@ def test_client_with_unknown_or_without_key_is_refused(secured: Secured) -> None
 
 
 def test_peer_connection_without_tls_is_refused(secured: Secured) -> None:
-    """The member counts the handshake and reads no message of the connection."""
     before = secured.count("actd_peer_tls_failures_total", "plain_text")
     with socket.create_connection(("127.0.0.1", secured.cluster.ports["n1"][1]), WAIT_S) as stranger:
         stranger.sendall(handshake("PUSH"))

@@ -33,7 +33,6 @@ PATHS: dict[type[Message], tuple[str, type[Any]]] = {
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Cluster]]:
-    """A new etcd, and a new cluster of actd."""
     need_etcd("etcdctl")
     directory = tmp_path_factory.mktemp("services")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", raft=STABLE_LEADER)) as cluster:
@@ -85,7 +84,6 @@ class ServiceClient:
 
     @property
     def revision(self) -> int:
-        """Return the store's revision."""
         return int(self.kv(rpc.RangeRequest(key=b"a", count_only=True)).header.revision)
 
     def begin(self, name: str, request: Message, timeout_s: float = CALL_S) -> None:
@@ -115,7 +113,6 @@ class ServiceClient:
         return self.end("once")
 
     def keys(self, prefix: bytes) -> list[tuple[bytes, int, bytes]]:
-        """Return the keys with a prefix."""
         found = self.kv(rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0"))
         return [(pair.key, pair.lease, pair.value) for pair in found.kvs]
 
@@ -125,7 +122,6 @@ class ServiceClient:
         return self.keys(prefix)
 
     def observe(self, name: bytes) -> None:
-        """Start a stream of leaders."""
         method: Any = self.endpoint.channel.unary_stream(
             "/v3electionpb.Election/Observe",
             request_serializer=election.LeaderRequest.SerializeToString,
@@ -134,7 +130,6 @@ class ServiceClient:
         self.observer = method(election.LeaderRequest(name=name), timeout=CALL_S)
 
     def next_leader(self) -> tuple[bytes, bytes, int, int]:
-        """Return the next leader on the stream."""
         pair = next(self.observer).kv
         return pair.key, pair.value, pair.create_revision, pair.mod_revision
 
@@ -170,7 +165,6 @@ def test_lock_goes_to_the_next_waiter(services: list[ServiceClient]) -> None:
 
 
 def test_lock_request_ends_at_its_deadline(services: list[ServiceClient]) -> None:
-    """The key of the waiting client is deleted too."""
     for service in services:
         service.begin("a", lock.LockRequest(name=b"x", lease=LEASES[0]))
         service.end("a")
@@ -195,8 +189,6 @@ def test_invalid_lock_requests_are_refused(services: list[ServiceClient]) -> Non
 
 
 def test_lock_without_lease_gets_one_of_60_seconds(services: list[ServiceClient]) -> None:
-    """The name of the key contains the lease."""
-
     def lock_it(service: ServiceClient) -> int:
         service.begin("a", lock.LockRequest(name=b"x"))
         status, response = answer_of(service.waiting.pop("a"))
@@ -335,7 +327,6 @@ def test_etcdctl_elect_has_the_same_output(services: list[ServiceClient]) -> Non
 
 
 def test_unknown_methods_of_the_services_are_refused(services: list[ServiceClient]) -> None:
-    """The error texts are equal."""
     for path in ("/v3lockpb.Lock/Steal", "/v3electionpb.Election/Coup"):
         both_answer(services, lambda service, named=path: service.endpoint.raw(named, b"", CALL_S))  # type: ignore[misc]
     assert grpc.StatusCode.UNIMPLEMENTED.name == services[1].endpoint.raw("/v3lockpb.Lock/Steal", b"")[0]

@@ -78,7 +78,6 @@ def set_up(endpoint: AuthGrpcEndpoint) -> None:
 
 
 def new_token(endpoint: AuthGrpcEndpoint, user: str = "u") -> str:
-    """Return a new token."""
     assert endpoint.log_in(user, f"{user}pw")[0] == "OK"
     return endpoint.tokens[user]
 
@@ -93,7 +92,6 @@ def answer(asked: AuthGrpcEndpoint, giver: AuthGrpcEndpoint, request: Message, u
 
 
 def put(endpoint: AuthGrpcEndpoint, key: bytes) -> None:
-    """Write as root."""
     assert answer(endpoint, endpoint, rpc.PutRequest(key=key, value=b"v"), "root")[0] == "OK"
 
 

@@ -22,7 +22,6 @@ def send(cluster: Cluster, method: str, path: str, **fields: str) -> tuple[int, 
 
 
 def test_api_can_be_turned_off(tmp_path: Path) -> None:
-    """Other pages remain."""
     with running(Cluster(tmp_path, nodes=1, http={"v2_api": False})) as cluster:
         cluster.start()
         paths = ("/v2/keys/", "/v2/members", "/version")

@@ -39,7 +39,6 @@ class V2Server:
         self._first = self.send(V2HttpRequest("GET", "", {}, None, in_query=True))[1] * index_step
 
     def send(self, request: V2HttpRequest) -> Answer:
-        """Return the response."""
         parameters = request.encoded_parameters(lambda number: number * self._step + self._first)
         has_form = request.method in ("PUT", "POST") and not request.in_query
         url = f"/v2/keys{request.path}" + ("" if has_form else f"?{parameters}")
@@ -74,7 +73,6 @@ class V2Server:
         return events
 
     def close(self) -> None:
-        """Close the connection."""
         self._connection.close()
 
     def _number_of(self, index: int) -> int:
@@ -184,7 +182,6 @@ def test_etcdctl_has_equal_output(tmp_path: Path, address: str) -> None:
 
 
 def run_etcdctl(address: str, *words: str) -> "subprocess.CompletedProcess[str]":
-    """Run a command of the v2 API."""
     command = ["etcdctl", "--endpoints", f"http://{address}", "--timeout", "50s", "--total-timeout", "55s", *words]
     environment = os.environ | {"ETCDCTL_API": "2"}
     return subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment, check=False)

@@ -30,7 +30,6 @@ class Request(NamedTuple):
 
 
 def user(name: str, **fields: Any) -> Request:
-    """Return a request that creates or changes a user."""
     return Request("PUT", f"/auth/users/{name}", {"user": name} | fields)
 
 
@@ -41,7 +40,6 @@ def role(name: str, **patterns: Any) -> Request:
 
 
 def get(path: str, user: str = "") -> Request:
-    """Return a GET."""
     return Request("GET", path, None, user)
 
 
@@ -201,7 +199,6 @@ def test_stats_count_the_requests(servers: tuple[str, str]) -> None:
 
 
 def stats(address: str, page: str) -> Any:
-    """Return one of the pages."""
     with closing(http.client.HTTPConnection(address, timeout=60)) as connection:
         connection.request("GET", f"/v2/stats/{page}")
         return json.loads(connection.getresponse().read())
@@ -239,7 +236,6 @@ set /q/a 2
 
 
 def test_etcdctl_manages_users_and_roles(servers: tuple[str, str]) -> None:
-    """Status and output of the v2 commands are equal."""
     differences = []
     for line in ETCDCTL_LINES.strip().splitlines():
         found, expected = (run_etcdctl(address, line.split()) for address in servers)

@@ -17,12 +17,10 @@ Scenario = Callable[[WatchStream, Kv, bytes], None]
 
 
 def put(key: bytes, value: bytes = b"v") -> rpc.RequestOp:
-    """Return an operation of a txn."""
     return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))
 
 
 def delete(key: bytes, end: bytes = b"") -> rpc.RequestOp:
-    """Return an operation of a txn."""
     return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key, range_end=end))
 
 
@@ -110,13 +108,11 @@ def half_closed(stream: WatchStream, kv: Kv, p: bytes) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def etcd_is_installed() -> None:
-    """Skip the tests without etcd."""
     need_etcd("etcd")
 
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    """The addresses of a new actd with one node, and of a new etcd."""
     with running(Cluster(tmp_path_factory.mktemp("actd"), nodes=1)) as made:
         made.start()
         with running_etcd(tmp_path_factory.mktemp("etcd")) as etcd:
@@ -142,7 +138,6 @@ def without_progress(stream: WatchStream) -> dict[int, list[WatcherMessage]]:
 
 @pytest.mark.parametrize("scenario", [live, ids, starts, compacted, refused, fragmented, half_closed])
 def test_watchers_receive_equal_messages(addresses: tuple[str, str], scenario: Scenario) -> None:
-    """The order of the messages to each watcher is equal too."""
     kvs = [Kv(address) for address in addresses]
     level(*kvs)
     streams = [WatchStream(address) for address in addresses]
@@ -181,7 +176,6 @@ def test_progress_response_is_equal(addresses: tuple[str, str]) -> None:
 
 
 def test_stream_of_a_cancelled_client_ends(addresses: tuple[str, str]) -> None:
-    """Both servers end the stream after the client has cancelled its call."""
     for address in addresses:
         stream = WatchStream(address)
         stream.watch(b"k")

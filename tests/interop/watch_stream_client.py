@@ -80,11 +80,9 @@ class WatchStream:
             assert self._changed.wait_for(condition, TIMEOUT_S), f"timed out: {what} {self.received}"
 
     def send(self, **fields: Any) -> None:
-        """Send one request."""
         self._requests.put(rpc.WatchRequest(**fields))
 
     def half_close(self) -> None:
-        """Close the client's side of the stream."""
         self._requests.put(None)
 
     def watch(self, key: bytes, range_end: bytes = b"", **fields: Any) -> None:
@@ -94,7 +92,6 @@ class WatchStream:
         self.wait(lambda: sum(response.created for response in self.responses) > before, "created")
 
     def cancel(self, watch_id: int) -> None:
-        """Cancel a watcher."""
         self.send(cancel_request=rpc.WatchCancelRequest(watch_id=watch_id))
 
     def progress(self, revision: int) -> None:
@@ -112,7 +109,6 @@ class WatchStream:
         )
 
     def close(self) -> None:
-        """End the stream."""
         self._requests.put(None)
         self._call.cancel()
         self.channel.close()
@@ -141,5 +137,4 @@ class Kv:
         return int(self(rpc.PutRequest(key=key, value=value)).header.revision)
 
     def close(self) -> None:
-        """Close the channel."""
         self.channel.close()

@@ -41,7 +41,6 @@ class Image:
         ]  # fmt: skip
 
     def path(self, name: str) -> Path:
-        """Return the path outside the image of a file in it."""
         return self.root / Path(self.folder, name).relative_to("/")
 
 

@@ -93,12 +93,10 @@ class Environment:
         return done.stdout
 
     def python(self, program: str, *arguments: str) -> str:
-        """Run a Python program; return its output."""
         return self.run(self.directory / "bin" / "python", "-c", program, *arguments)
 
 
 def contents(wheel: Path) -> metadata.Distribution:
-    """Return the metadata in a wheel."""
     name, version, *_ = wheel.name.split("-")
     return metadata.PathDistribution(zipfile.Path(wheel, f"{name}-{version}.dist-info/"))
 
@@ -111,7 +109,6 @@ def requirements(distribution: metadata.Distribution) -> set[str]:
 
 @pytest.fixture(scope="module", params=["pure", pytest.param("compiled", marks=pytest.mark.long)])
 def wheels(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The packages of the client and the server."""
     directory = tmp_path_factory.mktemp("wheels")
     environment = {name: value for name, value in os.environ.items() if name != "ACTD_INTERPRETED"}
     if request.param == "pure":
@@ -129,19 +126,16 @@ def wheels(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @pytest.fixture(scope="module")
 def client(wheels: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Environment:
-    """An environment with the client only."""
     return Environment(tmp_path_factory.mktemp("client"), wheels[0])
 
 
 @pytest.fixture(scope="module")
 def server(wheels: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Environment:
-    """An environment with the server."""
     return Environment(tmp_path_factory.mktemp("server"), *wheels)
 
 
 @pytest.fixture(scope="module")
 def node(server: Environment) -> Iterator[FlagNode]:
-    """A running node of the installed server."""
     running = single_node(server.directory, command=[server.directory / "bin" / "actd"])
     running.start()
     try:
@@ -165,7 +159,6 @@ def test_client_is_typed_and_has_three_dependencies(wheels: tuple[Path, Path]) -
 
 
 def test_installed_client_uses_installed_server(client: Environment, node: FlagNode) -> None:
-    """Every module of the client can be imported, and both clients work."""
     client.python(CLIENT_PROGRAM, node.zmq)
 
 

@@ -15,28 +15,23 @@ N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
 
 
 def vote_request(term: int, *, last: LogPosition = LOG_START, pre_vote: bool = False) -> RequestVote:
-    """Return a candidate's vote request."""
     return RequestVote(term=Term(term), last=last, pre_vote=pre_vote, transfer=False)
 
 
 def heartbeat(term: int) -> Heartbeat:
-    """Return a heartbeat of the leader of `term`."""
     return Heartbeat(term=Term(term), commit=Index(0), round=0)
 
 
 def persist_all(member: CoreMember) -> None:
-    """Finish all writes of a member."""
     while member.persist():
         pass
 
 
 def role_of(member: CoreMember) -> Role:
-    """Return the current role."""
     return member.core.role
 
 
 def answers(cluster: CoreCluster, to: int) -> list[RequestVoteReply]:
-    """Return the vote replies in flight to `to`."""
     return [wire.message for wire in cluster.wire if wire.to == to and isinstance(wire.message, RequestVoteReply)]
 
 

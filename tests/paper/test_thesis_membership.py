@@ -333,7 +333,6 @@ def test_configuration_survives_log_cut_and_restart() -> None:
 
 
 def test_encoded_configuration_is_decoded() -> None:
-    """`decode` returns the configuration that was encoded."""
     configuration = Configuration((N1, N2), (N3,), (N4,), (), True, table(1, 2, 3, 4))
     assert Configuration.decode(configuration.encode()) == configuration
 

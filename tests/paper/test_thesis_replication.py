@@ -22,7 +22,6 @@ N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
 
 
 def entry(index: int, term: int, data: bytes = b"") -> Entry:
-    """Return an entry with commands."""
     return Entry(Term(term), Index(index), EntryKind.COMMANDS, data)
 
 
@@ -35,18 +34,15 @@ def append(term: int, previous: tuple[int, int], entries: list[Entry], commit: i
 
 
 def persist_all(member: CoreMember) -> None:
-    """Finish all writes of a member."""
     while member.persist():
         pass
 
 
 def replies(cluster: CoreCluster, to: int) -> list[AppendEntriesReply]:
-    """Return the append replies in flight to `to`."""
     return [wire.message for wire in cluster.wire if wire.to == to and isinstance(wire.message, AppendEntriesReply)]
 
 
 def terms(member: CoreMember) -> list[int]:
-    """Return the terms of the entries in a member's log."""
     log = member.core.log
     return [each.term for each in log.between(log.first_index, log.last.index)]
 

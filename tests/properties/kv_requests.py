@@ -74,7 +74,6 @@ requests = st.one_of(puts, puts, deletes, txns, ranges, compactions)
 
 
 def check_txn(request: TxnRequest, operations_max: int) -> TxnCheckResult:
-    """Check both branches of a txn in one call."""
     steps = txn_steps(request, operations_max)
     while True:
         try:

@@ -30,7 +30,6 @@ LEASES = {7: 1}
 
 
 def ask(model: KvModel, request: Any) -> "Message | ErrorCode":
-    """Return the model's response, or the code of its error."""
     call = CALLS[type(request)]
     try:
         answer: Message = getattr(model, {"delete": "delete_range"}.get(call, call))(request)

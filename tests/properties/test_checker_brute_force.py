@@ -84,7 +84,6 @@ def make_history(requests_in_order: list[Message], rng: random.Random, clients: 
 def test_search_and_brute_force_have_the_same_result(
     requests_in_order: list[Message], seed: int, clients: int, lost_share: float, changes: int
 ) -> None:
-    """The histories are correct or falsified, with or without unknown outcomes."""
     rng = random.Random(seed)
     history = make_history(requests_in_order, rng, clients, lost_share)
     for _ in range(changes):
@@ -111,7 +110,6 @@ def test_correct_history_is_accepted(requests_in_order: list[Message], seed: int
 @settings(deadline=None, max_examples=30, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(requests.filter(admitted), min_size=5, max_size=40), st.integers(0, 1 << 32))
 def test_order_of_the_search_explains_every_response(requests_in_order: list[Message], seed: int) -> None:
-    """The model has the recorded responses if it runs the operations in this order."""
     rng = random.Random(seed)
     history = make_history(requests_in_order, rng, 4, 0.1)
     for _ in range(rng.randrange(2)):

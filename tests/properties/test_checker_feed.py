@@ -29,7 +29,6 @@ def recorded(seed: int, total: int, lost: float, *, values: int = 0, keys: int =
 
 
 def unknowns(history: History) -> int:
-    """Return the number of calls with an unknown outcome."""
     return sum(operation.outcome == Outcome.UNKNOWN for operation in history.operations)
 
 
@@ -53,7 +52,6 @@ def test_ten_thousand_calls_with_many_unknown_outcomes_need_few_steps(lost: floa
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("lost", [0.01, 0.3])
 def test_fifty_thousand_calls_need_few_steps(lost: float) -> None:
-    """There are few or many unknown outcomes."""
     history, feed = recorded(4, 50_000, lost)
     assert_few_steps(history, feed)
 

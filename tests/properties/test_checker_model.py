@@ -17,7 +17,6 @@ LEASES = {7: 1}
 
 
 def answer_of_model(model: KvModel, request: Any) -> "ErrorCode | Message":
-    """Return the response or the error of the simulator's model."""
     method = {"delete": "delete_range"}.get(CALLS[type(request)], CALLS[type(request)])
     try:
         return getattr(model, method)(request)  # type: ignore[no-any-return]
@@ -47,7 +46,6 @@ def answer_of_store(store: Store, request: Any) -> "ErrorCode | Message":
 @settings(deadline=None, max_examples=150)
 @given(st.lists(requests.filter(admitted), max_size=30))
 def test_both_models_have_equal_responses(sent: list[Message]) -> None:
-    """Responses, nested headers and errors are equal for any sequence of requests."""
     model, store = KvModel(leases=dict(LEASES)), Store(LEASES)
     for request in sent:
         if isinstance(request, RangeRequest) and request.revision == model.compacted == 0:
@@ -60,7 +58,6 @@ def test_both_models_have_equal_responses(sent: list[Message]) -> None:
 @settings(deadline=None, max_examples=100)
 @given(st.lists(requests.filter(admitted), max_size=12), st.lists(requests.filter(admitted), max_size=12))
 def test_undo_restores_the_previous_state(kept: list[Message], forgotten: list[Message]) -> None:
-    """After `undo`, the store is equal to one without the later requests."""
     store, twin = Store(LEASES, range(20)), Store(LEASES, range(20))
     for request in kept:
         answer_of_store(store, request)
@@ -87,5 +84,4 @@ def test_undo_restores_the_previous_state(kept: list[Message], forgotten: list[M
 @settings(deadline=None)
 @given(requests)
 def test_message_is_equal_after_conversion_to_dict_and_back(request: Message) -> None:
-    """The messages are requests of all kinds."""
     assert message_from_dict(REQUESTS[CALLS[type(request)]], message_to_dict(request)) == request

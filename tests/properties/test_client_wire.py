@@ -19,7 +19,6 @@ revisions = st.integers(0, 2**62)
 def test_put_requests_parse_as_written(
     key: bytes, value: bytes, lease: int, prev_kv: bool, ignore_value: bool, ignore_lease: bool
 ) -> None:
-    """Protobuf parses the same values."""
     body = calls.put_body(key, value, lease, prev_kv=prev_kv, ignore_value=ignore_value, ignore_lease=ignore_lease)
     assert rpc.PutRequest.FromString(body) == rpc.PutRequest(
         key=key, value=value, lease=lease, prev_kv=prev_kv, ignore_value=ignore_value, ignore_lease=ignore_lease
@@ -30,7 +29,6 @@ def test_put_requests_parse_as_written(
 def test_range_requests_parse_as_written(
     key: bytes, end: bytes, limit: int, revision: int, serializable: bool, target: Any, low: int
 ) -> None:
-    """Protobuf parses the same values."""
     body = calls.range_body(
         key, end, limit=limit, revision=revision, serializable=serializable, sort_by=target, order="descend",
         min_mod_revision=low, keys_only=True,
@@ -43,7 +41,6 @@ def test_range_requests_parse_as_written(
 
 
 def test_txn_requests_parse_as_written() -> None:
-    """Protobuf parses the same conditions and branches."""
     parts = (
         txn.Txn(None)
         .if_(txn.version("a") == 0, txn.value("b") != "x", txn.mod_revision("c", "d") > 7, txn.lease("e") < 3)
@@ -64,7 +61,6 @@ def test_txn_requests_parse_as_written() -> None:
 def test_range_responses_decode_as_protobuf_wrote_them(
     pairs: list[tuple[bytes, bytes, int, int]], more: bool, count: int
 ) -> None:
-    """All fields of every pair are equal, including negative numbers."""
     response = rpc.RangeResponse(more=more, count=count)
     response.header.revision = 77
     for key, value, created, modified in pairs:
@@ -77,7 +73,6 @@ def test_range_responses_decode_as_protobuf_wrote_them(
 
 
 def test_nested_txn_responses_are_decoded() -> None:
-    """The results are in order and of all kinds."""
     response = rpc.TxnResponse(succeeded=True)
     response.responses.add().response_put.prev_kv.value = b"old"
     response.responses.add().response_range.count = 4

@@ -27,7 +27,6 @@ STORED = rpc.PutResponse(header=rpc.ResponseHeader(cluster_id=1, member_id=2, re
 
 
 def dumps() -> list[bytes]:
-    """Return the hexdumps of the page in order."""
     found = re.findall(r"(?:^    (?:[0-9a-f]{2} ?)+\n)+", PAGE, re.MULTILINE)
     return [bytes.fromhex(dump) for dump in found]
 
@@ -41,27 +40,23 @@ def dumps() -> list[bytes]:
     ],
 )
 def test_hexdumps_equal_the_encoded_messages(number: int, message: Message) -> None:
-    """They are equal byte for byte."""
     assert len(dumps()) == 3
     assert dumps()[number] == codec.encode(message)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_table_has_every_message_with_its_fields(kind: str) -> None:
-    """The table has no other fields."""
     (row,) = re.findall(rf"^\| (?:client|server) \| `{kind}` \| (.*) \|$", PAGE, re.MULTILINE)
     assert re.findall(r"`(\w+)`", row) == list(REGISTRY[kind].model_fields)
 
 
 def test_table_has_every_reason_of_refusals() -> None:
-    """The table has no other reasons."""
     source = (ROOT / "actors/gateway/transports/zmq/endpoint.py").read_text()
     used = set(re.findall(r"_refuse\(\s*(?:\w+\.)?routing_id, \"(\w+)\"", source))
     assert used == set(re.findall(r"^\| `(\w+)` \| ", PAGE, re.MULTILINE))
 
 
 def test_limits_in_the_text_equal_the_constants() -> None:
-    """The page has the same numbers as the code."""
     mib = 1 << 20
     for words, actual in (
         ("at most 8 MiB", messages_client.CLIENT_MESSAGE_BYTES_MAX / mib == 8),

@@ -40,7 +40,6 @@ def planned_or_refused(words: list[str], environment: dict[str, str], text: str)
     st.lists(WORDS, max_size=4), st.dictionaries(NAMES.map(lambda name: FLAGS[name].environment), VALUES, max_size=3)
 )
 def test_any_flags_and_variables_give_a_plan_or_an_error(words: list[str], environment: dict[str, str]) -> None:
-    """No other exception occurs, and every error has a text."""
     assert planned_or_refused(
         words, {key: value for key, value in environment.items() if key != "ETCD_CONFIG_FILE"}, ""
     )

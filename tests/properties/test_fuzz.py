@@ -35,7 +35,6 @@ def test_target_accepts_seeds_and_mutations(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("path", sorted(KEPT.glob("*-*")), ids=lambda path: path.name)
 def test_input_that_once_failed_passes(path: Path, tmp_path: Path) -> None:
-    """Each file is an input that fuzzing has found."""
     InputRunner(TARGETS[path.name.partition("-")[0]], tmp_path).run(path.read_bytes())
 
 
@@ -49,7 +48,6 @@ BUGGY = FuzzTarget("buggy", "anything", fail_for_letter_x, lambda: [b"abc"], (b"
 
 
 def test_failing_input_is_stored_with_its_replay_command(tmp_path: Path) -> None:
-    """Random inputs find the failure; the file has the failing input."""
     runner = InputRunner(BUGGY, tmp_path / "found")
     with pytest.raises(InputFailed, match=r"KeyError(.|\n)*replay: python -m tools.fuzz --target buggy --replay"):
         run_random_inputs(BUGGY, runner, Random(3), true_times(1000))
@@ -59,7 +57,6 @@ def test_failing_input_is_stored_with_its_replay_command(tmp_path: Path) -> None
 
 
 def test_slow_and_large_inputs_fail(tmp_path: Path) -> None:
-    """CPU time and memory are limited."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fuzz_runner, "CPU_S_MAX", -1.0)
         with pytest.raises(InputFailed, match=r"0\.0 s for 3 bytes"):
@@ -72,7 +69,6 @@ def test_slow_and_large_inputs_fail(tmp_path: Path) -> None:
 
 
 def test_same_seed_gives_same_mutations() -> None:
-    """The inputs have many lengths, but none exceeds the maximum."""
     corpus = [b"abc" * 1000, b"", bytes(range(256))]
     mutators = (Mutator(Random(7), [b"word"]), Mutator(Random(7), [b"word"]))
     first, again = ([mutator.mutate(corpus) for _ in range(300)] for mutator in mutators)
@@ -83,7 +79,6 @@ def test_same_seed_gives_same_mutations() -> None:
 
 
 def test_fuzzed_data_is_zero_or_empty_after_its_end() -> None:
-    """Reading after the end is not an error."""
     fuzzed_data = FuzzedData(b"\x01\x02abc")
     assert (fuzzed_data.number(256), fuzzed_data.number(2), fuzzed_data.take(2), bool(fuzzed_data)) == (
         1,
@@ -100,7 +95,6 @@ def test_fuzzed_data_is_zero_or_empty_after_its_end() -> None:
 
 
 def test_command_fuzzes_and_replays(tmp_path: Path) -> None:
-    """The table has the results of a worker process; `--replay` runs one input."""
     paths = [f"--corpus={tmp_path / 'corpus'}", f"--found={tmp_path / 'found'}"]
     words = ["--target=protobuf", "--seconds=0.2", "--seed=1", "--blind", *paths]
     done = CliRunner().invoke(command.app, words)

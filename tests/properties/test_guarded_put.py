@@ -22,7 +22,6 @@ UNKNOWN_FIELD = b"\x78\x01"
 
 
 def txn(key: bytes, value: bytes, lease: int, mod_revision: int, else_get: bool) -> TxnRequest:
-    """Return the txn as Kubernetes sends it."""
     return TxnRequest(
         compare=[Compare(key=key, target=Compare.MOD, mod_revision=mod_revision)],
         success=[RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))],

@@ -12,7 +12,6 @@ from actors.applier.lessor import Lessor
 
 @pytest.mark.slow
 def test_leases_keep_their_ttl_across_leaders() -> None:
-    """The model runs random sequences of events."""
     run_state_machine_as_test(
         LeaseModel,
         settings=settings(

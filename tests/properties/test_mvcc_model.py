@@ -154,7 +154,6 @@ class _MvccAgainstModel(RuleBasedStateMachine):
     """
 
     def make_engine(self, name: str) -> Engine:
-        """Open an engine."""
         raise AssertionError("subclasses implement this")
 
     def __init__(self) -> None:
@@ -295,7 +294,6 @@ class _OverSim(_MvccAgainstModel):
 
     @rule()
     def flush(self) -> None:
-        """Flush the lazy store."""
         self.lazy.store.engine.flush()
 
     @rule()
@@ -319,7 +317,6 @@ def _settings(max_examples: int) -> settings:
 
 @pytest.mark.slow
 def test_store_with_rocksdb_equals_the_model() -> None:
-    """The model runs random sequences of operations."""
     run_state_machine_as_test(_OverRocks, settings=_settings(25))
 
 

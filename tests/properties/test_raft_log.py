@@ -22,12 +22,10 @@ class LogMachine(RuleBasedStateMachine):
 
     @property
     def last(self) -> LogPosition:
-        """Return the last position of the model."""
         return self.model[-1].position if self.model else self.mark
 
     @rule(sizes=st.lists(st.integers(0, 30), min_size=1, max_size=5), later=st.integers(0, 2))
     def append(self, sizes: list[int], later: int) -> None:
-        """Append entries, possibly of a later term."""
         self.term += later
         entries = [
             Entry(Term(self.term), Index(self.last.index + 1 + at), EntryKind.COMMANDS, b"x" * size)
@@ -39,7 +37,6 @@ class LogMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.model)
     @rule(data=st.data())
     def truncate(self, data: st.DataObject) -> None:
-        """Truncate the end, as after a conflict."""
         at = data.draw(st.integers(0, len(self.model) - 1))
         first = self.model[at].index
         self.log.truncate(first)
@@ -70,7 +67,6 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(ahead=st.integers(1, 5))
     def restart(self, ahead: int) -> None:
-        """Replace the log by a snapshot."""
         self.term += 1
         self.mark = LogPosition(Term(self.term), Index(self.mark.index + ahead))
         self.log.restart(self.mark)
@@ -110,7 +106,6 @@ class LogMachine(RuleBasedStateMachine):
 
     @invariant()
     def same(self) -> None:
-        """Check that the log and the list are equal."""
         self.log.check()
         assert self.log.last == self.last
         assert self.log.durable == self.durable

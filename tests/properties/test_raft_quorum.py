@@ -24,7 +24,6 @@ def agreed(voters: list[MemberId], durable: Mapping[MemberId, Index], index: int
 def test_committed_index_is_the_highest_with_both_majorities(
     voters: list[MemberId], outgoing: list[MemberId], durable: dict[MemberId, Index]
 ) -> None:
-    """A majority of each half has the committed index, and no higher one."""
     index = committed_index(voters, outgoing, durable)
     assert agreed(voters, durable, index)
     assert not outgoing or agreed(outgoing, durable, index)
@@ -36,7 +35,6 @@ def test_committed_index_is_the_highest_with_both_majorities(
 def test_committed_index_does_not_decrease_when_a_voter_advances(
     voters: list[MemberId], outgoing: list[MemberId], durable: dict[MemberId, Index], member: MemberId
 ) -> None:
-    """A voter gets more durable entries."""
     before = committed_index(voters, outgoing, durable)
     durable[member] = Index(durable.get(member, Index(0)) + 3)
     assert committed_index(voters, outgoing, durable) >= before
@@ -58,7 +56,6 @@ def test_vote_result_follows_from_both_majorities(
 def test_joint_configuration_of_equal_halves_equals_a_simple_one(
     voters: list[MemberId], votes: dict[MemberId, bool]
 ) -> None:
-    """The result of a vote is the same."""
     assert vote_result(voters, voters, votes) is vote_result(voters, (), votes)
 
 
@@ -74,6 +71,5 @@ def test_two_majorities_have_a_common_voter(voters: list[MemberId], data: st.Dat
 
 @given(VOTERS, OUTGOING)
 def test_without_votes_there_is_no_decision(voters: list[MemberId], outgoing: list[MemberId]) -> None:
-    """No entry is committed, and the election is open."""
     assert committed_index(voters, outgoing, {}) == 0
     assert vote_result(voters, outgoing, {}) is VoteResult.PENDING

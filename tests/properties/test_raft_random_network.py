@@ -31,8 +31,6 @@ def test_random_schedule_keeps_all_invariants(seed: int) -> None:
 
 
 def test_same_seed_gives_same_history() -> None:
-    """Terms, logs and applied indexes are equal."""
-
     def outcome() -> tuple[object, ...]:
         scheduler = RandomSchedule(7)
         scheduler.run(800)

@@ -96,7 +96,6 @@ def written(branch: Iterable[rpc.RequestOp]) -> tuple[set[bytes], list[KeyRange]
 
 
 def operations_of(txn: rpc.TxnRequest) -> list[str | None]:
-    """Return the kinds of all operations at all levels."""
     kinds: list[str | None] = []
     for operation in (*txn.success, *txn.failure):
         kinds.append(operation.WhichOneof("request"))
@@ -123,7 +122,6 @@ def plain_verdict(txn: rpc.TxnRequest) -> TxnCheckResult:
 
 @given(txns(3))
 def test_check_equals_the_reference_implementation(txn: rpc.TxnRequest) -> None:
-    """The error and the properties of the txn are equal."""
     assert check_txn(txn, OPERATIONS_MAX) == plain_verdict(txn)
 
 

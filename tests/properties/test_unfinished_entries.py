@@ -81,7 +81,6 @@ class Store:
             self.driver.store.compact_step(2)
 
     def rows(self) -> Rows:
-        """Return all rows."""
         self.driver.check()
         return dict(self.engine.scan(b"", b"\xff"))
 

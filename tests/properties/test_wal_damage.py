@@ -20,7 +20,6 @@ ENTRIES = 70
 
 
 def entry(index: int) -> Entry:
-    """Return an entry with unique data."""
     return Entry(Term(1), Index(index), 1, random.Random(index).randbytes(20 + index))
 
 
@@ -36,14 +35,12 @@ def write_log(count: int) -> SimDisk:
 
 @cache
 def log_files(count: int) -> tuple[tuple[str, bytes], ...]:
-    """Return the segments of such a log."""
     disk = write_log(count)
     paths = [f"wal/{name}" for name in disk.list("wal")]
     return tuple((path, disk.open(path).read_at(0, 1 << 20)) for path in paths)
 
 
 def disk_with(files: dict[str, bytes]) -> SimDisk:
-    """Return a disk with these files."""
     disk = SimDisk(random.Random(0))
     disk.make_dir("wal")
     for path, data in files.items():

@@ -49,12 +49,10 @@ class Watches(RuleBasedStateMachine):
 
     @rule(key=keys, value=values)
     def put(self, key: bytes, value: bytes) -> None:
-        """Write a pair."""
         self.world.do(PutRequest(key=key, value=value))
 
     @rule(key=keys, range_end=ends)
     def delete(self, key: bytes, range_end: bytes) -> None:
-        """Delete a key or a range."""
         self.world.do(DeleteRangeRequest(key=key, range_end=range_end))
 
     @rule(chosen=st.lists(keys, unique=True, min_size=2), value=values, deleted=st.integers(0, 2))
@@ -70,22 +68,18 @@ class Watches(RuleBasedStateMachine):
 
     @rule(back=st.integers(0, 5))
     def compact(self, back: int) -> None:
-        """Compact the history, sometimes completely."""
         self.world.compact(max(1, self.world.driver.store.revision - back))
 
     @rule()
     def flush(self) -> None:
-        """Flush the store."""
         self.world.driver.store.engine.flush()
 
     @precondition(lambda self: len(self.world.clients) < 4)
     @rule()
     def connect(self) -> None:
-        """Open a stream."""
         self.world.connect()
 
     def client(self, data: st.DataObject) -> WatchClient:
-        """Return a random client."""
         return data.draw(st.sampled_from(sorted(self.world.clients.items())))[1]
 
     @precondition(lambda self: self.world.clients)
@@ -107,7 +101,6 @@ class Watches(RuleBasedStateMachine):
     @precondition(lambda self: any(client.created for client in self.world.clients.values()))
     @rule(data=st.data())
     def cancel(self, data: st.DataObject) -> None:
-        """Cancel a watcher."""
         client = self.client(data)
         for watch_id in sorted(client.created)[:1]:
             self.world.cancel(client, watch_id)
@@ -115,23 +108,19 @@ class Watches(RuleBasedStateMachine):
     @precondition(lambda self: self.world.clients)
     @rule(data=st.data())
     def ask_progress(self, data: st.DataObject) -> None:
-        """Request progress on a stream."""
         self.world.ask_progress(self.client(data))
 
     @precondition(lambda self: self.world.clients)
     @rule(data=st.data(), limit=st.one_of(st.none(), st.integers(1, 4)))
     def read(self, data: st.DataObject, limit: int | None) -> None:
-        """Read some of the responses of a client."""
         self.client(data).read(limit)
 
     @rule(limit=st.one_of(st.none(), st.integers(1, 3)))
     def applier_turn(self, limit: int | None) -> None:
-        """Run a turn of the applier."""
         self.world.applier_turn(limit)
 
     @rule(limit=st.one_of(st.none(), st.integers(1, 3)))
     def gateway_turn(self, limit: int | None) -> None:
-        """Run a turn of the gateway."""
         self.world.gateway_turn(limit)
 
     @rule()

@@ -43,12 +43,10 @@ class Node:
 
     @property
     def name(self) -> str:
-        """The name in transcripts."""
         return f"n{self.member}"
 
     @property
     def core(self) -> Raft:
-        """The raft core of a running actor."""
         assert self.actor.core is not None, f"{self.name} has not opened its store"
         return self.actor.core
 
@@ -82,7 +80,6 @@ class Node:
     # --- turns -----------------------------------------------------------------------------------
 
     def deliver(self, message: Message, actor: str, sender: MemberId = NO_MEMBER) -> None:
-        """Let the actor handle one message in one turn."""
         decoded = codec.decode(codec.encode(message))
         self._take(
             self.actor.handle(decoded, Source(actor, sender, self.world.data_directory_of(sender)), self.world.now)

@@ -20,12 +20,10 @@ def batch(member: MemberId, batch_number: int, kind: int, text: str) -> bytes:
 
 
 def text_of(data: bytes) -> str:
-    """Return the text of a batch made by `batch`."""
     return decode_batch(data).commands[0].body.decode()
 
 
 def member_word(member: MemberId) -> str:
-    """Return a member's name."""
     return f"n{member}" if member != NO_MEMBER else "none"
 
 
@@ -35,7 +33,6 @@ def position_word(position: LogPosition) -> str:
 
 
 def entry_word(entry: Entry) -> str:
-    """Return an entry's position and contents."""
     if entry.kind == EntryKind.NOOP:
         return f"{position_word(entry.position)} no-op"
     if entry.kind == EntryKind.CONFIGURATION:
@@ -55,7 +52,6 @@ def configuration_word(configuration: Configuration) -> str:
 
 
 def message_word(message: Message) -> str:
-    """Return a message as text."""
     kind = message.kind
     if isinstance(message, peer.RequestVote):
         name = "RequestPreVote" if message.pre_vote else "RequestVote"
@@ -128,7 +124,6 @@ def _other_word(message: Message) -> str:
 
 
 def code_word(code: int) -> str:
-    """Return the name of a response code."""
     return f" {ErrorCode(code).name}" if code else " OK"
 
 

@@ -44,19 +44,15 @@ class World:
         self.lines: list[str] = []
 
     def add_line(self, line: str) -> None:
-        """Add a line to the transcript."""
         self.lines.append(line)
 
     def node(self, name: str) -> Node:
-        """Return the node with this name."""
         return self.nodes[MemberId(int(name.removeprefix("n")))]
 
     def data_directory_of(self, member: MemberId) -> StoreId:
-        """Return the data directory of a member."""
         return StoreId(100 + member) if self.has_data_directories and member else NO_STORE
 
     def start_founders(self, size: int) -> None:
-        """Create and start the initial members."""
         self.initial_members = tuple(
             InitialMember(MemberId(each), f"n{each}", (f"http://n{each}:2380",), (f"http://n{each}:2379",))
             for each in range(1, size + 1)

@@ -40,7 +40,6 @@ def run_transcript(text: str) -> str:
 
 @pytest.mark.parametrize("path", sorted(HERE.glob("*.txt")), ids=lambda path: path.stem)
 def test_transcript(path: Path) -> None:
-    """The output of the commands equals the transcript."""
     expected = path.read_text()
     actual = run_transcript(expected)
     if os.environ.get("ACTD_REWRITE"):
@@ -50,7 +49,6 @@ def test_transcript(path: Path) -> None:
 
 
 def test_transcript_with_wrong_line_fails() -> None:
-    """A transcript with a wrong line does not pass."""
     expected = (HERE / "first_election.txt").read_text()
     assert "leader_elected" in expected
     assert run_transcript(expected.replace("leader_elected", "leader_elect")) != expected.replace(
@@ -59,7 +57,6 @@ def test_transcript_with_wrong_line_fails() -> None:
 
 
 def test_every_command_is_used() -> None:
-    """Each command occurs in a transcript."""
     commands = [
         line.removeprefix("> ").removeprefix("quietly ").split()[0]
         for path in HERE.glob("*.txt")

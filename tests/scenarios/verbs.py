@@ -9,8 +9,6 @@ VERBS: dict[str, Verb] = {}
 
 
 def verb(name: str) -> Callable[[Verb], Verb]:
-    """Register a function as the command `name`."""
-
     def register(function: Verb) -> Verb:
         assert name not in VERBS, f"there are two commands {name}"
         VERBS[name] = function

@@ -30,13 +30,9 @@ class Setting(Protocol):
     """The kind of runs in which a bug is searched."""
 
     @property
-    def name(self) -> str:
-        """A short description of the runs."""
-        ...
+    def name(self) -> str: ...
 
-    def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run one seed and return its report."""
-        ...
+    def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report: ...
 
 
 @dataclass(frozen=True)
@@ -53,7 +49,6 @@ class Nodes:
     options: Options | None = None
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run the simulator."""
         options = self.options or self._options()
         config = options.config or draw_config(seed, options.nodes or self.size, options.extreme_settings)
         return run_seed(
@@ -74,7 +69,6 @@ class Watchers:
     name: str = "nodes and watch clients"
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run the simulator with watch clients."""
         assert actor_factory is None, "watch runs have their own actor factory"
         return run_watch_seed(seed, Options(nodes=3, ticks=TICKS))
 
@@ -88,7 +82,6 @@ class Cores:
     """Probability that a step is a membership change; 0: the seed decides."""
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run one random schedule."""
         assert actor_factory is None, "raft cores have no actor factory"
         schedule = RandomSchedule(seed, changes=True)
         schedule.changes = self.changes or schedule.changes

@@ -54,7 +54,6 @@ class Leases:
     name: str = "leases and leaders"
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run random steps from the seed."""
         assert actor_factory is None, "leases have no nodes"
         report = Report(seed)
         model, rng = LeaseModel(), random.Random(f"{seed}/leases")
@@ -95,7 +94,6 @@ class LeaseNodes:
     faults: frozenset[str] | None = None
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run the simulator."""
         assert actor_factory is None, "lease runs have their own actor factory"
         return run_lease_seed(seed, Options(nodes=3, faults=self.faults))
 

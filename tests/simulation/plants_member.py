@@ -27,7 +27,6 @@ class Members:
     options: Options | None = None
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run the simulator."""
         assert actor_factory is None, "membership runs have their own actor factory"
         return run_member_seed(seed, self.options)
 

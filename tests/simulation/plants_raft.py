@@ -86,7 +86,6 @@ class Figure:
     name = "the schedule of figure 3.7"
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
-        """Run the schedule with five members."""
         assert actor_factory is None, "raft cores have no actor factory"
         report = Report(seed)
         try:

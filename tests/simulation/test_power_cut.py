@@ -49,7 +49,6 @@ def put_entry(index: int, term: int = 1) -> Entry:
 
 
 def entry_of(index: int, *commands: tuple[CommandKind, Any]) -> Entry:
-    """Return an entry with the given commands."""
     flat = [part for kind, request in commands for part in (int(kind), request.SerializeToString())]
     return Entry(TERM, Index(index), EntryKind.COMMANDS, encode_batch(Origin(MemberId(2), Incarnation(1), index), flat))
 
@@ -109,16 +108,13 @@ class Machine:
                 raise Failed(effect.reason)
 
     def deliver(self, actor: Actor, message: Message) -> None:
-        """Let an actor handle one message in one turn."""
         self.perform(actor, list(actor.handle(message, Source("raft"), Millis(0))))
         self.perform(actor, list(actor.end_turn(Millis(0))))
 
     def last(self, kind: type[M]) -> M:
-        """Return the newest message of a kind."""
         return next(message for message in reversed(self.received) if isinstance(message, kind))
 
     def persist(self, entries: list[Entry]) -> None:
-        """Write and sync entries."""
         self.ticket += 1
         last = LogPosition(entries[-1].term, entries[-1].index)
         self.deliver(
@@ -137,7 +133,6 @@ class Machine:
             self.entries[entry.index] = entry
 
     def apply(self, entries: list[Entry]) -> None:
-        """Apply entries."""
         if entries:
             self.deliver(self.applier, raft_applier.ApplyEntries(entries=tuple(entries), commit=entries[-1].index))
             self.applied = entries[-1].index
@@ -150,14 +145,12 @@ class Machine:
         self.deliver(self.wal, raft_wal.CutLog(ticket=1, mark=mark))
 
     def value(self, index: int) -> bytes | None:
-        """Return the value in the store for the key of an index."""
         store = self.applier.store
         assert store is not None, "the store is open"
         response = rpc.RangeResponse.FromString(self.read(b"key%d" % index))
         return response.kvs[0].value if response.kvs else None
 
     def read(self, key: bytes) -> bytes:
-        """Serve a local read of one key."""
         body = rpc.RangeRequest(key=key, serializable=True).SerializeToString()
         data = encode_batch(Origin(MemberId(2), Incarnation(1), 1), [101, body])
         self.deliver(self.applier, raft_applier.ServeReads(batch_number=1, data=data))
@@ -315,7 +308,6 @@ class BusyEngine(SimEngine):
     """An engine that flushes after every write, as RocksDB may do when its write buffer is full."""
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Write and flush."""
         super().write(changes)
         self.flush()
 

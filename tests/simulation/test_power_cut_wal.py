@@ -130,7 +130,6 @@ def test_log_recovered_after_kill_survives_power_cut(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_power_cut_during_recovery_loses_no_write(seed: int) -> None:
-    """The power is cut during recovery; the next recovery and the next write succeed."""
     writes, images = script(random.Random(seed), WRITES)
     for cut_at in range(0, operations_of(writes), 2):
         for again in range(10):

@@ -25,7 +25,6 @@ def run_all() -> Counter[str]:
 
 
 def test_auth_responses_match_model_under_faults() -> None:
-    """Every response matches the model. Old tokens, refusals and writes all occur."""
     counts = run_all()
     assert counts["checked"] > 30
     assert counts["denied"] > 30
@@ -33,12 +32,10 @@ def test_auth_responses_match_model_under_faults() -> None:
 
 
 def test_auth_run_with_same_seed_has_same_digest() -> None:
-    """A run with authentication is deterministic."""
     assert run_auth_seed(10, SHORT).digest == run_auth_seed(10, SHORT).digest
 
 
 def test_store_that_ignores_auth_revision_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the store ignores the auth revision, it accepts old requests, and the model detects it."""
     original = PermissionChecks._has_limits
 
     def ignore_revision(permissions: PermissionChecks, identity):  # type: ignore[no-untyped-def]

@@ -135,28 +135,24 @@ def test_different_applied_entries_at_one_index_are_detected(cluster: _Cluster) 
 
 
 def test_entry_applied_before_local_fsync_is_detected(cluster: _Cluster) -> None:
-    """An entry that is durable on the other members only must not be applied."""
     cluster.write("n3", _entry(1, 1), synced=False)
     with _broken("apply what is durable here"):
         cluster.apply("n3", _entry(1, 1))
 
 
 def test_entry_committed_by_minority_is_detected(cluster: _Cluster) -> None:
-    """An entry on one disk of three is not committed."""
     cluster.write("n1", _entry(2, 1))
     with _broken("committed is on a majority"):
         cluster.apply("n1", _entry(2, 1))
 
 
 def test_skipped_entry_is_detected(cluster: _Cluster) -> None:
-    """Entries must be applied in order."""
     cluster.write("n2", _entry(2, 1))
     with _broken("apply in order"):
         cluster.apply("n2", _entry(2, 1))
 
 
 def test_replaced_committed_entry_is_detected(cluster: _Cluster) -> None:
-    """A committed entry in a log must not be replaced."""
     with _broken("committed entries stay"):
         cluster.write("n2", _entry(1, 2, b"z"), term=2)
 
@@ -183,7 +179,6 @@ def test_second_persisted_vote_in_one_term_is_detected(cluster: _Cluster) -> Non
 
 
 def test_decreasing_term_is_detected(cluster: _Cluster) -> None:
-    """The term of a hard state must not decrease."""
     cluster.write("n1", _entry(2, 4), term=4)
     with _broken("terms only grow"):
         cluster.write("n1", _entry(3, 4), term=3)
@@ -200,7 +195,6 @@ def test_confirmed_write_does_not_confirm_log_cut() -> None:
 
 
 def test_recovery_without_persisted_state_is_detected(cluster: _Cluster) -> None:
-    """Persisted entries and votes must be there after a crash."""
     with _broken("persisted is recovered"):
         cluster.recover("n1", term=1)
     with _broken("persisted is recovered"):

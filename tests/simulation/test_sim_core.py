@@ -34,7 +34,6 @@ def test_core_seeds_include_every_membership_change() -> None:
 
 
 def test_core_run_with_same_seed_has_same_digest() -> None:
-    """A run of raft alone is deterministic, and different seeds differ."""
     first, second = run_core_seed(5), run_core_seed(6)
     assert first.digest == run_core_seed(5).digest
     assert first.digest != second.digest

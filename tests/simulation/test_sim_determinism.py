@@ -26,7 +26,6 @@ print(json.dumps(digests()))
 
 
 def digests() -> dict[str, str]:
-    """Return the digests of some runs of each kind."""
     found = {f"nodes, seed {seed}": run_seed(seed).digest for seed in (3, 25, 34)}
     return found | {"core": run_core_seed(4).digest, "members": run_member_seed(12).digest}
 
@@ -51,7 +50,6 @@ def test_digests_are_the_same_under_two_hash_seeds() -> None:
 
 
 def test_command_repeats_the_run_of_a_seed() -> None:
-    """`python -m tools.simulate --seed` prints the digest of the run in a test."""
     command = [sys.executable, "-m", "tools.simulate", "--core", "--seed", "4"]
     environment = {**os.environ, "COLUMNS": "200"}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=100)
@@ -61,7 +59,6 @@ def test_command_repeats_the_run_of_a_seed() -> None:
 
 
 def test_different_seeds_have_different_digests() -> None:
-    """Different seeds give different digests, and a repeated seed the same."""
     options = Options(nodes=3, ticks=40)
     digests = [run_seed(seed, options).digest for seed in (11, 12, 11)]
     assert digests[0] == digests[2], "the same seed gave two traces"

@@ -53,7 +53,6 @@ def test_selected_fault_kind_is_injected(kind: str) -> None:
 
 
 def test_run_without_faults_has_one_leader() -> None:
-    """Without faults there is one leader, and every call is answered."""
     report = run_seed(3, Options(nodes=3, ticks=40, faults=frozenset(), extreme_settings=frozenset()))
     assert report.failure is None, str(report.failure)
     assert not [kind for kind in report.counts if kind.startswith("fault_")]
@@ -73,7 +72,6 @@ def test_removed_fault_kind_does_not_change_others() -> None:
 
 
 def test_seeds_include_every_fault_kind_and_extreme_value() -> None:
-    """Over 200 seeds each fault kind is active, each value is extreme, and none of them always."""
     kinds: Counter[str] = Counter()
     extreme_settings: Counter[str] = Counter()
     for seed in range(200):
@@ -116,7 +114,6 @@ def test_changed_clock_is_monotonic_and_invertible(world: World) -> None:
 
 
 def test_clock_jump_wakes_actor_immediately(world: World) -> None:
-    """An election timeout that a clock jump passes takes effect immediately."""
     node = world.nodes[0]
     node.boot()
     world.run_until(50_000)
@@ -133,7 +130,6 @@ def test_clock_jump_wakes_actor_immediately(world: World) -> None:
 
 
 def test_write_to_full_disk_fails_and_is_recorded() -> None:
-    """A write without space fails, and the disk records that an actor may halt."""
     disk = SimDisk(random.Random(1), capacity_bytes=100)
     port = FaultyDisk(disk, lambda: 0)
     file = port.open("file", create=True)
@@ -145,7 +141,6 @@ def test_write_to_full_disk_fails_and_is_recorded() -> None:
 
 
 def test_flipped_log_bit_is_detected() -> None:
-    """A flipped bit in a frame that is not the last one is detected, and the error names the file."""
     for seed in range(60):
         disk = SimDisk(random.Random(seed))
         wal = Wal.open(disk, OWNER, 4096)
@@ -170,7 +165,6 @@ def test_nodes_detect_flipped_bits() -> None:
 
 
 def test_damaged_snapshot_chunk_is_refused() -> None:
-    """Snapshots with damaged chunks are refused by their checksum, and sent again."""
     counts: Counter[str] = Counter()
     kinds = frozenset({"chunk_rot", "partition", "power_cut", "pause_node", "bulk_cut"})
     options = replace(

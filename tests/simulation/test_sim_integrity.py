@@ -39,20 +39,17 @@ def world_of(seed: int) -> World:
 
 
 def applier(world: World, number: int) -> ApplierActor:
-    """Return one member's applier."""
     actor = world.nodes[number].processes["applier"].actor
     assert isinstance(actor, ApplierActor)
     return actor
 
 
 def alarms(world: World) -> list[dict[tuple[int, int], None]]:
-    """Return the alarms that each member has."""
     stores = [applier(world, number).store for number in range(3)]
     return [dict(store.alarms.raised) for store in stores if store is not None]  # type: ignore[arg-type]
 
 
 def read_code(world: World, number: int) -> int:
-    """Return the code of a member's response to a read."""
     actor = applier(world, number)
     body = RangeRequest(key=b"k/1", serializable=True).SerializeToString()
     data = encode_batch(Origin(world.nodes[number].member, Incarnation(1), 1), [ReadKind.RANGE, body])

@@ -45,12 +45,10 @@ def test_lease_seeds_break_no_rule() -> None:
 
 
 def test_same_seed_has_same_digest() -> None:
-    """A run with leases is deterministic."""
     assert run_lease_seed(5, SHORT).digest == run_lease_seed(5, SHORT).digest
 
 
 def test_decreasing_fencing_token_is_detected() -> None:
-    """The rule about fencing tokens detects a token that decreases."""
     world = _world()
     replay = Replay()
     checker = LeaseChecker(world, LogTimes(world), replay)

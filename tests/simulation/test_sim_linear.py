@@ -43,7 +43,6 @@ class _MadeUpHistory:
 
 
 def put_response(revision: int) -> PutResponse:
-    """Return the response to a put."""
     response = PutResponse()
     response.header.revision = revision
     return response
@@ -61,7 +60,6 @@ def test_linearizable_history_passes_without_log() -> None:
 
 
 def test_stale_read_is_detected_without_log() -> None:
-    """A read that began after an acknowledged write must show it."""
     made_up = _MadeUpHistory()
     made_up.answer(made_up.put(1, b"a"), 2)
     made_up.answer(made_up.put(1, b"b"), 3)

@@ -91,7 +91,6 @@ class _Cluster:
 
 @pytest.fixture
 def cluster() -> _Cluster:
-    """Return a cluster with empty logs."""
     return _Cluster()
 
 
@@ -141,7 +140,6 @@ def test_election_by_one_half_or_by_learners_is_detected(cluster: _Cluster) -> N
 
 
 def test_leading_learner_is_detected(cluster: _Cluster) -> None:
-    """A learner must not lead, whoever has voted for it."""
     first = cluster.write(_of(1, 2, 3, learners=(4,)), 1, *MEMBERS)
     cluster.apply("n4", first)
     cluster.vote("n4", 2, ONE, TWO, THREE)
@@ -166,7 +164,6 @@ def test_removed_leader_may_lead_until_removal_is_committed(cluster: _Cluster) -
 
 @pytest.mark.parametrize("wrong", ["another majority", "joint twice", "left another way"])
 def test_change_without_joint_configuration_is_detected(cluster: _Cluster, wrong: str) -> None:
-    """Voters must change through a joint configuration of the old and the new voters."""
     joint = _joint(_of(1, 2, 3), _of(2, 3))
     if wrong != "another majority":
         cluster.write(joint, 1, "n1")

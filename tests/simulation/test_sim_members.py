@@ -23,7 +23,6 @@ def _run_without_failure(seed: int) -> Report:
 
 @pytest.mark.parametrize("first", range(1, 21, SEEDS_PER_TEST))
 def test_membership_seeds_break_no_rule(first: int) -> None:
-    """Members change in each group of seeds, and clients are served."""
     counts: Counter[str] = Counter()
     for seed in range(first, first + SEEDS_PER_TEST):
         report = _run_without_failure(seed)
@@ -48,5 +47,4 @@ def test_random_membership_seeds_break_no_rule(offset: int) -> None:
 
 
 def test_same_seed_has_same_digest() -> None:
-    """A run with membership changes is deterministic."""
     assert run_member_seed(7).digest == run_member_seed(7).digest

@@ -84,7 +84,6 @@ def test_minimized_run_breaks_same_rule() -> None:
 
 
 def test_minimize_command_without_failure_prints_no_replay() -> None:
-    """`--minimize` prints no command for a run without a failure; wrong options are named in the error."""
     command = [sys.executable, "-m", "tools.simulate", "--seed", "3", "--ticks", "10", "--minimize"]
     good = subprocess.run(command, capture_output=True, text=True, check=True, timeout=100)
     assert re.search(r"trace digest\s+[0-9a-f]{64}", good.stderr)

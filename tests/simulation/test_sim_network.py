@@ -18,7 +18,6 @@ def _network(faults: NetworkFaults, seed: int = 1) -> PeerNetwork:
 
 
 def test_link_without_faults_delivers_in_order() -> None:
-    """Without faults every frame arrives once, in order."""
     network = _network(NO_NETWORK_FAULTS)
     arrivals = [network.arrivals(now * 10_000, 1, 2, bulk=False) for now in range(200)]
     assert all(len(times) == 1 for times in arrivals)
@@ -28,7 +27,6 @@ def test_link_without_faults_delivers_in_order() -> None:
 
 
 def test_link_with_faults_loses_duplicates_and_reorders() -> None:
-    """Every fault of the network happens."""
     network = _network(NetworkFaults(loss=0.2, duplicate=0.2, late=0.2, late_us_max=500_000, reorder=True))
     arrivals = [network.arrivals(now * 10_000, 1, 2, bulk=True) for now in range(300)]
     firsts = [times[0] for times in arrivals if times]
@@ -39,7 +37,6 @@ def test_link_with_faults_loses_duplicates_and_reorders() -> None:
 
 
 def test_cut_affects_one_direction_and_kind_and_nests() -> None:
-    """A cut affects one direction of one kind of link, until it was repaired as often as it was cut."""
     network = _network(NO_NETWORK_FAULTS)
     network.cut(1, 2, bulk=True)
     network.cut(1, 2, bulk=True)
@@ -52,7 +49,6 @@ def test_cut_affects_one_direction_and_kind_and_nests() -> None:
 
 
 def test_full_link_drops_frames() -> None:
-    """Frames above the limit are dropped and counted."""
     network = _network(NO_NETWORK_FAULTS)
     sent = sum(len(network.arrivals(0, 1, 2, bulk=False)) for _ in range(PEER_QUEUE_MESSAGES_MAX + 50))
     assert sent == PEER_QUEUE_MESSAGES_MAX
@@ -60,7 +56,6 @@ def test_full_link_drops_frames() -> None:
 
 
 def test_power_is_cut_after_given_operations() -> None:
-    """Three operations succeed, and the next one raises `PowerCut`."""
     disk = FaultyDisk(SimDisk(random.Random(1)), lambda: 100)
     disk.cut_power_after(3)
     disk.make_dir("d")
@@ -72,7 +67,6 @@ def test_power_is_cut_after_given_operations() -> None:
 
 
 def test_sync_failure_is_raised_once_and_recorded() -> None:
-    """One sync raises, and the disk records that an actor may halt."""
     disk = FaultyDisk(SimDisk(random.Random(1)), lambda: 100)
     file = disk.open("f", create=True)
     disk.fail_next_sync()
@@ -85,8 +79,6 @@ def test_sync_failure_is_raised_once_and_recorded() -> None:
 
 
 def test_digest_depends_on_every_event_and_its_order() -> None:
-    """Another order of events, or one other byte of detail, gives another digest."""
-
     def digest(*events: tuple[int, bytes]) -> str:
         trace = Trace()
         for at_us, detail in events:

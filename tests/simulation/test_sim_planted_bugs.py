@@ -20,7 +20,6 @@ TABLE = Path(__file__).parents[2] / "docs" / "planted-bugs.md"
 
 @pytest.mark.parametrize("planted_bug", PLANTED_BUGS, ids=[planted_bug.make.__name__ for planted_bug in PLANTED_BUGS])
 def test_planted_bug_is_detected(monkeypatch: pytest.MonkeyPatch, planted_bug: PlantedBug) -> None:
-    """One of the listed rules detects the bug within the given number of seeds."""
     with monkeypatch.context() as patches:
         caught = search(planted_bug, planted_bug.make(patches))
     assert caught is not None, f"not detected within {planted_bug.within} seeds"
@@ -29,7 +28,6 @@ def test_planted_bug_is_detected(monkeypatch: pytest.MonkeyPatch, planted_bug: P
 
 
 def test_planted_bugs_are_unique() -> None:
-    """Function names and descriptions are unique."""
     assert len({planted_bug.make.__name__ for planted_bug in PLANTED_BUGS}) == len(PLANTED_BUGS)
     assert len({planted_bug.bug for planted_bug in PLANTED_BUGS}) == len(PLANTED_BUGS)
     assert len(PLANTED_BUGS) >= 16
@@ -42,13 +40,11 @@ def test_documentation_lists_every_planted_bug() -> None:
 
 
 def row(planted_bug: PlantedBug) -> str:
-    """Return a bug's row of the table."""
     rules = "stores and responses" if planted_bug.rules == DIFFERS else ", ".join(sorted(planted_bug.rules))
     return f"| {planted_bug.bug} | {planted_bug.setting.name} | {rules} | {planted_bug.within} |"
 
 
 def test_batch_proposed_twice_is_applied_once() -> None:
-    """The applier detects the repetition, and the model agrees."""
     report = PARTITIONS.run(1, ProposesTwice)
     assert report.failure is None, str(report.failure)
     assert report.counts["batches_repeated"] > 20

@@ -96,14 +96,12 @@ def test_correct_history_passes(made_up: _MadeUpHistory) -> None:
 
 
 def test_lost_acknowledged_write_is_detected(made_up: _MadeUpHistory) -> None:
-    """An acknowledged write must be in the log."""
     made_up.put_answered(made_up.begin_put(b"b"), 3)
     with _broken("acknowledged write is in the log"):
         made_up.check()
 
 
 def test_refused_write_in_log_is_detected(made_up: _MadeUpHistory) -> None:
-    """A write that was refused must not be in the log."""
     call = made_up.begin_put(b"b")
     made_up.commit(call)
     made_up.refused(call, ErrorCode.TOO_MANY_REQUESTS)
@@ -124,7 +122,6 @@ def test_write_applied_twice_is_detected(made_up: _MadeUpHistory) -> None:
 
 
 def test_unrequested_write_is_detected(made_up: _MadeUpHistory) -> None:
-    """Every command in the log must belong to a call."""
     call = made_up.begin_put(b"b")
     made_up.commit(call)
     made_up.history.calls.remove(call)
@@ -133,7 +130,6 @@ def test_unrequested_write_is_detected(made_up: _MadeUpHistory) -> None:
 
 
 def test_wrong_response_is_detected(made_up: _MadeUpHistory) -> None:
-    """Header and body of a response must equal those of the model."""
     call = made_up.begin_put(b"b")
     made_up.commit(call)
     made_up.put_answered(call, 4)
@@ -142,21 +138,18 @@ def test_wrong_response_is_detected(made_up: _MadeUpHistory) -> None:
 
 
 def test_stale_linearizable_read_is_detected(made_up: _MadeUpHistory) -> None:
-    """A read that begins after an acknowledged write must show it."""
     made_up.get_answered(made_up.begin_get(gateway=OTHER_GATEWAY), 1, None)
     with _broken("linearizable reads are fresh"):
         made_up.check()
 
 
 def test_read_of_uncommitted_revision_is_detected(made_up: _MadeUpHistory) -> None:
-    """A read must not show a revision that the log has not reached."""
     made_up.get_answered(made_up.begin_get(), 3, b"a", 2)
     with _broken("reads show what is committed"):
         made_up.check()
 
 
 def test_read_with_wrong_value_is_detected(made_up: _MadeUpHistory) -> None:
-    """The pairs must be those of the revision in the header."""
     made_up.get_answered(made_up.begin_get(), 2, b"z", 2)
     with _broken("responses match the model"):
         made_up.check()
@@ -183,7 +176,6 @@ def test_wrongly_refused_read_is_detected(made_up: _MadeUpHistory) -> None:
 
 
 def test_missing_log_entry_is_detected(made_up: _MadeUpHistory) -> None:
-    """The log must have every entry from the first to the last."""
     made_up.entries[3] = made_up.entries[1]._replace(index=Index(3))
     with _broken("no holes"):
         made_up.check()

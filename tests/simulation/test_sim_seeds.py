@@ -23,7 +23,6 @@ def _run_without_failure(first: int) -> None:
 
 @pytest.mark.parametrize("first", range(1, 101, SEEDS_PER_TEST))
 def test_seeds_break_no_rule(first: int) -> None:
-    """No rule is broken. A failure contains the command that repeats the run."""
     _run_without_failure(first)
 
 

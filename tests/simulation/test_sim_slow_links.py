@@ -104,7 +104,6 @@ class Cluster:
 def test_follower_catches_up_with_80_percent_of_the_link_and_few_extra_bytes(
     raft: RaftConfig, mbit: int, round_trip_ms: int, count: int, size_bytes: int
 ) -> None:
-    """The follower keeps its leader all the time."""
     cluster = Cluster(raft)
     cluster.leave_follower_behind(count, size_bytes)
     cluster.slow_down(mbit, round_trip_ms)

@@ -28,12 +28,10 @@ def test_v2_seeds_break_no_rule(monkeypatch: pytest.MonkeyPatch, seed: int) -> N
 
 
 def test_same_seed_has_same_digest() -> None:
-    """A run with v2 clients is deterministic."""
     assert run_v2_seed(5, SHORT).digest == run_v2_seed(5, SHORT).digest
 
 
 def put_event(index: int) -> Event:
-    """Return the event of a put of `/a`."""
     return Event(V2Action.SET, Node(b"/a", b"%d" % index, False, index, index), None, 0)
 
 

@@ -26,7 +26,6 @@ def test_watch_seeds_break_no_rule(seed: int) -> None:
 
 
 def test_same_seed_has_same_digest() -> None:
-    """A run with watch clients is deterministic."""
     assert run_watch_seed(5, SHORT).digest == run_watch_seed(5, SHORT).digest
 
 
@@ -44,7 +43,6 @@ def test_watch_seeds_with_small_limits_break_no_rule(monkeypatch: pytest.MonkeyP
 
 
 def pair(key: bytes, value: bytes, create: int, mod: int, version: int) -> KeyValue:
-    """Return a stored pair."""
     return KeyValue(key=key, value=value, create_revision=create, mod_revision=mod, version=version)
 
 
@@ -57,7 +55,6 @@ ALL = WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=2, prev_kv=T
 
 
 def response_with(*events: Event, revision: int = 4, **fields: Any) -> WatchResponse:
-    """Return a response with these events."""
     return WatchResponse(header=ResponseHeader(revision=revision), events=events, **fields)
 
 
@@ -106,5 +103,4 @@ def test_progress_beyond_a_missing_event_is_detected() -> None:
     ],
 )
 def test_wrong_watch_responses_are_detected(rule: str, responses: list[WatchResponse]) -> None:
-    """Each rule detects the responses that break it."""
     assert broken(*responses, compacted=3 if rule == "watch cancelled" else -1)[0] == rule

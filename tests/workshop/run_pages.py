@@ -68,7 +68,6 @@ class Terminal:
         return self._file.read_bytes()[self._position :].decode(errors="replace")
 
     def skip(self, text: str) -> None:
-        """Skip the beginning of the output."""
         self._position += len(text.encode())
 
     def finished_output(self, timeout_s: float = TIMEOUT_S) -> str:

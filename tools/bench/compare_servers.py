@@ -104,7 +104,6 @@ def shortened(case: Case) -> Case:
 
 
 def version_of(etcd: str) -> str:
-    """Return the version that etcd's binary prints."""
     return subprocess.run([etcd, "--version"], capture_output=True, text=True, check=True).stdout.splitlines()[0]
 
 

@@ -100,8 +100,6 @@ def cheap_client(port: int, view: ViewRequests) -> OpenView:
 
 
 def real_browser(page: Page, name: str) -> OpenView:
-    """Return a function that opens a view in Chromium."""
-
     @contextlib.asynccontextmanager
     async def open_view() -> AsyncIterator[None]:
         page.show(f"/{name}")

@@ -14,7 +14,6 @@ PROGRAMS: Final = ROOT / "build" / "bench_programs"
 
 
 def has_go() -> bool:
-    """Return whether Go is installed."""
     return shutil.which("go") is not None
 
 

@@ -52,7 +52,6 @@ async def _all(leader: str, path: str, bodies: list[bytes]) -> None:
 
 
 def _keys_left(leader: str) -> int:
-    """Return the number of remaining keys."""
     request = rpc.RangeRequest(key=PREFIX, range_end=PREFIX_END, count_only=True)
     return rpc.RangeResponse.FromString(grpc_load.unary(leader, RANGE, request.SerializeToString(), 30.0)).count
 

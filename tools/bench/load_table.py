@@ -20,7 +20,6 @@ class Case(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name for `--only`."""
         return f"{self.load} {self.inflight}"
 
     @property
@@ -35,7 +34,6 @@ class Case(NamedTuple):
 
     @property
     def serializable(self) -> bool:
-        """Whether the reads are serializable."""
         return "serializable" in self.load
 
     @property

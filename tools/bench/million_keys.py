@@ -119,7 +119,6 @@ def probe_put_ms(address: str) -> tuple[float, float]:
 
 
 def count_keys(address: str) -> int:
-    """Return the number of keys in the store."""
     request = rpc.RangeRequest(key=PREFIX, range_end=PREFIX_END, count_only=True)
     body = grpc_load.unary(address, RANGE_PATH, request.SerializeToString(), 60.0)
     return rpc.RangeResponse.FromString(body).count
@@ -142,7 +141,6 @@ def restart_s(target: Target, keys: int) -> float:
 
 
 def measure(target: Target, keys: int) -> dict[str, float]:
-    """Return all measurements of one server."""
     target.wipe()
     try:
         target.start()

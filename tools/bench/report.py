@@ -50,7 +50,6 @@ class Report:
     million: dict[str, dict[str, float]] = field(default_factory=dict)
 
     def add(self, target: str, case: Case, figure: Measurement) -> None:
-        """Add the measurement of one round."""
         self.measurements.setdefault(target, {}).setdefault(case.name, []).append(figure)
 
     def median(self, target: str, case: Case) -> Measurement | None:
@@ -69,7 +68,6 @@ class Report:
 
     @property
     def title(self) -> str:
-        """The conditions of the measurement."""
         parts = [f"median of {self.rounds} interleaved rounds"] if self.rounds else []
         parts += [self.etcd, f"{self.cores} cores", f"{self.sockets} sockets"]
         parts += [] if self.tls is Tls.NONE else [f"TLS: {self.tls}"]
@@ -110,7 +108,6 @@ def usage_lines(report: Report) -> list[str]:
 
 
 def table_of(cases: list[Case], report: Report) -> Table:
-    """Return the table for the terminal."""
     table = Table(title=report.title, title_justify="left", caption="\n".join(usage_lines(report)))
     for column in COLUMNS:
         table.add_column(column, justify="left" if column == COLUMNS[0] else "right")
@@ -131,12 +128,10 @@ def million_rows(million: dict[str, dict[str, float]]) -> list[list[str]]:
 
 
 def million_columns(keys: int, million: dict[str, dict[str, float]]) -> list[str]:
-    """Return the column titles of `million_rows`."""
     return [f"{keys:,} keys of 256 bytes", *million, *(["ratio"] if len(million) > 1 else [])]
 
 
 def million_table(keys: int, report: Report) -> Table:
-    """Return the table of the test with a million keys."""
     table = Table(title=report.title, title_justify="left")
     for number, column in enumerate(million_columns(keys, report.million)):
         table.add_column(column, justify="right" if number else "left")
@@ -146,7 +141,6 @@ def million_table(keys: int, report: Report) -> Table:
 
 
 def markdown(cases: list[Case], keys: int, report: Report) -> str:
-    """Return both tables as Markdown."""
     lines = [f"{report.title}.", ""]
     if cases:
         lines += ["| " + " | ".join(COLUMNS) + " |", "|---" + "|---:" * (len(COLUMNS) - 1) + "|"]

@@ -53,7 +53,6 @@ class Target(ABC):
         self._last_leader = cluster.names[0]
 
     def name_of(self, client: str) -> str:
-        """Return the name of the node that serves `client`."""
         return self.cluster.names[self.clients.index(client)]
 
     def zmq(self, client: str) -> str:
@@ -61,7 +60,6 @@ class Target(ABC):
         return self.cluster.zmq(self.name_of(client))
 
     def pids(self) -> list[int]:
-        """Return the ids of all server processes."""
         return [process.pid for process in self.cluster.all_processes()]
 
     def certificate_files(self) -> tuple[Path, Path]:
@@ -89,13 +87,11 @@ class Target(ABC):
         return self._companions[-1]
 
     def stop(self) -> None:
-        """Stop all processes."""
         while self._companions:
             self._companions.pop().kill_tree()
         self.cluster.stop()
 
     def wipe(self) -> None:
-        """Delete the data."""
         shutil.rmtree(self.cluster.data, ignore_errors=True)
 
     def leader(self) -> str:
@@ -173,13 +169,11 @@ class Etcd(Target):
         self.leader()
 
     def restart(self, client: str) -> None:
-        """Kill the process and start a new one."""
         self.cluster.kill_node(self.name_of(client))
         self.cluster.launch(self.name_of(client))
 
 
 def cpu_seconds(pids: list[int]) -> float:
-    """Return the total CPU time of the processes."""
     total = 0.0
     for pid in pids:
         with contextlib.suppress(psutil.NoSuchProcess):

@@ -105,7 +105,6 @@ class Watchers:
 
     @property
     def received(self) -> int:
-        """Number of received responses."""
         return sum(len(connection.responses) for connections in self.connections for connection in connections)
 
     async def wait(self, events: int) -> None:
@@ -149,7 +148,6 @@ class Watchers:
         return total
 
     def close(self) -> None:
-        """Close the connections."""
         for connections in self.connections:
             connections[-1].transport.close()
 
@@ -159,7 +157,6 @@ def _response(body: bytes) -> rpc.WatchResponse:
 
 
 def put_bodies(keys: list[bytes]) -> list[bytes]:
-    """Return one encoded put for each key."""
     return [rpc.PutRequest(key=key, value=VALUE).SerializeToString() for key in keys]
 
 

@@ -118,8 +118,6 @@ def _make(directory: Path) -> None:
         """Compiles the C files of an extension in parallel."""
 
         def build_extension(self, ext: Any) -> None:
-            """Compile and link an extension."""
-
             def compile_one(source: str) -> list[str]:
                 made: list[str] = self.compiler.compile(
                     [source],

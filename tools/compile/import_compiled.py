@@ -48,7 +48,6 @@ def place() -> Path:
 
 
 def in_use() -> bool:
-    """Return whether this process uses compiled modules."""
     return getattr(sys.modules.get("raft.core"), "__file__", "").endswith(".so")
 
 
@@ -72,7 +71,6 @@ def hold(directory: Path) -> None:
 
 
 def unused(directory: Path) -> bool:
-    """Return whether no process uses `directory`."""
     try:
         os.close(_lock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB))
     except BlockingIOError:

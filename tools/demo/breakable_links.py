@@ -26,11 +26,9 @@ class LinkSwitches:
             self._shared[place] = int(is_cut)
 
     def is_cut(self, one: str, other: str) -> bool:
-        """Return whether the link between two nodes is cut."""
         return bool(self._shared[self._place(one, other)])
 
     def all_cut(self) -> list[tuple[str, str]]:
-        """Return the links that are cut."""
         pairs = [(one, other) for at, one in enumerate(self._names) for other in self._names[at + 1 :]]
         return [pair for pair in pairs if self.is_cut(*pair)]
 
@@ -46,7 +44,6 @@ class BreakableConnection:
         self._is_cut = is_cut
 
     def fileno(self) -> int:
-        """Return the descriptor."""
         return self._connection.fileno()
 
     def send(self, data: bytes | memoryview, /) -> int:
@@ -60,7 +57,6 @@ class BreakableConnection:
         return self._connection.recv_into(buffer)
 
     def close(self) -> None:
-        """Close the connection."""
         self._connection.close()
 
     def _check(self) -> None:

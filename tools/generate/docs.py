@@ -62,7 +62,6 @@ def prose(thing: object) -> str:
 
 
 def cell(text: str) -> str:
-    """Return text escaped for a table cell."""
     return text.replace("|", "\\|").replace("\n", " ")
 
 
@@ -83,7 +82,6 @@ def type_name(annotation: Any) -> str:
 
 
 def messages_page() -> str:
-    """Return the page of all messages between processes."""
     lines = [NOTICE, "# Messages", ""]
     lines += ["All messages that processes and nodes exchange. `protocol/codec.py` encodes them.", ""]
     for name in MESSAGE_MODULES:
@@ -96,7 +94,6 @@ def messages_page() -> str:
 
 
 def message_lines(kind: str, cls: type[Message]) -> Iterator[str]:
-    """Yield the description of one message."""
     yield from (f"### {kind}", "", prose(cls), "")
     for name, field in cls.model_fields.items():
         yield f"- `{name}`: `{type_name(field.annotation)}`"
@@ -122,7 +119,6 @@ def bounds_of(field: FieldInfo) -> str:
 
 
 def default_of(field: FieldInfo) -> str:
-    """Return the default of a key."""
     if field.default is PydanticUndefined:
         return "required"
     if isinstance(field.default, str):
@@ -133,7 +129,6 @@ def default_of(field: FieldInfo) -> str:
 
 
 def section_lines(title: str, model: type[BaseModel]) -> Iterator[str]:
-    """Yield the table of one section's keys."""
     yield from (f"## {title}", "", prose(model), "", "| key | default | must be | meaning |", "|---|---|---|---|")
     for name, field in model.model_fields.items():
         if section_of(field) is None:
@@ -150,7 +145,6 @@ def section_of(field: FieldInfo) -> type[BaseModel] | None:
 
 
 def config_page() -> str:
-    """Return the page of the cluster file."""
     lines = [NOTICE, "# The cluster file", ""]
     lines += ["Unknown keys are refused. `cluster.toml` in the repository shows every setting.", ""]
     lines += section_lines("Top level", ClusterConfig)
@@ -177,7 +171,6 @@ def command_modules() -> dict[str, ast.Module]:
 
 
 def tools_page() -> str:
-    """Return the page of all commands."""
     lines = [NOTICE, "# Commands", "", "For options use `--help`.", ""]
     for name, tree in command_modules().items():
         lines += [f"## `python -m tools.{name}`", "", inspect.cleandoc(ast.get_docstring(tree) or ""), ""]
@@ -185,7 +178,6 @@ def tools_page() -> str:
 
 
 def flags_page() -> str:
-    """Return the page of all flags."""
     lines = [NOTICE, "# Flags", ""]
     lines += [FLAGS_INTRODUCTION, ""]
     for group in GROUPS:
@@ -205,7 +197,6 @@ def flags_page() -> str:
 
 
 def metrics_page() -> str:
-    """Return the page of all metrics."""
     lines = [NOTICE, "# Metrics", "", METRICS_INTRODUCTION, "", "| name | type | meaning |", "|---|---|---|"]
     served_metrics = {name: described for name, described in DESCRIPTIONS.items() if not described.always_zero}
     lines += [
@@ -218,7 +209,6 @@ def metrics_page() -> str:
 
 
 def decisions_page() -> str:
-    """Return the list of all decisions, with their headings."""
     lines = [NOTICE, "# Decisions", "", "Why actd is built as it is. The first ones are the oldest.", ""]
     for path in sorted(DECISIONS.glob("0*.md")):
         heading = path.read_text().partition("\n")[0].removeprefix("# ")
@@ -246,7 +236,6 @@ def contributing_page() -> str:
 
 
 def pages() -> dict[Path, str]:
-    """Return the content of every page by path."""
     return {
         CONTRIBUTING: contributing_page(),
         DECISIONS / "README.md": decisions_page(),

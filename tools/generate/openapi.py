@@ -60,7 +60,6 @@ def _body(schema: dict[str, Any], *, lines: bool = False) -> dict[str, Any]:
 
 
 def document() -> dict[str, Any]:
-    """Return the OpenAPI document of the gateway."""
     failure = {"$ref": "#/components/schemas/Error"}
     schemas: dict[str, Any] = {
         "Error": {"type": "object", "properties": {"code": {"type": "integer"}, "message": {"type": "string"}}}
@@ -102,7 +101,6 @@ def document() -> dict[str, Any]:
 
 
 def text() -> str:
-    """Return the content of the file."""
     return json.dumps(document(), indent=1) + "\n"
 
 

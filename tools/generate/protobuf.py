@@ -26,7 +26,6 @@ app = Command("generate.protobuf", __doc__)
 
 
 def proto_files() -> list[str]:
-    """Return all `.proto` files, relative to the repository."""
     return [str(PROTO_DIRECTORY / path.name) for path in sorted((ROOT / PROTO_DIRECTORY).glob("*.proto"))]
 
 

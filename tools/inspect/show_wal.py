@@ -59,7 +59,6 @@ def _read_once(directory: Path, names: list[str]) -> tuple[LogReader, list[tuple
 
 
 def describe_frame(offset: int, frame: Frame) -> dict[str, Any]:
-    """Return one frame as JSON values."""
     entries = frame.entries
     return {
         "offset": offset,
@@ -79,7 +78,6 @@ def _mark(frame: Frame) -> dict[str, Any]:
 
 
 def describe_segment(name: str, scan: SegmentScan | None, *, unfinished: bool, frames: bool) -> dict[str, Any]:
-    """Return one segment as JSON values."""
     if scan is None or scan.head is None:
         note = "created, never used" if unfinished else "unreadable"
         return {"segment": name, "frames": 0, "entries": {}, "bytes_used": 0, "note": note}

@@ -41,7 +41,6 @@ class EtcdDirectory(NamedTuple):
     log_dir: Path
 
     def log_files(self) -> list[Path]:
-        """Return the files of the log, the oldest first."""
         return sorted(self.log_dir.glob("*.wal"))
 
 

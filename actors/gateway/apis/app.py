@@ -92,7 +92,6 @@ def _is_allowed(value: str, allowed: Collection[str]) -> bool:
 
 
 def _host_name(field: bytes) -> str:
-    """Return the value of a Host field without its port."""
     host = field.decode("latin-1")
     if host.startswith("["):
         return host[1:].partition("]")[0]

@@ -43,7 +43,6 @@ PLAIN_TEXT: Final = [(b"content-type", b"text/plain; charset=utf-8"), (b"x-conte
 
 
 def http_scope(version: str, method: bytes, scheme: str, target: bytes, fields: Fields) -> dict[str, Any]:
-    """Return the ASGI scope of a request of any version of HTTP."""
     path, _, query = target.partition(b"?")
     return {
         "type": "http",

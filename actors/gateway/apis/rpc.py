@@ -85,7 +85,6 @@ def parse_timeout(value: bytes) -> int:
 
 
 def fault_of(code: int) -> GrpcError:
-    """Return the error that clients get for `code`."""
     error = WIRE_ERRORS[ErrorCode(code)]
     return GrpcError(error.grpc_code, error.text)
 
@@ -172,7 +171,6 @@ def _request_type(entry: GrpcMethod) -> str:
 
 
 def _durations(entry: GrpcMethod, labels: dict[str, str]) -> Iterator[Sample]:
-    """Yield the duration histograms of a method."""
     both = [succeeded + failed for succeeded, failed in zip(entry.succeeded, entry.failed, strict=True)]
     if any(both):
         yield (

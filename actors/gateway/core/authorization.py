@@ -29,9 +29,7 @@ class Tokens(Protocol):
         """Return the user of a token, or None if it is invalid; a simple token gets the revision `auth_revision`."""
         ...
 
-    def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
-        """Apply `AuthChanged.token_changes`."""
-        ...
+    def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None: ...
 
     def is_not_applied_yet(self, token: str, applied: int) -> bool:
         """Return whether an entry after `applied` may assign this token."""

@@ -115,7 +115,6 @@ class Batcher:
 
     @property
     def waiting(self) -> int:
-        """The number of calls that wait for a batch."""
         return len(self._queue) + len(self._backlog)
 
     def add(self, call: Call, kind: int, body: bytes) -> None:
@@ -164,7 +163,6 @@ class Batcher:
         return None
 
     def _take(self) -> list[Call]:
-        """Remove and return the calls of the next batch."""
         arrived: list[Call] = []
         size = 0
         for call in self._queue:

@@ -106,7 +106,6 @@ class Calls:
         self._sweep = Timer(scheduler, self._drop_closed)
 
     def add(self, call_id: int, call: Call) -> None:
-        """Remember a client's call, for `cancel`."""
         self._of_clients[call_id] = call
 
     def open(self, call: Call, *, is_long: bool = False) -> None:
@@ -178,7 +177,6 @@ class Calls:
         next(steps)
 
     def finish(self, call: Call, code: int, body: Body) -> None:
-        """Give a call its response."""
         self._end(call)
         if call.id is not None:
             self.answers.append((call.id, code, body))

@@ -62,9 +62,7 @@ class CoreInterface(Actor, Protocol):
 class Flushable(Abortable, Protocol):
     """A connection that collects output during a turn."""
 
-    def flush(self) -> None:
-        """Write the collected output."""
-        ...
+    def flush(self) -> None: ...
 
 
 class Receiver(Abortable, Protocol):
@@ -154,7 +152,6 @@ class Dispatcher:
         return call_id
 
     def stream_message(self, call_id: int, body: bytes) -> None:
-        """Pass a client's message on a stream to its service."""
         self.core.streams.message(call_id, body, self.now_ms())
         self.plan_turn()
 

@@ -102,7 +102,6 @@ class Method(NamedTuple):
 
     @property
     def path(self) -> bytes:
-        """The gRPC path."""
         return f"/{self.service}/{self.name}".encode()
 
 
@@ -127,5 +126,4 @@ class StreamMethod(NamedTuple):
 
     @property
     def path(self) -> bytes:
-        """The gRPC path."""
         return f"/{self.service}/{self.name}".encode()

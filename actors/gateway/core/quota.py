@@ -40,7 +40,6 @@ class Quota:
         calls.rooms.append(self)
 
     def would_exceed(self, size: int) -> bool:
-        """Whether a request of `size` bytes exceeds the quota."""
         return 0 < self._quota_bytes <= self._used_bytes + size + PUT_OVERHEAD_BYTES
 
     def proposed(self, size: int, count: int) -> None:

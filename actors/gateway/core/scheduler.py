@@ -32,7 +32,6 @@ class Scheduler:
         self.effects.append(Send(actor, message))
 
     def wake(self) -> None:
-        """Run the timers that are due."""
         for timer in self.timers:
             due = timer.due
             if due is not None and due <= self.now:

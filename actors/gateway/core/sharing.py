@@ -182,7 +182,6 @@ class SharedLimit(Generic[Item]):
                 del self._holdings[holding.holder]
 
     def holder_of(self, item: Item) -> Holder:
-        """Return the holder of an item that is counted."""
         return self._holding_of[item].holder
 
     def _held_by(self, holder: Holder) -> int:
@@ -220,7 +219,6 @@ class SharedLimit(Generic[Item]):
         self._shares = {each: held[each] - lost[each] for each in list(lost)[::-1]}
 
     def check(self) -> None:
-        """Assert that the counters are right."""
         amounts = [amount for holding in self._holdings.values() for amount in holding.amounts.values()]
         assert (len(amounts), sum(amounts)) == (len(self), self.total), "a shared limit is miscounted"
 

@@ -56,7 +56,6 @@ class RequireLeader:
         """When these streams end; None while there is a leader."""
 
     def on_leader_changed(self, leader: MemberId, now: Millis) -> None:
-        """Note the new leader, or `NO_MEMBER`."""
         self.refuses_calls = leader == NO_MEMBER
         if leader != NO_MEMBER:
             self.streams_end_at = None
@@ -81,9 +80,7 @@ class StreamHead(NamedTuple):
 class StreamHandler(Protocol):
     """The service's part of one stream; its methods are called during a turn."""
 
-    def on_message(self, body: bytes, now: Millis) -> None:
-        """Handle a message of the client."""
-        ...
+    def on_message(self, body: bytes, now: Millis) -> None: ...
 
     def on_half_close(self, now: Millis) -> None:
         """Handle the end of the client's messages; it still receives responses."""
@@ -243,7 +240,6 @@ class StreamTable:
         return call_id in self._streams
 
     def serve(self, method: StreamMethod, opener: Opener) -> None:
-        """Register the service for the streams of `method`."""
         self._openers[method] = opener
 
     # --- for connections ---------------------------------------------------------------------------
@@ -284,7 +280,6 @@ class StreamTable:
             stream.fail(error)
 
     def message(self, call_id: int, body: bytes, now: Millis) -> None:
-        """Pass a client's message to the service."""
         stream = self._streams.get(call_id)
         if stream is None or stream.outcome is not None or stream.handler is None:
             return

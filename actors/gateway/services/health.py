@@ -27,11 +27,9 @@ class HealthService:
         self._watchers: dict[int, Stream] = {}
 
     def start_serving(self) -> None:
-        """Report SERVING to all watchers."""
         self._change(serving=True)
 
     def stop_serving(self) -> None:
-        """Report NOT_SERVING to all watchers."""
         self._change(serving=False)
 
     def _change(self, *, serving: bool) -> None:
@@ -52,7 +50,6 @@ class HealthService:
         return None if health.HealthCheckRequest.FromString(message).service else self.answer()
 
     def open_watch(self, stream: Stream, _now: Millis) -> StreamHandler:
-        """Serve one call of `Watch`."""
         return _HealthWatch(self._watchers, self, stream)
 
 

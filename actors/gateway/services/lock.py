@@ -83,12 +83,10 @@ def session_lease(lease: int) -> Steps[tuple[int, bool]]:
 
 
 def queue_prefix(name: bytes) -> bytes:
-    """Return the prefix of the queue for `name`."""
     return name + b"/"
 
 
 def queue_key(prefix: bytes, lease: int) -> bytes:
-    """Return the key of a lease in a queue."""
     return prefix + f"{lease:x}".encode()
 
 

@@ -31,7 +31,6 @@ _MS_NS: Final = 1_000_000
 
 
 def encode_v2_wait(path: bytes, first_index: int, *, recursive: bool) -> bytes:
-    """Return the message that begins a wait."""
     packed: bytes = msgpack.packb((path, recursive, first_index))
     return packed
 

@@ -93,7 +93,6 @@ class FeedWatcher:
         self._thread = threading.Thread(target=self._run, name="chaos-feed", daemon=True)
 
     def start(self) -> None:
-        """Start the watcher's thread."""
         self._thread.start()
 
     def caught_up(self) -> bool:
@@ -114,7 +113,6 @@ class FeedWatcher:
         return revision if self.log.invalid_reason else min(revision, self.log.last_revision)
 
     def text(self) -> str:
-        """Describe the result for the report."""
         count = len(self.log.changes)
         if self.log.invalid_reason:
             return f"not used: {self.log.invalid_reason}"

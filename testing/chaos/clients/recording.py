@@ -52,7 +52,6 @@ class ChaosClient:
         self._made = 0
 
     def unique(self) -> str:
-        """Return a short text that is unique in the run."""
         self._made += 1
         return f"{self.name}.{self._made}"
 
@@ -112,7 +111,6 @@ class ChaosClient:
     def received(
         self, workload: str, request: rpc.WatchCreateRequest, responses: Sequence[rpc.WatchResponse], **note: object
     ) -> None:
-        """Record responses that a watcher has just received."""
         record = self._history.invoke(
             self.name, self._transport.name, workload, request, {**note, "responses": list(responses)}
         )
@@ -120,7 +118,6 @@ class ChaosClient:
         self._history.answered(record, rpc.WatchResponse(header=rpc.ResponseHeader(revision=newest)))
 
     def close(self) -> None:
-        """Close the transports."""
         self._transport.close()
         self.v2.close()
 

@@ -45,12 +45,10 @@ def kind_of(request: Message) -> str:
 
 
 def put(key: str, value: str) -> rpc.PutRequest:
-    """Return a request that stores a pair."""
     return rpc.PutRequest(key=key.encode(), value=value.encode())
 
 
 def get(key: str) -> rpc.RangeRequest:
-    """Return a request that reads one key."""
     return rpc.RangeRequest(key=key.encode())
 
 
@@ -61,7 +59,6 @@ def scan(prefix: str, *, revision: int = 0, limit: int = 0, after: bytes = b"") 
 
 
 def delete(key: str) -> rpc.DeleteRangeRequest:
-    """Return a request that deletes one key."""
     return rpc.DeleteRangeRequest(key=key.encode())
 
 
@@ -85,7 +82,6 @@ def txn(
 
 
 def operation(request: Message) -> rpc.RequestOp:
-    """Wrap a request as an operation of a txn."""
     if isinstance(request, rpc.PutRequest):
         return rpc.RequestOp(request_put=request)
     if isinstance(request, rpc.RangeRequest):
@@ -125,7 +121,6 @@ def parts(request: Message, response: Message) -> list[tuple[Message, Message]]:
 
 
 def revision_of(response: Message) -> int:
-    """Return the revision of a response's header."""
     return int(response.header.revision)  # type: ignore[attr-defined]  # every response of etcd has a header
 
 
@@ -144,7 +139,6 @@ def writes_of(request: Message, response: Message) -> list[Write]:
 
 
 def ranges_of(request: Message, response: Message) -> list[RangeRead]:
-    """Return the range reads of a successful call."""
     at = revision_of(response)
     return [
         RangeRead(asked, answered, asked.revision or at)

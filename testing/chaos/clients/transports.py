@@ -67,9 +67,7 @@ class Transport(Protocol):
         """
         ...
 
-    def close(self) -> None:
-        """Close the connections."""
-        ...
+    def close(self) -> None: ...
 
 
 class GrpcTransport:
@@ -85,7 +83,6 @@ class GrpcTransport:
         self._watched = False
 
     def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Message:
-        """See `Transport.call`."""
         try:
             return cast("Message", self._method(kind_of(request))(request, timeout=timeout_s))
         except grpc.RpcError as error:
@@ -132,7 +129,6 @@ class GrpcTransport:
             self._position = (self._position + 1) % len(self._endpoints)
 
     def close(self) -> None:
-        """Close the channel."""
         self._methods = {}
         if self._channel is not None:
             self._channel.close()
@@ -166,7 +162,6 @@ class ZmqTransport:
         self._client = Client(list(endpoints), name=name)
 
     def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Message:
-        """See `Transport.call`."""
         kind = kind_of(request)
         reads = kind in ("range", "lease_keep_alive", "lease_time_to_live")
         method = KINDS[kind]
@@ -181,14 +176,12 @@ class ZmqTransport:
             raise CallFailed(outcome, f"{type(error).__name__}: {error}") from error
 
     def watch(self, request: rpc.WatchCreateRequest) -> WatchStream:
-        """See `Transport.watch`."""
         try:
             return ZmqWatch(self._client, request, CALL_TIMEOUT_S)
         except ActdError as error:
             raise CallFailed("failed", f"{type(error).__name__}: {error}") from error
 
     def close(self) -> None:
-        """Close the client."""
         self._client.close()
 
 

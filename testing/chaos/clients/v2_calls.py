@@ -44,7 +44,6 @@ def v2_get(key: str) -> V2Call:
 
 
 def v2_set(key: str, value: str) -> V2Call:
-    """Return a request that writes a value."""
     return V2Call("PUT", key, {"value": value}, txn([], [put(key, value)]))
 
 
@@ -54,12 +53,10 @@ def v2_create(key: str, value: str) -> V2Call:
 
 
 def v2_swap(key: str, old: str, value: str) -> V2Call:
-    """Return a request that replaces the value `old`."""
     return V2Call("PUT", key, {"value": value, "prevValue": old}, txn([if_value(key, old)], [put(key, value)]))
 
 
 def v2_delete(key: str) -> V2Call:
-    """Return a request that deletes a key."""
     return V2Call("DELETE", key, {}, txn([], [delete(key)]))
 
 
@@ -158,7 +155,6 @@ class V2Transport:
         return answer if answer.status in (200, 400) and answer.body else None
 
     def close(self) -> None:
-        """Close the connection."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None

@@ -34,9 +34,7 @@ class WatchStream(Protocol):
         """Return the received responses; wait up to `timeout_s` for the first one."""
         ...
 
-    def close(self) -> None:
-        """Close the stream."""
-        ...
+    def close(self) -> None: ...
 
 
 class GrpcWatch:
@@ -80,7 +78,6 @@ class GrpcWatch:
                 continue
 
     def take(self, timeout_s: float) -> list[rpc.WatchResponse]:
-        """See `WatchStream.take`."""
         return list(self._taken(timeout_s))
 
     def _taken(self, timeout_s: float) -> Iterator[rpc.WatchResponse]:
@@ -123,7 +120,6 @@ class ZmqWatch:
         )
 
     def take(self, timeout_s: float) -> list[rpc.WatchResponse]:
-        """See `WatchStream.take`."""
         taken: list[rpc.WatchResponse] = []
         try:
             while (event := self._watch.next(0 if taken else timeout_s)) is not None:
@@ -136,7 +132,6 @@ class ZmqWatch:
         return taken
 
     def close(self) -> None:
-        """Close the watch."""
         self._watch.close()
         self.ended = self.ended or "closed"
 

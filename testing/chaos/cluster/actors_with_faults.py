@@ -90,7 +90,6 @@ class FaultInjectingContext(ProcessContext):
     switches: FaultSwitches
 
     def clock(self) -> Callable[[], Millis]:
-        """Return the faulty clock."""
         return JumpingClock(self.switches)
 
     def disk(
@@ -98,7 +97,6 @@ class FaultInjectingContext(ProcessContext):
         observe_sync: Callable[[float], None] | None = None,
         observe_write: Callable[[float], None] | None = None,
     ) -> PosixDisk:
-        """Return the faulty disk."""
         return PosixDisk(self.data_dir, observe_sync, observe_write, FaultyOs(self.switches))
 
     def open_store(self, path: str) -> RocksEngine:

@@ -33,7 +33,6 @@ class FaultSwitches:
         struct.pack_into("q", self._map, 8 * FIELDS.index(name), value)
 
     def get(self, name: str) -> int:
-        """Return the value of a switch."""
         value: int = struct.unpack_from("q", self._map, 8 * FIELDS.index(name))[0]
         return value
 
@@ -44,5 +43,4 @@ class FaultSwitches:
                 self.set(name, 0)
 
     def close(self) -> None:
-        """Unmap the file."""
         self._map.close()

@@ -138,7 +138,6 @@ class _Run:
             self.verdict.failures.append(f"Snapshot ended with {answer.status}: {answer.text}")
 
     def close(self) -> None:
-        """End all calls and close all connections."""
         for watcher in self._watchers:
             watcher.close()
         for endpoint in self._endpoints.values():

@@ -121,7 +121,6 @@ class NodePair:
         return ended_processes(self._actd)
 
     def close(self) -> None:
-        """Close the connections."""
         for side in self.sides:
             side.close()
 

@@ -76,7 +76,6 @@ class RequestMaker:
     # --- requests ----------------------------------------------------------------------------------
 
     def range_(self) -> rpc.RangeRequest:
-        """Return a range request with any options."""
         random = self._random
         key, end = self.span()
         request = rpc.RangeRequest(key=key, range_end=end, serializable=self._sometimes(0.3))

@@ -30,7 +30,6 @@ class Rpc(NamedTuple):
 
     @property
     def path(self) -> str:
-        """Return the gRPC path."""
         return f"/{self.service}/{self.name}"
 
 

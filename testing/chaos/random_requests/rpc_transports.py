@@ -49,9 +49,7 @@ class RawTransport(Protocol):
         """Make a call and return its result; a stream that is still open after `timeout_s` counts as successful."""
         ...
 
-    def close(self) -> None:
-        """Close the connections."""
-        ...
+    def close(self) -> None: ...
 
 
 class RawGrpcTransport:
@@ -62,7 +60,6 @@ class RawGrpcTransport:
         self._channel = grpc.insecure_channel(address, [*options, ("grpc.use_local_subchannel_pool", 1)])
 
     def send(self, method: Rpc, messages: Sequence[Message], token: str, timeout_s: float) -> CallResult:
-        """See `RawTransport.send`."""
         make = self._channel.stream_stream if method.is_stream else self._channel.stream_unary
         call: Any = make(method.path, method.request.SerializeToString, method.response.FromString)
         responses: list[Message] = []
@@ -81,7 +78,6 @@ class RawGrpcTransport:
         return CallResult("OK", "", tuple(responses))
 
     def close(self) -> None:
-        """See `RawTransport.close`."""
         self._channel.close()
 
 
@@ -92,7 +88,6 @@ class RawJsonTransport:
         self._address = address
 
     def send(self, method: Rpc, messages: Sequence[Message], token: str, timeout_s: float) -> CallResult:
-        """See `RawTransport.send`."""
         connection = http.client.HTTPConnection(self._address, timeout=timeout_s)
         headers = {"Content-Type": "application/json"} | ({"Authorization": token} if token else {})
         lines: list[bytes] = []
@@ -116,7 +111,6 @@ class RawJsonTransport:
 
 
 def json_of(message: Message) -> str:
-    """Return a message as JSON for the gateway."""
     return json.dumps(json_format.MessageToDict(message, preserving_proto_field_name=True))
 
 
@@ -141,7 +135,6 @@ class RawZmqTransport:
         self._client = Client(address, name="random requests", user=user, password=user)
 
     def send(self, method: Rpc, messages: Sequence[Message], token: str, timeout_s: float) -> CallResult:
-        """See `RawTransport.send`."""
         del token
         if method.is_stream and method.request is not rpc.LeaseKeepAliveRequest:
             return self._send_to_stream(method, messages, timeout_s)
@@ -170,7 +163,6 @@ class RawZmqTransport:
         )
 
     def close(self) -> None:
-        """See `RawTransport.close`."""
         self._client.close()
 
 
@@ -262,6 +254,5 @@ class Endpoint:
         return answer
 
     def close(self) -> None:
-        """Close every connection."""
         for transport in self._open.values():
             transport.close()

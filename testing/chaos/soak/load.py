@@ -63,7 +63,6 @@ class Measurements:
     failed: int = 0
 
     def add(self, what: str, whose: str, at: float, value: float) -> None:
-        """Add a value."""
         self.series[what].setdefault(whose, []).append((at, value))
 
     def trends(self) -> dict[str, dict[str, Trend | None]]:

@@ -38,12 +38,10 @@ class Record:
 
     @property
     def ok(self) -> bool:
-        """Whether the call succeeded."""
         return self.outcome == "ok"
 
     @property
     def kind(self) -> str:
-        """The kind of call."""
         return kind_of(self.request)
 
     @property
@@ -52,7 +50,6 @@ class Record:
         return revision_of(self.response) if self.response is not None else 0
 
     def __str__(self) -> str:
-        """Return one line for reports."""
         until = f"{self.returned_us / 1e6:.3f}" if self.returned_us != FOREVER_US else "never"
         asked = " ".join(str(self.request).split())
         said = " ".join(str(self.response).split()) if self.response is not None else self.error
@@ -73,14 +70,12 @@ class History:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def invoke(self, client: str, transport: str, workload: str, request: Message, note: dict[str, object]) -> Record:
-        """Record that a call begins now."""
         with self._lock:
             record = Record(len(self.records), client, transport, workload, request, note, now_us() - self.began_us)
             self.records.append(record)
         return record
 
     def answered(self, record: Record, response: Message) -> None:
-        """Record that a call succeeded now."""
         record.returned_us = now_us() - self.began_us
         record.response = response
         record.outcome = "ok"
@@ -95,7 +90,6 @@ class History:
         record.error = error
 
     def of(self, workload: str) -> Iterator[Record]:
-        """Return the records of one workload."""
         return (record for record in self.records if record.workload == workload)
 
     def __len__(self) -> int:

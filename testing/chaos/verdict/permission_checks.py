@@ -53,7 +53,6 @@ class Attempt:
         return ""
 
     def __str__(self) -> str:
-        """Return one line for reports."""
         done = "written" if self.allowed else "refused"
         return f"{self.permission.key} was {done} in {self.invoked_us}..{self.returned_us}"
 
@@ -67,7 +66,6 @@ class PermissionLog:
         self._lock = threading.Lock()
 
     def new_permission(self) -> KeyPermission:
-        """Return a permission for an unused key."""
         with self._lock:
             permission = KeyPermission(f"rights/{len(self.permissions)}")
             self.permissions.append(permission)

@@ -48,7 +48,6 @@ class RevisionChecker:
         self._keys = sorted(self._by_key)
 
     def check(self) -> list[str]:
-        """Return the faults."""
         faults = [*self._one_revision_one_write(), *self._time_and_revisions(), *self._one_revision_one_pair()]
         faults += self._members_went_back()
         for record in self._answered:

@@ -51,7 +51,6 @@ class RunVerdict:
 
     @property
     def ok(self) -> bool:
-        """Whether the run found no fault."""
         return not self.safety and not self.liveness
 
     def outcomes(self) -> Counter[str]:

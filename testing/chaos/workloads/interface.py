@@ -19,21 +19,15 @@ class Workload(Protocol):
 
     name: str
 
-    def prepare(self, client: ChaosClient) -> None:
-        """Write the initial state."""
-        ...
+    def prepare(self, client: ChaosClient) -> None: ...
 
-    def step(self, client: ChaosClient) -> None:
-        """Make one or a few calls."""
-        ...
+    def step(self, client: ChaosClient) -> None: ...
 
     def conclude(self, client: ChaosClient) -> None:
         """Read the final state; these records have the note `final=True`."""
         ...
 
-    def check(self, records: Sequence[Record]) -> list[str]:
-        """Return the faults in this workload's records."""
-        ...
+    def check(self, records: Sequence[Record]) -> list[str]: ...
 
 
 def first_faults(workload: str, faults: Sequence[str]) -> list[str]:

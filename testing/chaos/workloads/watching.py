@@ -38,7 +38,6 @@ class _Listener:
         self.stream: WatchStream | None = None
 
     def request(self) -> rpc.WatchCreateRequest:
-        """Return the request that continues the watch."""
         key = PREFIX.encode()
         return rpc.WatchCreateRequest(
             key=key, range_end=prefix_end(key), start_revision=self.following, prev_kv=True, progress_notify=True

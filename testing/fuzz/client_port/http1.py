@@ -80,7 +80,6 @@ class _Port:
             self._errors.append(error)
 
     def exchange(self, pieces: list[bytes]) -> None:
-        """Send the pieces on a new connection."""
         gateway, raw = self._gateway, _Socket()
         gateway.core.reset_store()
         holder = Holder()

@@ -45,7 +45,6 @@ class _Pages:
         self.on_headers(stream_id, head)
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
-        """Send the response."""
         self.connection.send_headers(stream_id, NOT_FOUND, end_stream=True)
 
     def on_data(self, stream_id: int, data: bytes, *, ended: bool) -> None:
@@ -69,7 +68,6 @@ def _lone_gateway() -> tuple[LoneGateway, GrpcServerState]:
 
 
 def _check_frames(data: bytes) -> None:
-    """Check that the data consists of whole frames."""
     at = 0
     while at < len(data):
         expect(len(data) - at >= wire.FRAME_HEADER_BYTES, "the output ends inside a frame header")

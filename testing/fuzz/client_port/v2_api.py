@@ -70,7 +70,6 @@ def _v2_gateway() -> _V2Gateway:
 
 
 def run(data: bytes) -> None:
-    """Send the requests of an input."""
     api = _v2_gateway()
     api.gateway.core.reset_store()
     for request in data.split(b"\0")[:REQUESTS_MAX]:
@@ -86,7 +85,6 @@ def run(data: bytes) -> None:
 
 
 def _names(answer: Any) -> list[str]:
-    """Return the names in the listing of the root."""
     return [node["key"] for node in answer["node"].get("nodes", ())]
 
 

@@ -18,6 +18,4 @@ class CheckedProcess(Protocol):
     incarnation: Incarnation
 
     @property
-    def node(self) -> CheckedNode:
-        """The node on which it runs."""
-        ...
+    def node(self) -> CheckedNode: ...

@@ -33,7 +33,6 @@ class BurstReplay(Replay):
         self.lease_sets.append(frozenset(self.model.leases))
 
     def check_read(self, call: Call, min_positions: MinPositions) -> None:
-        """Check the response to a read."""
         least = min_positions.at_begin[call.id]
         if call.request.method == "leases":
             listed = [lease.ID for lease in rpc.LeaseLeasesResponse.FromString(call.body).leases]

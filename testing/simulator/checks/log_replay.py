@@ -90,7 +90,6 @@ class Replay:
     _windows: dict[int, tuple[int, set[int]]] = field(default_factory=dict)
 
     def add(self, entry: Entry) -> None:
-        """Apply one committed entry to the model."""
         if entry.kind == EntryKind.LEASE_UPKEEP:
             self._expire(entry)
         for command in self.new_commands(entry):
@@ -181,11 +180,9 @@ class Replay:
         return response
 
     def check_read(self, call: Call, min_positions: "MinPositions") -> None:
-        """Check the response to a read."""
         _check_read(call, self, min_positions)
 
     def check_written(self, call: Call, expected: Any) -> None:
-        """Check the response to a write that succeeded."""
         _compare(call, _checked_header(call), expected)
 
     def at(self, position: int) -> KvModel:
@@ -352,6 +349,5 @@ def _compare(call: Call, response: Any, expected: Any) -> None:
 
 
 def describe_call(call: Call) -> str:
-    """Return a call as the beginning of a failure text."""
     when = f"from {call.begin_us / 1000:.3f} to {call.end_us / 1000:.3f} ms"
     return f"call {call.id} ({call.request.method} of client {call.client} at {call.gateway}, {when}) got"

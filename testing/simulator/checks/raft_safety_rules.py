@@ -347,7 +347,6 @@ class Checkers:
         self.logs[node] = self._replaced_logs.pop(node)
 
     def on_send(self, process: CheckedProcess, to: str, message: Message) -> None:
-        """Check a local message that is sent."""
         for rule in self._rules.get(type(message), ()):
             rule(process, message)
         if isinstance(message, StoreOpened) and to == "raft":
@@ -359,7 +358,6 @@ class Checkers:
             self.logs[node].persisted(actor.durable_ticket)
 
     def on_peer(self, process: CheckedProcess, sender: MemberId, message: Message, store: int = NO_STORE) -> None:
-        """Check a peer's message that is handled."""
         if isinstance(message, RequestVoteReply):
             self._votes.on_vote(process, sender, store, message)
             self._elected.on_vote(process, sender, message)

@@ -15,7 +15,6 @@ class SameState:
         self._applied: dict[tuple[str, int], int] = {}
 
     def on_store(self, process: CheckedProcess, applied: int, revision: int) -> None:
-        """Check a store after a turn."""
         known = self._revisions.setdefault(applied, (revision, repr(process)))
         if known[0] != revision:
             text = f"{process!r} is at revision {revision} after entry {applied}, {known[1]} was at {known[0]}"

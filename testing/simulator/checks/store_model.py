@@ -44,7 +44,6 @@ class KvModel:
     """Lease id to the index of the entry that granted it."""
 
     def put(self, request: PutRequest) -> PutResponse:
-        """Apply a put outside a txn."""
         self._check_put_shape(request)
         self._check_lease(request)
         self._check_kept(request)
@@ -55,7 +54,6 @@ class KvModel:
         return response
 
     def delete_range(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
-        """Apply a DeleteRange outside a txn."""
         if not request.key:
             raise ClientError(ErrorCode.EMPTY_KEY)
         response = self._delete(request)

@@ -53,7 +53,6 @@ class LogImage:
         return index <= self.base or self.terms.get(index) == term
 
     def copy(self) -> "LogImage":
-        """Return an independent copy."""
         return LogImage(self.base, self.last, dict(self.terms), self.hard_state)
 
 

@@ -56,12 +56,10 @@ class _ReferenceStore:
         return iter(() if applied is None else finish_results(applied))
 
     def read(self, body: bytes) -> bytes:
-        """Return the response to a v2 read."""
         result = begin_read(self.store, ReadKind.V2, body, b"", StatusFields(0, 0))
         return (finish_read(result) if isinstance(result, ReadJob) else result)[1]
 
     def pairs_changed_by(self, revision: int) -> dict[bytes, KeyValue | None]:
-        """Return the changes of a revision."""
         rows = self.store.engine.scan(log_key(revision, 0), log_key(revision + 1, 0))
         return {
             record_key(record): KeyValue.FromString(key_value_bytes(record)) if trailer(record).kind == PUT else None
@@ -124,7 +122,6 @@ class V2Replay(Replay):
         return commands
 
     def apply(self, command: Command, index: int) -> None:
-        """Apply one command to the model."""
         code, body = next(self._results)
         if command.kind == CommandKind.V2:
             response = unpack_v2_response(body) if code == ErrorCode.OK else None
@@ -140,7 +137,6 @@ class V2Replay(Replay):
             super().apply(command, index)
 
     def check_read(self, call: Call, min_positions: MinPositions) -> None:
-        """Check the response to a read of either API."""
         if not isinstance(call.request.message, V2Read):
             super().check_read(call, min_positions)
             return

@@ -26,7 +26,6 @@ class AlarmWorkload(Workload):
     member = 0
 
     def next(self, seen: ObservedState) -> Request:
-        """Return the next request."""
         del seen
         self._request_count += 1
         action = AlarmRequest.ACTIVATE if self.raised else AlarmRequest.DEACTIVATE
@@ -50,6 +49,5 @@ class AlarmClient(SimClient):
         self._ask_after(0)
 
     def make_workload(self, rng: random.Random) -> Workload:
-        """Return the source of this client's requests."""
         self.alarm = AlarmWorkload(rng, self.number)
         return self.alarm

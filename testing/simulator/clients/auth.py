@@ -42,11 +42,9 @@ class SimPasswords:
         self._rng = rng
 
     def hash(self, password: str) -> bytes:
-        """Return a digest of the password."""
         return blake2b(password.encode(), digest_size=8).digest()
 
     def matches(self, password: str, hashed: bytes) -> bool:
-        """Return whether the digest is that of the password."""
         return self.hash(password) == hashed
 
     def has_verified(self, password: str, hashed: bytes) -> bool:
@@ -54,7 +52,6 @@ class SimPasswords:
         return False
 
     def token_prefix(self) -> str:
-        """Return a random prefix for a token."""
         return f"{self._rng.getrandbits(64):x}"
 
 
@@ -91,18 +88,15 @@ class AuthActorFactory(ProductionActorFactory):
         self.calls: dict[int, AuthCall] = {}
 
     def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
-        """Return a gateway core with `SimPasswords`."""
         passwords = SimPasswords(random.Random(node.rng.getrandbits(64)))
         return Gateway(identity, self._config, node.faulty_disk.disk, Authenticator(SimpleTokens(60_000), passwords))
 
     def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
-        """Pass a call to the gateway."""
         auth_call: AuthCall = call.call
         method = METHODS[f"/etcdserverpb.{auth_call.name}".encode()]
         gateway.submit(auth_call.call_id, method, auth_call.body, now, Millis(now + 5000), auth_call.credentials)
 
     def drain_answers(self, gateway: Gateway) -> list[tuple[int, int, bytes]]:
-        """Pass the gateway's responses to the clients."""
         for call_id, code, body in super().drain_answers(gateway):
             self.calls[call_id].client.answered(self.calls[call_id], code, body)
         return []

@@ -57,7 +57,6 @@ class History:
         self._clock = 0
 
     def begin(self, client: int, request: Request, timeout_ms: int) -> Call:
-        """Record the begin of a call."""
         call = Call(self._first_id + len(self.calls), client, request, self._tick(), timeout_ms)
         self.calls.append(call)
         return call
@@ -101,16 +100,13 @@ class SimClient:
         self._timeout_ms = max(50, int(election_timeout_us * rng.choice((0.5, 2, 5)) / 1000))
 
     def make_workload(self, rng: random.Random) -> Workload:
-        """Return the source of this client's requests."""
         return Workload(rng, self.number, guarded_puts=self.world.fault_plan.skipped_fast_paths > 0)
 
     @property
     def waiting(self) -> bool:
-        """Whether a call is open."""
         return self._open is not None
 
     def begin(self) -> None:
-        """Schedule the first call."""
         self._ask_after(self._rng.randrange(1 + self._think_us))
 
     def probe(self, node: "SimNode") -> None:
@@ -122,7 +118,6 @@ class SimClient:
         self._timeout_ms = 200 + 2 * self.world.config.raft.election_timeout_ms
 
     def _on_answer(self, call: Call, code: int, body: bytes) -> None:
-        """Handle a response that has reached the client."""
         if call is not self._open:
             return
         self._note("answer", b"%d %d " % (call.id, code) + body)
@@ -172,7 +167,6 @@ class SimClient:
             self._send(self._workload.probe(self.probe_answers) if self.probing else self._workload.next(self._seen))
 
     def _send(self, request: Request) -> None:
-        """Send a request to the current node."""
         call = self.history.begin(self.number, request, self._timeout_ms)
         self._open = call
         call.node = self._node.name
@@ -180,7 +174,6 @@ class SimClient:
         self.world.at(self.world.now_us + self._travel_us(), self._arrive, call, self._node)
 
     def _arrive(self, call: Call, node: "SimNode") -> None:
-        """Handle a call that reaches the node's client port."""
         process = node.processes.get("gateway")
         if process is None or not process.alive:
             self._note("refused", b"%d" % call.id)
@@ -232,7 +225,6 @@ class SimClient:
         return int(self._rng.expovariate(1.0) * self._think_us * self._burst)
 
     def revision_in(self, call: Call, body: bytes) -> int:
-        """Return the revision of a response."""
         response: Any = RESPONSES[call.request.method].FromString(body)
         return int(response.header.revision)
 

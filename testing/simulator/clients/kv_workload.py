@@ -86,7 +86,6 @@ class Workload:
         self._weights["put"] += 1
 
     def next(self, seen: ObservedState) -> Request:
-        """Return the next request."""
         self._request_count += 1
         method = self._rng.choices(list(self._weights), list(self._weights.values()))[0]
         if method == "put":

@@ -41,7 +41,6 @@ class LeaseWorkload(Workload):
         self._granted = 0
 
     def next(self, seen: ObservedState) -> Request:
-        """Return the next request."""
         del seen
         self._request_count += 1
         rng = self._rng
@@ -70,7 +69,6 @@ class LeaseWorkload(Workload):
         return write_request("delete", rpc.DeleteRangeRequest(key=self._name()), self._unique())
 
     def learn(self, request: ProtoMessage, response: Any) -> None:
-        """Handle a response."""
         if isinstance(request, rpc.LeaseGrantRequest):
             self._held.append(request.ID)
         elif isinstance(request, rpc.LeaseKeepAliveRequest) and not response.TTL and request.ID in self._held:
@@ -146,7 +144,6 @@ class LeaseClient(SimClient):
     lease_workload: LeaseWorkload
 
     def make_workload(self, rng: random.Random) -> Workload:
-        """Return the source of this client's requests."""
         ttl_s = ttl_s_min(self.world.config.raft.election_timeout_ms)
         # These lease ids are higher than those that the usual workload uses.
         make = LockWorkload if self.number % 2 else LeaseWorkload

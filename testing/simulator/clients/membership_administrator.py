@@ -50,7 +50,6 @@ class MemberListClient(SimClient):
         self.history = history
 
     def make_workload(self, rng: random.Random) -> Workload:
-        """Return the source of this client's requests."""
         return MemberWorkload(rng, self.number)
 
     def _remember_answer(self, call: Call, body: bytes) -> None:
@@ -280,7 +279,6 @@ class Administrator(MemberListClient):
 
 
 def machine_peer_urls(number: int) -> tuple[str, ...]:
-    """Return the peer URLs of the machine with this number."""
     return (f"http://127.0.0.{number}:2380", f"http://127.0.0.{number}:2390")
 
 

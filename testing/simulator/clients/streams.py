@@ -108,11 +108,9 @@ class StreamClient(ABC):
         """Mark the record as complete if all messages were read: the cluster is idle, so there are no more."""
 
     def begin(self) -> None:
-        """Schedule the first stream."""
         self._run_after(self._rng.randrange(1, 500_000), self._open)
 
     def send(self, body: bytes) -> None:
-        """Send a message on the open stream."""
         call_id = self._call_id
         if self._process is not None:
             self._step(self._process, lambda gateway, now: gateway.streams.message(call_id, body, now))
@@ -128,7 +126,6 @@ class StreamClient(ABC):
         self._world.at(self._world.now_us + 1 + delay_us, run, *arguments)
 
     def _open(self) -> None:
-        """Open a stream at a random member."""
         node = self._rng.choice(self._world.nodes)
         process = node.processes.get("gateway")
         if process is None or not process.alive:
@@ -247,13 +244,11 @@ class StreamClients(Generic[Client]):
             client.begin()
 
     def open_id(self, client: StreamClient) -> int:
-        """Return a new call id for a stream of `client`."""
         self._call_id += 1
         self._open[self._call_id] = client
         return self._call_id
 
     def forget(self, call_id: int) -> None:
-        """Drop later messages of this stream."""
         self._open.pop(call_id, None)
 
     def drain(self, gateway: Gateway) -> None:

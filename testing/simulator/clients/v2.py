@@ -67,7 +67,6 @@ class V2ActorFactory(StreamActorFactory):
         return core
 
     def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
-        """Pass a call of either API to the gateway."""
         method = METHODS.get(call.request.method) if isinstance(call, Call) else None
         if method is None:
             super().submit(gateway, call, now)
@@ -95,7 +94,6 @@ class V3Client(SimClient):
     """A v3 client that uses the keys of v2 clients."""
 
     def make_workload(self, rng: random.Random) -> Workload:
-        """Return the source of this client's requests."""
         return SharedKeysWorkload(rng, self.number)
 
 
@@ -103,11 +101,9 @@ class V2Client(SimClient):
     """A client of the v2 API."""
 
     def make_workload(self, rng: random.Random) -> Workload:
-        """Return the source of this client's requests."""
         return V2Workload(rng, self.number, self.world)
 
     def revision_in(self, call: Call, body: bytes) -> int:
-        """Return the revision in a response."""
         return unpack_v2_response(body).etcd_index // INDEXES_PER_REVISION
 
     def _remember_answer(self, call: Call, body: bytes) -> None:
@@ -129,7 +125,6 @@ class V2Workload(Workload):
         self._paths = PATHS[: rng.choice((1, 3, len(PATHS)))]
 
     def next(self, seen: ObservedState) -> Request:
-        """Return the next request."""
         del seen
         self._request_count += 1
         rng = self._rng
@@ -171,11 +166,9 @@ class NestedKeysClient(V2Client):
     """A client of both APIs, for the states in which a file is above other nodes."""
 
     def make_workload(self, rng: random.Random) -> Workload:
-        """Return the source of this client's requests."""
         return NestedKeysWorkload(rng, self.number, self.world)
 
     def revision_in(self, call: Call, body: bytes) -> int:
-        """Return the revision in a response of either API."""
         return (V2Client if call.request.method in METHODS else SimClient).revision_in(self, call, body)
 
     def _remember_answer(self, call: Call, body: bytes) -> None:
@@ -191,7 +184,6 @@ class NestedKeysWorkload(V2Workload):
     STEPS: Final = 7
 
     def next(self, seen: ObservedState) -> Request:
-        """Return the next request."""
         del seen
         pair, step = divmod(self._request_count, self.STEPS)
         self._request_count += 1
@@ -279,5 +271,4 @@ class V2WaitClient(StreamClient):
         return self._process is not None and self._process.alive and self._has_begun and not self._unread
 
     def mark_complete(self) -> None:
-        """Mark the current wait as complete."""
         self.records[-1].is_complete = self.settled

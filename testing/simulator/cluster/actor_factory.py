@@ -33,33 +33,21 @@ if TYPE_CHECKING:
 class ActorFactory(Protocol):
     """Makes the actors of a node, and gives access to their state."""
 
-    def make_disk(self, rng: random.Random) -> SimDisk:
-        """Return an empty disk."""
-        ...
+    def make_disk(self, rng: random.Random) -> SimDisk: ...
 
-    def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return a raft actor."""
-        ...
+    def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
 
-    def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return a wal actor."""
-        ...
+    def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
 
-    def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return an applier that uses the simulated engine."""
-        ...
+    def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
 
-    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return a gateway core."""
-        ...
+    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
 
     def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
         """Return a snapshot sender, receiver or exporter."""
         ...
 
-    def submit(self, gateway: Any, call: "Call", now: Millis) -> None:
-        """Pass a call to the gateway."""
-        ...
+    def submit(self, gateway: Any, call: "Call", now: Millis) -> None: ...
 
     def drain_answers(self, gateway: Any) -> list[tuple[int, int, bytes]]:
         """Take the gateway's responses: call id, code, body."""
@@ -81,9 +69,7 @@ class ActorFactory(Protocol):
         """Return all rows that must be equal on all members."""
         ...
 
-    def hash_kv(self, applier: Any) -> int:
-        """Return HashKV at the current revision."""
-        ...
+    def hash_kv(self, applier: Any) -> int: ...
 
 
 class ProductionActorFactory:
@@ -93,24 +79,19 @@ class ProductionActorFactory:
         self._config = config
 
     def make_disk(self, rng: random.Random) -> SimDisk:
-        """Return an empty disk."""
         return SimDisk(rng)
 
     def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return a raft actor with its own random source."""
         return RaftActor(identity, self._config.raft, random.Random(node.rng.getrandbits(64)))
 
     def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return a wal actor."""
         return WalActor(node.faulty_disk, self._config.storage, identity)
 
     def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return an applier with a simulated engine on the node's disk."""
         disk = node.faulty_disk
         return ApplierActor(identity, disk, lambda path: SimEngine(disk, path, node.read_bug.on_read), self._config)
 
     def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return a gateway core."""
         return Gateway(identity, self._config, node.faulty_disk.disk)
 
     def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
@@ -124,7 +105,6 @@ class ProductionActorFactory:
         return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
 
     def submit(self, gateway: Gateway, call: "Call", now: Millis) -> None:
-        """Pass a call to the gateway."""
         deadline = Millis(now + call.timeout_ms)
         gateway.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, now, deadline)
 
@@ -158,7 +138,6 @@ class ProductionActorFactory:
         return compared_rows(applier.store.engine)
 
     def hash_kv(self, applier: ApplierActor) -> int:
-        """Return HashKV at the current revision."""
         store = applier.store
         assert store is not None, "a settled store is open"
         slices = hash_slices(store.engine, store.revision, store.compacted, 1000)

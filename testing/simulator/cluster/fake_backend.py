@@ -50,7 +50,6 @@ def apply_batch(store: MvccStore, message: gateway_raft.ProposeBatch) -> gateway
 def serve_reads(
     store: MvccStore, message: gateway_raft.RequestReads | raft_applier.ServeReads
 ) -> gateway_applier.ReadsServed:
-    """Return the applier's response to a batch of reads."""
     origin, commands = decode_batch(message.data)
     results = []
     for kind, body in commands:

@@ -94,7 +94,6 @@ class SimNode:
             process.schedule_wake()
 
     def sync_latency_us(self) -> int:
-        """Return the duration of the next sync."""
         fault_plan = self.world.fault_plan
         latency = sync_duration_us(self.rng, self.world.sync_us_mean)
         if self.world.faults_active and fault_plan.disk_stall and self.rng.random() < fault_plan.disk_stall:
@@ -131,7 +130,6 @@ class SimNode:
         self.world.note(self.name, "disk", "empty")
 
     def restore_own_disk(self) -> None:
-        """Insert the member's own disk again."""
         assert not self.powered, f"{self.name} is on"
         if self.own_disk is not None:
             self.disk, self.store = self.own_disk
@@ -175,7 +173,6 @@ class SimNode:
         self._start_all()
 
     def boot_if_off(self) -> None:
-        """Switch the machine on if it is off."""
         if not self.powered:
             self.boot()
 
@@ -283,7 +280,6 @@ class SimNode:
         self.watchdog.group_started()
 
     def start_gateway(self) -> None:
-        """Start a gateway with a new incarnation."""
         self._incarnation += 1
         incarnation = Incarnation(self._incarnation)
         self.world.note(self.name, "supervisor", f"start_gateway:{incarnation}")
@@ -331,13 +327,11 @@ class SimNode:
         self._start_after_backoff(self.start_gateway)
 
     def kill_helpers(self) -> None:
-        """Kill all snapshot helpers that run."""
         for name in HELPERS:
             if name in self.processes:
                 self._end_helper(self.processes[name], "killed by signal 9", clean=False)
 
     def pause(self, name: str, duration_us: int, reason: StallReason = StallReason.NO_CPU) -> None:
-        """Stop one actor for `duration_us`."""
         process = self.processes.get(name)
         if process is None:
             return
@@ -353,7 +347,6 @@ class SimNode:
                 self.processes[name].slowdown_factor = slowdown_factor
 
     def on_halt(self, process: Process, halt: Halt) -> None:
-        """Handle the end of an actor that halted."""
         if self._stopping and not halt.failed:
             process.die(clean=True)
             del self.processes[process.name]

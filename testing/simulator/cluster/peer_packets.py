@@ -58,7 +58,6 @@ class PeerTraffic:
             self._world.at(at_us, self.receive, receiver, *packet)
 
     def send(self, process: Process, effect: SendPeer, leave_us: int) -> None:
-        """Send a frame to another member."""
         world = self._world
         sender = process.node.member
         assert effect.to != sender, f"{process!r} sends itself a peer message"

@@ -81,7 +81,6 @@ def draw_load(rng: random.Random, config: ClusterConfig) -> tuple[int, int]:
 
 
 def plain_config(node_count: int) -> ClusterConfig:
-    """Return a cluster configuration with default values."""
     return ClusterConfig(nodes=_nodes(node_count))
 
 

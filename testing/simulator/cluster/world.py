@@ -164,7 +164,6 @@ class World:
     # --- what nodes report -----------------------------------------------------------------------
 
     def note(self, node: str, actor: str, what: str) -> None:
-        """Record an event that is not a message."""
         self.trace.note(self.now_us, node, actor, what)
         if self.status is not None:
             self.status.event(self, node, actor, what)
@@ -180,7 +179,6 @@ class World:
             self.ended.append(node)
 
     def on_gateway_down(self, node: SimNode) -> None:
-        """Reset the connections of a gateway that has ended."""
         for client in list(self.calls_open.values()):
             client.on_gateway_lost(node.name)
 
@@ -199,7 +197,6 @@ class World:
     # --- what checkers observe -------------------------------------------------------------------
 
     def observe_send(self, process: Process, to: str, message: Message) -> None:
-        """Check a local message that is sent."""
         self.logs.on_send(process, to, message)
         for listener in self.listeners:
             listener(process, message)
@@ -209,7 +206,6 @@ class World:
             self._on_read_back(process, message)
 
     def observe_handled(self, process: Process, source: Source, message: Message) -> None:
-        """Check a message that is handled."""
         if source.member != NO_MEMBER:
             self.logs.on_peer(process, source.member, message, source.store)
         if self.slow_entries and isinstance(message, ApplyEntries):

@@ -92,7 +92,6 @@ class FaultPlan:
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        """The active kinds."""
         conditions = [kind for kind in PER_OPERATION_FAULTS if getattr(self, kind, getattr(self.network, kind, False))]
         return (*self.rates, *conditions)
 

@@ -36,7 +36,6 @@ class ReadBug:
         self._tables = () if is_compacting else _TABLES_OF_KEYS
 
     def end(self) -> None:
-        """Note that the turn is over."""
         self._tables = ()
 
     def on_read(self, key: bytes) -> None:

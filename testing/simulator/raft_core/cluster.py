@@ -72,11 +72,9 @@ class CoreMember:
 
     @property
     def applied_index(self) -> Index:
-        """The index of the last entry in the store."""
         return self.applied[-1].index if self.applied else self.snapshot_index
 
     def start(self) -> None:
-        """Start the core with the contents of the disk."""
         cluster, disk = self.cluster, self.disk
         self.incarnation = Incarnation(self.incarnation + 1)
         self.up = True
@@ -227,7 +225,6 @@ class CoreCluster:
         return self.members[MemberId(number)]
 
     def core(self, number: int) -> Raft:
-        """Return the core of member `number`."""
         return self.members[MemberId(number)].core
 
     def add_member(self, number: int) -> CoreMember:
@@ -289,7 +286,6 @@ class CoreCluster:
         self.wire = [wire for wire in self.wire if frozenset((wire.sender, wire.to)) not in self.links_cut]
 
     def heal(self) -> None:
-        """Restore all links."""
         self.links_cut.clear()
 
     # --- time ------------------------------------------------------------------------------------
@@ -352,13 +348,11 @@ class CoreCluster:
         return member
 
     def propose(self, number: int, data: bytes, batch_number: int = 1) -> None:
-        """Submit a batch at member `number`."""
         member = self[number]
         member.core.submit(batch_number, data, self.now)
         member.turn()
 
     def read(self, number: int, batch_number: int) -> None:
-        """Request a linearizable read at member `number`."""
         member = self[number]
         member.read_floors[batch_number] = self.safety.committed.last
         member.core.read(batch_number, b"", self.now)
@@ -370,7 +364,6 @@ class CoreCluster:
         self.wire = [wire for wire in self.wire if wire.to != number]
 
     def restart(self, number: int) -> CoreMember:
-        """Switch a member on again."""
         member = self[number]
         member.start()
         return member

@@ -19,7 +19,6 @@ class DiskImage:
         self.entries: list[Entry] = []
 
     def write(self, item: PersistBatch | LogMark) -> None:
-        """Apply one durable write."""
         if isinstance(item, LogMark):
             keep = [] if item.stage else [entry for entry in self.entries if entry.index > item.index]
             self.mark, self.entries = item, keep

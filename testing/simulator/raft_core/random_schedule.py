@@ -58,7 +58,6 @@ class RandomSchedule:
         self.proposed: set[bytes] = set()
 
     def run(self, steps: int) -> None:
-        """Do `steps` random steps."""
         for _ in range(steps):
             self._do_random_step()
 
@@ -181,13 +180,11 @@ class RandomSchedule:
         return shape, voters, learners
 
     def _start_joining_members(self) -> None:
-        """Start empty machines for new members."""
         for member in self._configured_members():
             if member not in self.cluster.members:
                 self.cluster.add_member(member)
 
     def _configured_members(self) -> list[MemberId]:
-        """Return all members in the configuration of any core."""
         named = {each for one in self.cluster.members.values() for each in one.core.configuration.all_members()}
         return sorted(named)
 

@@ -42,7 +42,6 @@ class Recording(RunObserver):
         self._count = 0
 
     def begin(self, seed: int, command: str) -> None:
-        """Write the first line."""
         self._write({"type": "run", "version": FORMAT_VERSION, "seed": seed, "command": command})
 
     def end(self, report: Report) -> None:
@@ -60,7 +59,6 @@ class Recording(RunObserver):
         self._note_running(world)
 
     def log(self, world: "World", process: "Process", effect: Log) -> None:
-        """Record a log event of raft."""
         if process.name == "raft":
             member = id_text(process.node.member)
             self._add(
@@ -70,7 +68,6 @@ class Recording(RunObserver):
             )
 
     def sent(self, world: "World", process: "Process", effect: SendPeer, leave_us: int, arrivals_us: list[int]) -> None:
-        """Record a raft message."""
         message = codec.decode(effect.body) if effect.actor == "raft" else None
         if isinstance(message, PeerMessage):
             arrives = [at_us / 1000 for at_us in arrivals_us]

@@ -62,7 +62,6 @@ class MemberActorFactory(StreamActorFactory):
     """The production actors. The gateways get a clock, which they need for the ids of new members."""
 
     def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
-        """Return a gateway core with a clock."""
         core = super().make_gateway(node, identity)
         assert isinstance(core, Gateway), "the production factory makes a Gateway"
         core.unix_ns = lambda: UNIX_S * 10**9 + node.world.now_us * 1000

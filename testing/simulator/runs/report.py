@@ -40,14 +40,12 @@ class Report:
     last_events: list[str] = field(default_factory=list)
 
     def to_json(self) -> str:
-        """Return the report as one line of JSON for `from_json`."""
         fields = dict(self.__dict__)
         fields["failure"] = None if self.failure is None else [self.failure.rule, self.failure.text]
         return json.dumps(fields)
 
     @classmethod
     def from_json(cls, line: str) -> "Report":
-        """Return the report that `to_json` wrote as `line`."""
         fields = json.loads(line)
         if fields["failure"] is not None:
             fields["failure"] = SimulationFailed(*fields["failure"])
@@ -55,7 +53,6 @@ class Report:
 
 
 def new_report(world: World, options: Options) -> Report:
-    """Return a report with the settings of a run."""
     return Report(
         world.seed,
         nodes=len(world.config.nodes),
@@ -81,7 +78,6 @@ def reporting(world: World, report: Report) -> Iterator[None]:
 
 
 def _describe_faults(fault_plan: FaultPlan) -> dict[str, object]:
-    """Return the active faults with their values, for the report."""
     shown: dict[str, object] = {}
     for kind in fault_plan.kinds:
         value = fault_plan.rates.get(kind, getattr(fault_plan, kind, getattr(fault_plan.network, kind, None)))

@@ -45,7 +45,6 @@ class StatusLine(RunObserver):
         self._show = show
 
     def event(self, world: "World", node: str, actor: str, what: str) -> None:
-        """Print an event."""
         columns = self._columns(world, node)
         self._show(f"{world.now_us / 1000:>11.3f} {node:<3} {actor:<17} {columns} {what}")
 
@@ -63,7 +62,6 @@ class StatusLine(RunObserver):
         self.event(world, process.node.name, process.name, f"{message.kind} {' '.join(fields)}")
 
     def log(self, world: "World", process: "Process", effect: Log) -> None:
-        """Print a log event."""
         words = " ".join(f"{key}={value}" for key, value in effect.fields.items())
         self.event(world, process.node.name, process.name, f"{effect.event} {words}")
 

@@ -52,6 +52,5 @@ class Trace:
         return self._hash.hexdigest()
 
     def last_events(self, count: int = 40) -> list[str]:
-        """Return the last `count` events, oldest first, one line each."""
         events = [TraceEvent(*event) for event in list(self._last)[-count:]]
         return [f"{event.at_us / 1000:>12.3f} ms  {event.node:<4} {event.actor:<18} {event.what}" for event in events]

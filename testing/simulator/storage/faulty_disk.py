@@ -80,7 +80,6 @@ class FaultyDisk:
     # --- methods of `storage.engine.disk.Disk` -----------------------------------------
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
-        """Open a file, or create it."""
         if create:
             self.count_operation()
         return _FaultyFile(self, self.disk.open(path, create=create))
@@ -90,30 +89,24 @@ class FaultyDisk:
         return self.disk.list(path)
 
     def exists(self, path: str) -> bool:
-        """Return whether the file or directory exists."""
         return self.disk.exists(path)
 
     def free_bytes(self) -> int:
-        """Return what is left of the capacity."""
         return self.disk.free_bytes()
 
     def make_dir(self, path: str) -> None:
-        """Create a directory and its parents."""
         self.count_operation()
         self.disk.make_dir(path)
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a file or directory."""
         self.count_operation()
         self.disk.rename(old, new)
 
     def remove(self, path: str) -> None:
-        """Remove a file."""
         self.count_operation()
         self.disk.remove(path)
 
     def remove_tree(self, path: str) -> None:
-        """Remove a directory and its contents."""
         self.count_operation()
         self.disk.remove_tree(path)
 
@@ -132,7 +125,6 @@ class _FaultyFile:
         self._file = file
 
     def write_at(self, offset: int, data: bytes) -> None:
-        """Write all of `data`."""
         self._disk.count_operation()
         try:
             self._file.write_at(offset, data)
@@ -149,7 +141,6 @@ class _FaultyFile:
         return self._file.size()
 
     def truncate(self, size: int) -> None:
-        """Truncate the file, or extend it with zeros."""
         self._disk.count_operation()
         self._file.truncate(size)
 
@@ -168,5 +159,4 @@ class _FaultyFile:
         self._file.sync()
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()

@@ -61,7 +61,6 @@ class SimEngine:
         return scan
 
     def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """Return the keys of the range as they are now."""
         assert not self._closed, "the engine is closed"
         return self._reported(self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)])
 
@@ -90,7 +89,6 @@ class SimEngine:
                 self._values[key] = value
 
     def delete_range(self, start: bytes, end: bytes) -> None:
-        """Delete the keys in `[start, end)`."""
         self.write([(key, None) for key in self.scan_keys(start, end)])
 
     def flush(self) -> None:
@@ -183,7 +181,6 @@ class _Scan:
         self._values = {key: self._values[key] for key in self._keys[self._position :]}
 
     def close(self) -> None:
-        """Release the keys and values."""
         self._keys = []
         self._values = {}
         self._position = 0

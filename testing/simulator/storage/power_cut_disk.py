@@ -71,7 +71,6 @@ class SimFile:
         self._inode = inode
 
     def write_at(self, offset: int, data: bytes) -> None:
-        """Write all of `data`."""
         self._disk.charge(self._path, offset + len(data) - len(self._inode.seen))
         self._inode.unsynced.append((offset, bytes(data)))
         _write(self._inode.seen, offset, data)
@@ -85,7 +84,6 @@ class SimFile:
         return len(self._inode.seen)
 
     def truncate(self, size: int) -> None:
-        """Truncate the file, or extend it with zeros."""
         self._inode.unsynced.append((size, None))
         _resize(self._inode.seen, size)
 
@@ -96,7 +94,6 @@ class SimFile:
             self.truncate(size)
 
     def sync(self) -> None:
-        """Make the content durable."""
         inode = self._inode
         for offset, data in inode.unsynced:
             if data is None:
@@ -127,15 +124,12 @@ class SimDisk:
             raise DiskFull(f"write {path}: No space left on device")
 
     def used_bytes(self) -> int:
-        """Return the size of all files."""
         return sum(len(inode.seen) for inode in self._names.values())
 
     def free_bytes(self) -> int:
-        """Return what is left of the capacity."""
         return sys.maxsize if self.capacity_bytes is None else self.capacity_bytes - self.used_bytes()
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
-        """Open a file, or create it."""
         inode = self._names.get(path)
         if inode is None:
             if not create:
@@ -152,11 +146,9 @@ class SimDisk:
         return sorted(name.rpartition("/")[2] for name in self._names if name and _parent(name) == path)
 
     def exists(self, path: str) -> bool:
-        """Return whether the file or directory exists."""
         return path in self._names
 
     def make_dir(self, path: str) -> None:
-        """Create a directory and its parents."""
         if path in self._names:
             return
         if _parent(path):
@@ -173,7 +165,6 @@ class SimDisk:
         self._change({_parent(old), _parent(new)}, _moving(old, new))
 
     def remove(self, path: str) -> None:
-        """Remove a file."""
         inode = self._names.get(path)
         if inode is None or inode is DIRECTORY:
             raise DiskFailed(f"remove {path}: No such file or directory")

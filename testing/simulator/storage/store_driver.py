@@ -146,7 +146,6 @@ def finish_results(applied: BatchResults) -> tuple[Result, ...]:
 
 
 def attached_keys(engine: Engine, lease: int) -> list[bytes]:
-    """Return the keys attached to `lease`, in order."""
     return [attached_key(row_key) for row_key in engine.scan_keys(*attachment_bounds(lease))]
 
 
@@ -199,11 +198,9 @@ class StoreDriver:
         return self.do(request)[0]
 
     def put(self, key: bytes, value: bytes = b"v", **fields: Any) -> Answer:
-        """Put one pair."""
         return self.one(PutRequest(key=key, value=value, **fields))
 
     def delete(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Answer:
-        """Delete a key or range."""
         return self.one(DeleteRangeRequest(key=key, range_end=range_end, **fields))
 
     def compact(self, revision: int, *, physical: bool = False) -> Answer:
@@ -211,11 +208,9 @@ class StoreDriver:
         return self.one(CompactionRequest(revision=revision, physical=physical))
 
     def grant(self, lease: int, ttl_s: int = 60) -> Answer:
-        """Grant a lease with this id and TTL."""
         return self.one(LeaseGrantRequest(ID=lease, TTL=ttl_s))
 
     def revoke(self, lease: int) -> Answer:
-        """Revoke a lease."""
         return self.one(LeaseRevokeRequest(ID=lease))
 
     def alarm(self, action: AlarmRequest.AlarmAction.ValueType, kind: AlarmType.ValueType, member: int) -> Answer:
@@ -259,25 +254,20 @@ class StoreDriver:
         return applied
 
     def range(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Answer:
-        """Read a key or range."""
         return self.read(ReadKind.RANGE, RangeRequest(key=key, range_end=range_end, **fields), RangeResponse)
 
     def txn_read(self, request: TxnRequest) -> Answer:
-        """Serve a txn that only reads."""
         return self.read(ReadKind.TXN, request, TxnResponse)
 
     def hash_kv(self, revision: int = 0) -> Answer:
-        """Return the store's hash at a revision."""
         return self.read(ReadKind.HASH_KV, HashKVRequest(revision=revision), HashKVResponse)
 
     def status(self, commit: int = 0, quota_bytes: int = 0) -> StatusResponse:
-        """Return the response to a Status request."""
         answer = self._begin(ReadKind.STATUS, b"", StatusFields(commit, quota_bytes))
         assert not isinstance(answer, ReadJob), "Status is answered in one step"
         return StatusResponse.FromString(answer[1])
 
     def read(self, kind: ReadKind, request: Any, response: type) -> Answer:
-        """Serve a read to its end."""
         result = self._begin(kind, request.SerializeToString(), StatusFields(0, 0))
         return self._parse(response, *(finish_read(result) if isinstance(result, ReadJob) else result))
 
@@ -306,11 +296,9 @@ class StoreDriver:
         return finish_read(result) if isinstance(result, ReadJob) else result
 
     def v2_read(self, read: V2Read) -> V2Response:
-        """Serve a read of the v2 API that succeeds."""
         return unpack_v2_response(self.begin_v2_read(read)[1])
 
     def check(self) -> None:
-        """Check all invariants of the whole store."""
         self.store.check_invariants()
         self.store.keys.check(self.store.engine)
         check_leases(self.store.engine)

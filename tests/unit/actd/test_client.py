@@ -45,7 +45,6 @@ ROOT = Path(actd.__file__).parent.parent
 
 @pytest.fixture
 def node() -> Iterator[SingleNode]:
-    """A running node."""
     made = SingleNode().start()
     yield made
     made.close()
@@ -53,14 +52,12 @@ def node() -> Iterator[SingleNode]:
 
 @pytest.fixture
 def client(node: SingleNode) -> Iterator[Client]:
-    """A client of the node."""
     with Client(node.endpoint, timeout_s=TIMEOUT_S) as made:
         yield made
 
 
 @pytest.fixture
 def pair() -> Iterator[tuple[SingleNode, SingleNode]]:
-    """Two independent nodes."""
     first, second = SingleNode("n1").start(), SingleNode("n2").start()
     yield first, second
     first.close()
@@ -86,7 +83,6 @@ def test_get_returns_what_put_stored(client: Client) -> None:
 
 
 def test_range_supports_all_options_of_etcd(client: Client) -> None:
-    """Limits, orders, filters and counts have their own arguments."""
     for key in ("a/1", "a/2", "a/3", "b"):
         client.put(key, key.upper())
     found = client.get_prefix("a/", limit=2, order="descend")
@@ -121,7 +117,6 @@ def test_results_are_printed_as_text(client: Client) -> None:
 
 
 def test_delete_returns_count_and_old_pairs(client: Client) -> None:
-    """The old pairs are returned only on request."""
     for key in ("a/1", "a/2", "b"):
         client.put(key, "x")
     gone = client.delete("b", prev_kv=True)
@@ -133,7 +128,6 @@ def test_delete_returns_count_and_old_pairs(client: Client) -> None:
 
 
 def test_transaction_runs_branch_chosen_by_conditions(client: Client) -> None:
-    """Each operation has its result, also in nested transactions."""
     client.put("k", "1")
     taken = (
         client.txn()
@@ -155,7 +149,6 @@ def test_transaction_runs_branch_chosen_by_conditions(client: Client) -> None:
 
 
 def test_maintenance_calls_return_typed_results(client: Client, node: SingleNode) -> None:
-    """Compaction, status, hash and member list."""
     for number in range(5):
         client.put("k", str(number))
     client.compact(4)
@@ -185,7 +178,6 @@ def test_error_has_etcds_text_and_says_whether_to_retry(client: Client) -> None:
 
 
 def test_repr_shows_endpoints_and_values(client: Client, node: SingleNode) -> None:
-    """The representation of a client shows its endpoints and whether it is open."""
     assert repr(client) == f"Client({node.endpoint}; open)"
     client.put("k", "v")
     assert repr(client.get("k")).startswith("KeyValue(key=b'k', value=b'v', create_revision=2")
@@ -209,7 +201,6 @@ def test_results_equal_validated_ones(client: Client) -> None:
 
 
 def test_pipeline_returns_results_in_order_of_calls(client: Client, node: SingleNode) -> None:
-    """The number of open calls is limited."""
     with client.pipeline(max_open_calls=50) as pipeline:
         puts = [pipeline.put(f"k{number}", str(number)) for number in range(500)]
         last = pipeline.get("k499")
@@ -223,7 +214,6 @@ def test_pipeline_returns_results_in_order_of_calls(client: Client, node: Single
 
 
 def test_pipeline_raises_first_error_after_all_calls_have_ended(client: Client) -> None:
-    """The other calls are not affected by the error."""
     with client.pipeline(max_open_calls=3) as pipeline:
         pipeline.put("", "wrong")
         later = [pipeline.put(f"k{number}", "x") for number in range(20)]
@@ -241,7 +231,6 @@ def test_threads_can_share_client(client: Client) -> None:
 
 
 def test_submitted_call_can_be_awaited_or_cancelled(client: Client, node: SingleNode) -> None:
-    """The future supports timeouts and `cancel`."""
     node.hold()
     future = client.submit(calls.put("k", "v"))
     with pytest.raises(TimeoutError):
@@ -277,7 +266,6 @@ def test_call_times_out_at_its_own_deadline(client: Client, node: SingleNode) ->
 
 
 def test_unreachable_endpoint_times_out_with_known_outcome() -> None:
-    """The error names the address."""
     node = SingleNode()
     with Client(node.endpoint, timeout_s=0.2) as client, pytest.raises(CallTimedOut, match=node.address) as raised:
         client.put("k", "v")
@@ -326,7 +314,6 @@ def test_client_without_address_uses_environment_or_local_cluster(
 
 
 def test_client_without_endpoint_is_refused() -> None:
-    """The constructor raises the error."""
     with pytest.raises(ValueError, match="at least one endpoint"):
         Client([])
     with pytest.raises(ValueError, match="at least one endpoint"):
@@ -375,7 +362,6 @@ client.close()
 
 
 def test_client_reconnects_to_restarted_node(client: Client, node: SingleNode) -> None:
-    """The next write is executed once."""
     client.put("k", "1")
     node.kill()
     node.start()
@@ -453,7 +439,6 @@ def test_client_learns_endpoints_from_first_node() -> None:
 
 
 def test_write_that_was_not_started_is_retried(client: Client, node: SingleNode) -> None:
-    """The write is executed exactly once."""
     refusals = [ErrorCode.TOO_MANY_REQUESTS, ErrorCode.NO_LEADER]
     node.on_loop(lambda: node.core.refusals.extend(refusals))
     assert client.put("k", "v").revision == 2
@@ -488,13 +473,10 @@ def test_client_can_read_more_than_the_flow_control_window(client: Client) -> No
 
 
 def run(coroutine: Any) -> Any:
-    """Run a coroutine and return its result."""
     return asyncio.run(asyncio.wait_for(coroutine, TIMEOUT_S))
 
 
 def test_asyncio_client_has_the_same_calls(node: SingleNode) -> None:
-    """All methods are awaitable, and calls can run concurrently."""
-
     async def scenario() -> None:
         async with AsyncClient(node.endpoint) as client:
             assert repr(client).startswith(f"AsyncClient({node.endpoint}")
@@ -590,7 +572,6 @@ def test_conditions_have_no_truth_value(client: Client) -> None:
 
 
 def test_both_clients_take_host_and_port_and_return_txn_results_that_are_true_if_succeeded(node: SingleNode) -> None:
-    """The second creation of a key fails."""
     address = node.endpoint.removeprefix("tcp://")
     with Client(address, timeout_s=TIMEOUT_S) as client:
         created = [bool(client.txn().if_(version("a") == 0).then(Put("a")).commit()) for _ in range(2)]
@@ -605,7 +586,6 @@ def test_both_clients_take_host_and_port_and_return_txn_results_that_are_true_if
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_invalid_endpoint_raises_at_once_and_names_the_forms(kind: Any) -> None:
-    """Also if it is not the first one."""
     without_port = ("localhost", "tcp://localhost", "localhost:", "localhost:http", "localhost:0", "localhost:65536")
     for wrong in (*without_port, "http://localhost:2379", ":2381", "::1:2381", "tcp://*:2381", "a b:1", "a:1/", 2381):
         with pytest.raises(ValueError, match=r"is not an endpoint: write host:port, .* or tcp://host:port"):
@@ -613,7 +593,6 @@ def test_invalid_endpoint_raises_at_once_and_names_the_forms(kind: Any) -> None:
 
 
 def test_invalid_endpoint_that_a_server_has_named_is_like_one_that_does_not_answer() -> None:
-    """The socket can be used and closed."""
     transport = DealerSocket()
     transport.connect("tcp://no port")
     transport.send(b"hello")

@@ -65,7 +65,6 @@ def test_lease_survives_failed_keep_alive_and_is_not_revoked_once_lost(monkeypat
 
 @pytest.mark.parametrize("lease", [7, -3, 1 << 62])
 def test_lease_calls_use_etcds_messages(lease: int) -> None:
-    """Requests and responses are compared with protobuf's classes."""
     grant = rpc.LeaseGrantRequest.FromString(calls.lease_grant(10, lease).body)
     assert (10, lease) == (grant.TTL, grant.ID)
     assert lease == rpc.LeaseRevokeRequest.FromString(calls.lease_revoke(lease).body).ID

@@ -13,7 +13,6 @@ ENDPOINT = "tcp://127.0.0.1:1"
 
 @pytest.fixture(name="files")
 def key_files(tmp_path: Path) -> Path:
-    """A directory with the keys of a client and a node."""
     for name in ("alice", "n1"):
         keys = make_keys()
         (tmp_path / f"{name}.key_secret").write_bytes(key_file_text(keys, secret=True))
@@ -22,7 +21,6 @@ def key_files(tmp_path: Path) -> Path:
 
 
 def test_single_server_key_applies_to_all_endpoints(files: Path) -> None:
-    """This includes endpoints that the client learns later."""
     keys = CurveKeys.load(files / "alice.key_secret", files / "n1.key")
     assert keys.server_key(ENDPOINT) == keys.server_key("tcp://10.0.0.1:2381")
     assert keys.secret.decode() not in repr(keys)
@@ -30,14 +28,12 @@ def test_single_server_key_applies_to_all_endpoints(files: Path) -> None:
 
 @pytest.mark.parametrize("client", [Client, AsyncClient])
 def test_endpoint_without_key_is_refused(files: Path, client: type[Client] | type[AsyncClient]) -> None:
-    """The constructor raises the error if there is one key per endpoint."""
     keys = CurveKeys.load(files / "alice.key_secret", {ENDPOINT: files / "n1.key"})
     with pytest.raises(ValueError, match=r"there is no CURVE key for tcp://127\.0\.0\.1:2"):
         client([ENDPOINT, "tcp://127.0.0.1:2"], curve=keys)
 
 
 def test_error_names_file_without_key(files: Path) -> None:
-    """The file may be missing, or contain only a public key."""
     with pytest.raises(ValueError, match=r"alice\.key: the file contains no secret key"):
         CurveKeys.load(files / "alice.key", files / "n1.key")
     with pytest.raises(ValueError, match=r"absent\.key: No such file"):
@@ -48,6 +44,5 @@ def test_error_names_file_without_key(files: Path) -> None:
 
 @pytest.mark.parametrize("text", [b"", b"a" * 39, b"a" * 41, b'"' * 40, b"#" * 40, "é".encode() * 20])
 def test_invalid_z85_key_is_detected(text: bytes) -> None:
-    """Length, alphabet and value of each group are checked."""
     assert not is_key(text)
     assert is_key(make_keys().public)

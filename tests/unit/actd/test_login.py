@@ -58,7 +58,6 @@ class LoginHarness(SessionHarness):
 
 
 def test_call_is_sent_after_login_and_token() -> None:
-    """The order is: login, token, waiting calls."""
     harness = LoginHarness()
     messages = harness.log_in()
     assert [type(message) for message in messages] == [UseToken, CallBatch]
@@ -107,7 +106,6 @@ def test_call_refused_for_its_token_is_resent_after_login(code: ErrorCode) -> No
 
 
 def test_logins_per_call_are_limited() -> None:
-    """After `LOGINS_PER_CALL_MAX` logins the caller gets the error."""
     harness = LoginHarness()
     for number in range(LOGINS_PER_CALL_MAX):
         harness.answer(harness.sent(harness.log_in(f"t.{number}"))[0][0], ErrorCode.INVALID_AUTH_TOKEN)
@@ -161,11 +159,9 @@ class Watcher:
         self.error: ActdError | None = None
 
     def opening(self) -> tuple[bytes, ...]:
-        """Return the first request."""
         return (b"",)
 
     def on_messages(self, messages: Sequence[bytes]) -> None:
-        """Record messages."""
         self.received += messages
 
     def on_end(self, error: ActdError | None) -> bool:
@@ -230,7 +226,6 @@ def test_streamed_range_continues_with_new_token() -> None:
 
 
 def test_client_without_user_gets_authentication_error() -> None:
-    """It cannot log in."""
     harness = SessionHarness()
     (call_id,) = harness.begin(PUT)
     harness.answer(call_id, ErrorCode.USER_EMPTY)

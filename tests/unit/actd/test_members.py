@@ -9,7 +9,6 @@ NEW_RESULT = Member(id=7, peer_urls=("http://a:1",), is_learner=True)
 
 
 def test_member_requests_parse_with_protobuf() -> None:
-    """Ids are unsigned, and URLs keep their order."""
     large = (1 << 64) - 2
     urls = ["http://b:2", "http://a:1"]
     assert rpc.MemberAddRequest.FromString(calls.member_add(urls, learner=True).body) == rpc.MemberAddRequest(
@@ -23,7 +22,6 @@ def test_member_requests_parse_with_protobuf() -> None:
 
 
 def test_member_responses_become_results() -> None:
-    """MemberAdd returns the new member, other changes return all members."""
     header = rpc.ResponseHeader(cluster_id=1, raft_term=2)
     added = rpc.MemberAddResponse(header=header, member=NEW, members=[NEW])
     assert calls.member_add(["http://a:1"]).read(added.SerializeToString()) == NEW_RESULT

@@ -24,7 +24,6 @@ def nodes() -> Iterator[tuple[SingleNode, SingleNode]]:
 
 
 def test_client_at_one_member_uses_no_other(nodes: tuple[SingleNode, SingleNode]) -> None:
-    """The client of the cluster continues at the other member."""
     first, second = nodes
     with Client(first.endpoint, timeout_s=TIMEOUT_S, cluster=first.cluster) as client, client.at(first.endpoint) as own:
         assert client.get("k") is None

@@ -31,7 +31,6 @@ def node() -> Iterator[SingleNode]:
 
 @pytest.fixture(scope="module")
 def client(node: SingleNode) -> Iterator[Client]:
-    """A client of the node."""
     with Client(node.endpoint, timeout_s=TIMEOUT_S) as made:
         yield made
 
@@ -63,14 +62,12 @@ class Reader:
 
 @pytest.fixture(scope="module")
 def reader(node: SingleNode) -> Iterator[Reader]:
-    """A reader of the node."""
     made = Reader(node)
     yield made
     made.peer.close()
 
 
 def unary(client: Client, request: rpc.RangeRequest) -> rpc.RangeResponse:
-    """Return the response of a unary Range."""
     return client.submit(calls.Call(2, request.SerializeToString(), rpc.RangeResponse.FromString, True)).result()
 
 
@@ -136,7 +133,6 @@ def test_streamed_range_equals_unary_range(
 @pytest.mark.parametrize("keys_only", [False, True])
 @pytest.mark.parametrize("target", ["VERSION", "CREATE", "MOD", "VALUE"])
 def test_each_message_is_sorted_by_target(reader: Reader, revision: int, target: str, keys_only: bool) -> None:
-    """The messages have the same keys as without a target."""
     request = rpc.RangeRequest(key=b"a/", range_end=b"b", revision=revision)
     plain = [pair for piece in reader.streamed(request)[0] for pair in piece.kvs]
     field = {"VERSION": "version", "CREATE": "create_revision", "MOD": "mod_revision", "VALUE": "value"}[target]
@@ -158,7 +154,6 @@ def test_each_message_is_sorted_by_target(reader: Reader, revision: int, target:
 
 
 def test_later_writes_do_not_change_streamed_range(client: Client) -> None:
-    """All pairs are of the revision at the start."""
     for number in range(40):
         client.put(f"w/{number:02}", b"old" * 30)
 
@@ -229,7 +224,6 @@ def test_range_stream_resumes_after_restart() -> None:
 
 
 def test_asyncio_client_streams_range(node: SingleNode, client: Client) -> None:
-    """The stream is an asynchronous iterator."""
     for number in range(30):
         client.put(f"s/{number:02}", b"x" * 50)
 

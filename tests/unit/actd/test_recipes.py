@@ -53,7 +53,6 @@ def node() -> Iterator[SingleNode]:
 
 @pytest.fixture
 def client(node: SingleNode) -> Iterator[Client]:
-    """A client of the node."""
     with Client(node.endpoint, timeout_s=TIMEOUT_S) as made:
         yield made
 
@@ -70,7 +69,6 @@ def run_in_threads(node: SingleNode, count: int, work: Callable[[Client, int], o
 
 
 def queue_has_length(client: Client, name: str, count: int) -> bool:
-    """Return whether the queue `name` has `count` keys."""
     return client.get_prefix(f"{name}/").count == count
 
 
@@ -102,7 +100,6 @@ def test_lock_has_one_holder_and_increasing_tokens(node: SingleNode, client: Cli
 
 
 def test_lost_lock_fences_its_former_holder(client: Client) -> None:
-    """A transaction with the condition `held()` of the former holder fails."""
     former, next_one = Lock(client, "lost", ttl_s=LOSING_TTL_S), Lock(client, "lost", ttl_s=TTL_S)
     former.acquire()
     assert not former.lost
@@ -142,7 +139,6 @@ def test_abandoned_wait_for_lock_leaves_no_key(client: Client) -> None:
 
 
 def test_ctrl_c_ends_wait_for_lock_and_leaves_no_key(node: SingleNode, client: Client) -> None:
-    """The key is gone when the caller sees the exception."""
     program = f"""
 import signal
 from actd import Client, recipes
@@ -164,8 +160,6 @@ except KeyboardInterrupt:
 
 
 def test_cancelled_wait_for_lock_leaves_no_key(node: SingleNode) -> None:
-    """The key is gone when the task has ended."""
-
     async def scenario() -> None:
         async with (
             AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client,
@@ -207,7 +201,6 @@ def test_semaphore_never_exceeds_its_limit(node: SingleNode) -> None:
 
 
 def test_observer_gets_all_leaders_and_values_in_order(client: Client) -> None:
-    """A former leader cannot proclaim a value."""
     observed: list[KeyValue] = []
     watching = Election(client, "election")
     observer = threading.Thread(target=lambda: observed.extend(islice(watching.observe(timeout_s=TIMEOUT_S), 3)))
@@ -293,7 +286,6 @@ def test_client_that_left_double_barrier_does_not_count(node: SingleNode, client
 
 
 def test_queue_gives_each_element_to_one_consumer_in_order(node: SingleNode, client: Client) -> None:
-    """Four consumers read while elements are added."""
     count = 40
 
     def consume(own: Client, _number: int) -> list[tuple[int, bytes]]:
@@ -318,7 +310,6 @@ def test_queue_gives_each_element_to_one_consumer_in_order(node: SingleNode, cli
 
 
 def test_priority_queue_orders_by_priority_and_age(client: Client) -> None:
-    """The order of insertion does not matter."""
     queue = PriorityQueue(client, "urgent")
     elements = [(priority, place) for place, priority in enumerate((3, 1, 2, 1, 65535, 0, 3, 1))]
     for priority, place in elements:
@@ -400,8 +391,6 @@ def test_isolation_decides_whether_unread_writes_conflict(client: Client) -> Non
 
 
 def test_asyncio_recipes_work_under_contention(node: SingleNode) -> None:
-    """All recipes run concurrently."""
-
     async def everything() -> None:
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
             await asyncio.gather(_locks(client), _elections(client), _barriers(client), _queues(client), _stm(client))

@@ -29,14 +29,11 @@ def node() -> Iterator[SingleNode]:
 
 @pytest.fixture
 def client(node: SingleNode) -> Iterator[Client]:
-    """A client of the node."""
     with Client(node.endpoint, timeout_s=TIMEOUT_S) as made:
         yield made
 
 
 def save(node: SingleNode, path: Path, *, aio: bool) -> SavedSnapshot:
-    """Save a snapshot with one of the clients."""
-
     async def saved() -> SavedSnapshot:
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
             return await client.snapshot(path, timeout_s=TIMEOUT_S)
@@ -102,7 +99,6 @@ def test_interrupted_snapshot_keeps_old_file(node: SingleNode, client: Client, t
 
 
 def test_snapshot_without_data_times_out(node: SingleNode, client: Client, tmp_path: Path) -> None:
-    """The time limit is `timeout_s`."""
     node.core.snapshot = STORE[:PIECE_BYTES]
     client.status()
 
@@ -147,7 +143,6 @@ def test_digest_is_found_in_parts_of_any_size(tmp_path: Path, step: int) -> None
 
 
 def test_unreadable_message_ends_snapshot() -> None:
-    """Later messages are ignored."""
     queue = SnapshotQueue()
     queue.opening()
     queue.on_messages([protobuf.blob(3, b"some"), b"\xff", protobuf.blob(3, b"more")])

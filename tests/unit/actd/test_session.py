@@ -43,7 +43,6 @@ class SessionHarness:
         self.connections: list[str] = []
 
     def ask(self, call: Call[Any], timeout_s: float = 10.0) -> None:
-        """Start a call."""
         self.session.add(call, self.now + timeout_s, lambda result, error: self.ended.append((result, error)))
 
     def turn(self, passed_s: float = 0.0) -> list[Message]:
@@ -56,11 +55,9 @@ class SessionHarness:
         return [codec.decode(frame) for frame in self.session.take_frames(self.now)]
 
     def receive(self, message: Message) -> None:
-        """Receive a message from the server."""
         self.session.received(codec.encode(message), self.now)
 
     def reply_to_hello(self, session: int = 1, *endpoints: str, **limits: int) -> None:
-        """Receive the reply to a hello."""
         fields = {"max_open_calls": 10_000, "max_request_bytes": 1 << 20, "max_unread_bytes": 1 << 25, **limits}
         self.receive(
             ClientHelloReply(
@@ -83,17 +80,14 @@ class SessionHarness:
         return [call_id for call_id, _, _, _ in self.sent(self.turn())]
 
     def sent(self, messages: list[Message]) -> list[tuple[int, int, int, bytes]]:
-        """Return the calls in the sent messages."""
         return [call for message in messages if isinstance(message, CallBatch) for call in message.calls]
 
     def answer(self, call_id: int, code: int = 0, body: bytes = STORED) -> None:
-        """Receive the reply to a call."""
         if code:
             body = WIRE_ERRORS[ErrorCode(code)].text.encode()
         self.receive(ReplyBatch(replies=((call_id, code, body),)))
 
     def refuse(self, code: str, *call_ids: int) -> None:
-        """Receive a refusal."""
         self.receive(ClientRefused(code=code, reason=f"because of {code}", call_ids=call_ids))
 
     @property
@@ -116,7 +110,6 @@ def harness() -> Iterator[SessionHarness]:
 
 @pytest.fixture
 def pair() -> SessionHarness:
-    """A session with two endpoints."""
     return SessionHarness("tcp://a", "tcp://b")
 
 
@@ -124,7 +117,6 @@ def pair() -> SessionHarness:
 
 
 def test_calls_are_sent_in_one_batch_after_hello_reply(harness: SessionHarness) -> None:
-    """Each call is sent with its remaining time."""
     harness.ask(PUT, timeout_s=3.0)
     harness.ask(GET, timeout_s=5.0)
     (hello,) = harness.turn()
@@ -138,7 +130,6 @@ def test_calls_are_sent_in_one_batch_after_hello_reply(harness: SessionHarness) 
 
 
 def test_replies_end_calls_in_any_order(harness: SessionHarness) -> None:
-    """Replies with unknown ids are ignored."""
     first, second = harness.begin(PUT, GET)
     harness.answer(second, body=FOUND)
     harness.answer(12345)
@@ -188,7 +179,6 @@ def test_bytes_received_during_hello_are_reported_after_it(harness: SessionHarne
 
 
 def test_reply_pieces_of_old_session_are_discarded(harness: SessionHarness) -> None:
-    """The repeated read gets only new pieces."""
     (call_id,) = harness.begin(GET)
     harness.receive(ReplyPiece(call_id=call_id, piece=b"old"))
     harness.reply_to_hello(session=2)
@@ -217,7 +207,6 @@ def test_batches_are_limited_in_number_and_bytes(harness: SessionHarness) -> Non
 
 
 def test_open_calls_are_limited_by_server(harness: SessionHarness) -> None:
-    """Further calls are sent after replies."""
     for _ in range(OPEN_CALLS_SENT_MAX + 10):
         harness.ask(PUT)
     harness.turn()
@@ -241,7 +230,6 @@ def test_too_large_request_is_refused_by_client(harness: SessionHarness) -> None
 
 
 def test_received_bytes_are_reported_in_steps(harness: SessionHarness) -> None:
-    """The report contains the total."""
     (call_id,) = harness.begin(GET)
     body = rpc.RangeResponse(kvs=[{"value": b"x" * TAKEN_STEP_BYTES}]).SerializeToString()  # type: ignore[list-item]
     reply = ReplyBatch(replies=((call_id, 0, body),))
@@ -255,7 +243,6 @@ def test_received_bytes_are_reported_in_steps(harness: SessionHarness) -> None:
 
 
 def test_invalid_request_is_not_retried(harness: SessionHarness) -> None:
-    """Code and text of the error are those of the server."""
     (call_id,) = harness.begin(PUT)
     harness.answer(call_id, ErrorCode.LEASE_NOT_FOUND)
     error = harness.error
@@ -287,7 +274,6 @@ def test_unknown_outcome_ends_write_and_repeats_read(harness: SessionHarness, co
 
 
 def test_retry_after_deadline_raises_last_error(harness: SessionHarness) -> None:
-    """The caller gets the server's error instead of a timeout."""
     harness.ask(GET, timeout_s=1.0)
     harness.turn()
     harness.reply_to_hello()
@@ -300,7 +286,6 @@ def test_retry_after_deadline_raises_last_error(harness: SessionHarness) -> None
 
 @pytest.mark.parametrize(("call", "unknown"), [(PUT, True), (GET, False)])
 def test_sent_call_times_out(harness: SessionHarness, call: Call[Any], unknown: bool) -> None:
-    """The outcome of a write is unknown."""
     harness.ask(call, timeout_s=0.3)
     harness.turn()
     harness.reply_to_hello()
@@ -314,7 +299,6 @@ def test_sent_call_times_out(harness: SessionHarness, call: Call[Any], unknown: 
 
 
 def test_unsent_call_times_out_with_known_outcome(harness: SessionHarness) -> None:
-    """The error names the last endpoint."""
     harness.ask(PUT, timeout_s=0.2)
     harness.turn()
     harness.turn(0.25)
@@ -323,7 +307,6 @@ def test_unsent_call_times_out_with_known_outcome(harness: SessionHarness) -> No
 
 
 def test_delayed_call_times_out(harness: SessionHarness) -> None:
-    """It also ends at its own deadline."""
     harness.ask(PUT, timeout_s=0.2)
     harness.turn()
     harness.reply_to_hello()
@@ -377,7 +360,6 @@ def test_silent_server_gets_one_hello_before_failover(pair: SessionHarness) -> N
 
 
 def test_slow_server_that_answers_hello_is_kept(pair: SessionHarness) -> None:
-    """Calls continue to wait there."""
     (call_id,) = pair.begin(PUT)
     for _ in range(5):
         pair.turn(CALL_SILENCE_S)
@@ -389,7 +371,6 @@ def test_slow_server_that_answers_hello_is_kept(pair: SessionHarness) -> None:
 
 
 def test_endpoints_are_tried_in_turn(pair: SessionHarness) -> None:
-    """This includes endpoints named in a hello reply."""
     pair.begin()
     pair.ask(PUT)
     pair.turn()
@@ -451,7 +432,6 @@ def test_stopping_server_is_left_after_its_replies(pair: SessionHarness) -> None
 
 
 def test_calls_refused_by_stopping_server_keep_their_order(pair: SessionHarness) -> None:
-    """New calls follow after them."""
     puts = [calls.put(f"k{number}", "v") for number in range(7)]
     batches = [pair.begin(puts[0])]
     for put in puts[1:6]:
@@ -520,7 +500,6 @@ def test_calls_fail_after_refusal_by_all_endpoints(
 
 
 def test_accepted_hello_clears_earlier_refusals(pair: SessionHarness) -> None:
-    """Later refusals are counted from 0."""
     pair.ask(GET)
     pair.turn()
     pair.refuse("too_many_clients")
@@ -550,7 +529,6 @@ def test_invalid_frame_ends_all_calls(harness: SessionHarness, garbage: bytes) -
 
 
 def test_idle_session_has_no_timer(harness: SessionHarness) -> None:
-    """It sends no hello."""
     (call_id,) = harness.begin(PUT)
     harness.answer(call_id)
     assert harness.session.deadline(harness.now) >= harness.now + 1000

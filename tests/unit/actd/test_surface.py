@@ -33,7 +33,6 @@ REPLACEMENTS = {
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[Client]:
-    """A client of a node."""
     node = SingleNode().start()
     with Client(node.endpoint, timeout_s=TIMEOUT_S) as made:
         yield made
@@ -41,7 +40,6 @@ def client() -> Iterator[Client]:
 
 
 def test_example_in_readme_runs(capsys: pytest.CaptureFixture[str]) -> None:
-    """It prints the value that it has read, and the key of the event."""
     readme = (Path(__file__).parents[3] / "README.md").read_text()
     (example,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
     node = SingleNode().start()
@@ -52,7 +50,6 @@ def test_example_in_readme_runs(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def numbers_in_use() -> set[int]:
-    """Return the numbers of the RPCs that the package uses."""
     found: set[int] = set()
     for path in Path(actd.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
@@ -78,7 +75,6 @@ def test_package_covers_all_rpcs() -> None:
 
 
 def test_both_clients_have_the_same_methods() -> None:
-    """Only the blocking client has `pipeline`."""
     public = {name for name in dir(Client) if not name.startswith("_")}
     assert public - {"pipeline"} == {name for name in dir(AsyncClient) if not name.startswith("_")}
 
@@ -132,7 +128,6 @@ def test_invalid_downgrade_is_refused(client: Client, action: DowngradeAction, v
 
 
 def test_alarm_can_be_activated_and_cleared(client: Client) -> None:
-    """`alarms` lists active alarms."""
     alarm = Alarm(member_id=7, kind=2)
     assert client.arm(alarm) == (alarm,)
     assert client.alarms() == (alarm,)

@@ -27,7 +27,6 @@ from protocol.protobuf import rpc_pb2 as rpc
 
 @pytest.fixture
 def node() -> Iterator[SingleNode]:
-    """A running node."""
     made = SingleNode().start()
     yield made
     made.close()
@@ -35,19 +34,16 @@ def node() -> Iterator[SingleNode]:
 
 @pytest.fixture
 def client(node: SingleNode) -> Iterator[Client]:
-    """A client of the node."""
     with Client(node.endpoint, timeout_s=TIMEOUT_S) as made:
         yield made
 
 
 def fields_of(event: WatchEvent | None) -> tuple[str, bytes, bytes]:
-    """Return kind, key and value of an event."""
     assert event is not None, "no event arrived in time"
     return event.kind, event.key, event.value
 
 
 def created(key: bytes = b"k", **fields: int) -> bytes:
-    """Return a request that creates a watch."""
     return rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=key, **fields)).SerializeToString()
 
 
@@ -85,7 +81,6 @@ def test_watch_from_revision_returns_history_with_previous_pairs(client: Client)
 
 
 def test_filter_omits_one_kind_of_events(client: Client) -> None:
-    """`without` omits puts or deletions."""
     first = client.put("k", "1").revision
     client.delete("k")
     client.put("k", "2")
@@ -96,7 +91,6 @@ def test_filter_omits_one_kind_of_events(client: Client) -> None:
 
 
 def test_watch_of_compacted_revision_raises_watch_compacted(client: Client) -> None:
-    """The error contains the first revision that can be watched."""
     first = client.put("k", "1").revision
     client.put("k", "2")
     client.compact(first + 1)
@@ -113,7 +107,6 @@ def test_refused_watch_raises_etcds_error(client: Client) -> None:
 
 
 def test_close_ends_iteration_and_stream(client: Client, node: SingleNode) -> None:
-    """`close` is called in another thread."""
     watch = client.watch("k")
     ended = threading.Event()
 
@@ -132,7 +125,6 @@ def test_close_ends_iteration_and_stream(client: Client, node: SingleNode) -> No
 
 
 def test_closed_client_ends_its_watches(node: SingleNode) -> None:
-    """The iterator raises `ClientClosed`, and the server closes the stream."""
     client = Client(node.endpoint, timeout_s=TIMEOUT_S)
     watch = client.watch("k")
     assert node.on_loop(lambda: len(node.core.streams)) == 1
@@ -156,7 +148,6 @@ def test_closed_async_client_ends_its_watches_at_the_server(node: SingleNode) ->
 
 
 def test_watch_resumes_after_restarts_without_gap_or_repetition(client: Client, node: SingleNode) -> None:
-    """Events that happen during a restart are included."""
     with client.watch("k") as watch:
         events = []
         for life in range(3):
@@ -188,8 +179,6 @@ def test_slow_reader_gets_all_events_in_bounded_memory(client: Client, node: Sin
 
 
 def test_async_watch_resumes_after_restart(node: SingleNode) -> None:
-    """Iteration with `async for`."""
-
     async def run() -> list[bytes]:
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client, client.watch("k") as watch:
             await client.put("k", "1")
@@ -206,8 +195,6 @@ def test_async_watch_resumes_after_restart(node: SingleNode) -> None:
 
 
 def test_async_watch_of_compacted_revision_raises_watch_compacted(node: SingleNode) -> None:
-    """The exception is raised in the iterating coroutine."""
-
     async def run() -> int:
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
             first = (await client.put("k", "1")).revision
@@ -225,7 +212,6 @@ def test_async_watch_of_compacted_revision_raises_watch_compacted(node: SingleNo
 
 
 def test_cache_lists_prefix_and_applies_events(client: Client) -> None:
-    """Keys outside the prefix are omitted."""
     client.put("c/a", "1")
     client.put("d", "no")
     with client.cache("c/") as cache:
@@ -271,7 +257,6 @@ def test_cache_lists_again_after_compaction(client: Client, node: SingleNode) ->
 
 
 def test_wait_for_closed_cache_raises_client_closed(client: Client) -> None:
-    """The existing content can still be read."""
     client.put("c/a", "1")
     cache = client.cache("c/")
     cache.close()
@@ -282,7 +267,6 @@ def test_wait_for_closed_cache_raises_client_closed(client: Client) -> None:
 
 
 def test_cache_yields_snapshot_after_each_change_until_closed(client: Client) -> None:
-    """Changes of other keys yield nothing."""
     client.put("c/a", "1")
     cache = client.cache("c/")
     snapshots = cache.snapshots()
@@ -306,8 +290,6 @@ def test_snapshots_of_cache_end_with_error_if_client_is_closed(node: SingleNode)
 
 
 def test_async_cache_yields_snapshot_after_each_change_until_closed(node: SingleNode) -> None:
-    """The iteration is the same as that of `Cache`."""
-
     async def run() -> list[int]:
         sizes = []
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client, client.cache("c/") as cache:
@@ -323,8 +305,6 @@ def test_async_cache_yields_snapshot_after_each_change_until_closed(node: Single
 
 
 def test_async_cache_lists_prefix_and_applies_events(node: SingleNode) -> None:
-    """Reading is synchronous, waiting is not."""
-
     async def run() -> dict[bytes, bytes]:
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
             await client.put("c/a", "1")
@@ -350,7 +330,6 @@ def peer(node: SingleNode) -> Iterator[RawZmqClient]:
 
 
 def test_watch_stream_uses_etcds_messages(peer: RawZmqClient, client: Client) -> None:
-    """The stream is opened, gets events and is cancelled."""
     peer.send(OpenStream(call_id=5, method=WATCH_METHOD, require_leader=True, messages=(created(),)))
     first = peer.receive()
     assert isinstance(first, StreamMessages)
@@ -386,7 +365,6 @@ def test_invalid_streams_end_immediately(peer: RawZmqClient) -> None:
 
 
 def test_report_of_more_bytes_than_sent_is_refused(peer: RawZmqClient) -> None:
-    """The refusal has the code `malformed`."""
     peer.send(OpenStream(call_id=1, method=WATCH_METHOD, require_leader=False, messages=(created(),)))
     assert isinstance(peer.receive(), StreamMessages)
     peer.send(StreamTaken(call_id=1, bytes_taken=10**9))
@@ -411,7 +389,6 @@ def test_stopping_server_ends_streams(node: SingleNode, peer: RawZmqClient) -> N
 
 
 def test_calls_are_served_while_stream_is_open(client: Client) -> None:
-    """A watch does not block other calls."""
     with client.watch("k"):
         for _ in range(50):
             client.put("other", "v")

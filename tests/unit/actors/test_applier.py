@@ -82,7 +82,6 @@ class Node:
         return actor
 
     def open(self, mark: LogMark = NO_MARK) -> list[Effect]:
-        """Open the store and return the effects."""
         effects = self.turn(OpenStore(mark=mark))
         opened = sent(effects, StoreOpened)
         self.index = opened[0].applied if opened else 0
@@ -95,11 +94,9 @@ class Node:
         return self.open(mark)
 
     def stop(self) -> list[Effect]:
-        """Stop the actor."""
         return self.turn(StopActor())
 
     def turn(self, *messages: Message, source: Source = RAFT) -> list[Effect]:
-        """Handle messages in one turn and return the effects."""
         effects: list[Effect] = []
         for message in messages:
             effects += self.actor.handle(message, source, self.now)
@@ -122,43 +119,36 @@ class Node:
         raise AssertionError("the deadline stays in the past")
 
     def commands(self, *flat: Any, member: MemberId = MEMBER, batch_number: int = 0) -> Entry:
-        """Return the next entry, with a batch of commands."""
         self.index += 1
         self.batch_number += 1
         origin = Origin(member, GATEWAY, batch_number or self.batch_number)
         return Entry(Term(2), Index(self.index), EntryKind.COMMANDS, encode_batch(origin, flat))
 
     def puts(self, *keys: bytes, member: MemberId = MEMBER) -> Entry:
-        """Return an entry that puts each key."""
         flat: list[Any] = []
         for key in keys:
             flat += [CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString()]
         return self.commands(*flat, member=member)
 
     def apply(self, *entries: Entry) -> list[Effect]:
-        """Send entries to the applier."""
         return self.turn(ApplyEntries(entries=entries, commit=Index(self.index)))
 
     def read(self, *flat: Any, batch_number: int = 9) -> list[Effect]:
-        """Send a batch of reads to the applier."""
         return self.turn(
             ServeReads(batch_number=batch_number, data=encode_batch(Origin(MEMBER, GATEWAY, batch_number), flat))
         )
 
 
 def sent(effects: list[Effect], kind: type) -> list[Any]:
-    """Return the sent messages of one kind."""
     return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
 
 def range_of(key: bytes, range_end: bytes = b"", **fields: Any) -> bytes:
-    """Return a serialized RangeRequest."""
     return RangeRequest(key=key, range_end=range_end, **fields).SerializeToString()
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:
-    """A node with an open, empty store."""
     node = Node(tmp_path)
     node.open()
     yield node
@@ -166,7 +156,6 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 
 def test_open_reports_index_and_revision_to_raft_and_gateway(tmp_path: Path) -> None:
-    """A new store has index 0 and revision 1."""
     node = Node(tmp_path)
     effects = node.open()
     assert sent(effects, StoreOpened) == [StoreOpened(applied=Index(0), revision=1)]
@@ -175,7 +164,6 @@ def test_open_reports_index_and_revision_to_raft_and_gateway(tmp_path: Path) -> 
 
 
 def test_own_batch_is_answered_with_headers(node: Node) -> None:
-    """A batch of this member is answered with header, revision and term."""
     effects = node.apply(node.puts(b"a", b"b"))
     (answer,) = sent(effects, CommandsApplied)
     assert (answer.incarnation, answer.batch_number, answer.applied, answer.revision) == (GATEWAY, 1, 1, 3)
@@ -235,7 +223,6 @@ def test_repeated_batch_only_advances_the_applied_index(node: Node) -> None:
 
 
 def test_two_apply_messages_in_one_turn_give_one_report(node: Node) -> None:
-    """Raft receives one `EntriesApplied` per turn."""
     one, two = node.puts(b"a"), node.puts(b"b")
     effects = node.turn(ApplyEntries(entries=(one,), commit=Index(2)), ApplyEntries(entries=(two,), commit=Index(2)))
     assert sent(effects, EntriesApplied) == [EntriesApplied(applied=Index(2))]
@@ -243,7 +230,6 @@ def test_two_apply_messages_in_one_turn_give_one_report(node: Node) -> None:
 
 
 def test_noop_and_configuration_entries_only_advance_the_applied_index(node: Node) -> None:
-    """They create no revision and are not answered."""
     node.index += 2
     effects = node.apply(
         Entry(Term(1), Index(1), EntryKind.NOOP, b""), Entry(Term(1), Index(2), EntryKind.CONFIGURATION, b"opaque")
@@ -274,7 +260,6 @@ def test_unknown_entry_halts_the_node(node: Node, entry: Entry) -> None:
 
 
 def test_short_reads_are_answered_in_one_message_by_position(node: Node) -> None:
-    """Each result has its position and its code."""
     node.apply(node.puts(b"a", b"b"))
     effects = node.read(
         ReadKind.RANGE, range_of(b"a"),
@@ -330,7 +315,6 @@ def test_count_of_a_long_page_ignores_later_writes(node: Node) -> None:
 
 
 def test_answer_over_max_response_bytes_is_refused(node: Node) -> None:
-    """The error tells the client to read in pages."""
     big = PutRequest(key=b"a", value=b"x" * 700_000), PutRequest(key=b"b", value=b"x" * 700_000)
     node.apply(node.commands(*[part for put in big for part in (CommandKind.PUT, put.SerializeToString())]))
     (late,) = sent(node.read(ReadKind.RANGE, range_of(b"a", b"z")) + node.work(), CallAnswered)
@@ -369,7 +353,6 @@ def test_compaction_waits_for_reads_at_older_revisions(node: Node) -> None:
 
 
 def test_flush_reports_the_index_applied_before_it_began(node: Node) -> None:
-    """Entries applied during the flush are not reported as durable."""
     node.apply(node.puts(b"a"))
     node.turn(FlushStore())
     node.apply(node.puts(b"b"))
@@ -377,7 +360,6 @@ def test_flush_reports_the_index_applied_before_it_began(node: Node) -> None:
 
 
 def test_snapshot_opens_as_a_store_at_its_index(node: Node) -> None:
-    """The checkpoint contains the entries up to the reported index."""
     node.apply(node.puts(b"a"), node.puts(b"b"))
     node.turn(BuildSnapshot(name="s1"))
     node.apply(node.puts(b"c"))
@@ -391,7 +373,6 @@ def test_snapshot_opens_as_a_store_at_its_index(node: Node) -> None:
 
 
 def test_failed_snapshot_is_reported_without_index(node: Node) -> None:
-    """The reason is logged, and the store continues."""
     (node.root / "snapshots").write_text("a file, not a directory")
     node.turn(BuildSnapshot(name="s1"))
     effects = node.run_background()
@@ -416,7 +397,6 @@ def stage_snapshot(node: Node, tmp_path: Path, stage: str) -> Index:
 
 
 def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path) -> None:
-    """The stage directory is removed, and reads in progress are answered."""
     node.apply(node.puts(*[b"%06d" % number for number in range(2 * SLICE_ROWS)]))
     node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00"))
     index = stage_snapshot(node, tmp_path, "t9")
@@ -482,7 +462,6 @@ def test_install_of_a_missing_stage_halts_the_node_fatally(node: Node) -> None:
 
 
 def test_progress_is_reported_at_most_once_a_second(node: Node) -> None:
-    """The last change is reported too."""
     node.now = Millis(node.now + 1000)
     assert len(sent(node.apply(node.puts(b"a")), StoreProgressed)) == 1
     assert sent(node.apply(node.puts(b"b")), StoreProgressed) == []
@@ -534,7 +513,6 @@ def test_alarm_gauge_is_1_until_disarmed_then_0(node: Node) -> None:
 
 
 def test_durations_of_applies_commits_and_reads_are_counted(node: Node) -> None:
-    """Successful and refused reads have separate histograms."""
     node.apply(node.puts(b"a"), node.puts(b"b"))
     node.read(ReadKind.RANGE, range_of(b"a"), ReadKind.RANGE, range_of(b"a", revision=99))
     node.actor.measure()
@@ -544,7 +522,6 @@ def test_durations_of_applies_commits_and_reads_are_counted(node: Node) -> None:
 
 
 def test_same_entries_give_the_same_hash_on_two_members(node: Node, tmp_path: Path) -> None:
-    """Only one of the members encodes the answers."""
     rng = random.Random(3)
     other = Node(tmp_path / "other")
     other.root.mkdir()
@@ -618,7 +595,6 @@ def test_defragmentation_runs_in_background_and_frees_space(node: Node) -> None:
 
 
 def test_stop_waits_for_one_table_of_a_defragmentation(node: Node) -> None:
-    """The client that requested the defragmentation is answered."""
     origin = Origin(MEMBER, GATEWAY, 1)
     body = DefragmentRequest().SerializeToString()
     node.turn(ServeReads(batch_number=7, data=encode_batch(origin, [ReadKind.DEFRAGMENT, body])))

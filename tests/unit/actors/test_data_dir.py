@@ -37,13 +37,11 @@ sys.stdin.read()
 
 
 def config(cluster: str = "t") -> ClusterConfig:
-    """Return the configuration of a cluster with one node."""
     node = {"name": "n1", "client": "127.0.0.1:1", "peer": "127.0.0.1:2", "zmq": "127.0.0.1:3"}
     return ClusterConfig.model_validate({"token": cluster, "nodes": [node]})
 
 
 def directory(path: Path, cluster: str = "t") -> DataDirectory:
-    """Return the data directory of a node in that cluster."""
     return DataDirectory(path, config(cluster), "n1")
 
 
@@ -56,7 +54,6 @@ def start_once(path: Path) -> None:
 
 
 def test_store_id_is_created_once_per_directory(tmp_path: Path) -> None:
-    """Another directory gets another store id."""
     first, again, other = directory(tmp_path / "a"), directory(tmp_path / "a"), directory(tmp_path / "b")
     first.open()
     first.close()
@@ -83,7 +80,6 @@ def test_incarnation_numbers_increase_and_are_on_disk_before_use(tmp_path: Path)
 
 
 def test_directory_of_a_running_node_is_refused(tmp_path: Path) -> None:
-    """The socket files of the running node remain."""
     running, second = directory(tmp_path), directory(tmp_path)
     running.open()
     (running.sockets / "raft.1").touch()
@@ -196,7 +192,6 @@ def test_log_of_new_member_is_created_in_wal_dir(tmp_path: Path) -> None:
 
 
 def test_file_instead_of_a_directory_is_refused_and_named(tmp_path: Path) -> None:
-    """The text contains the path."""
     (tmp_path / "n1").write_text("x")
     with pytest.raises(StartRefused, match=f"{tmp_path / 'n1'}: cannot be used"):
         directory(tmp_path / "n1").open()

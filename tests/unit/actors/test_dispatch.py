@@ -8,7 +8,6 @@ from protocol.messages.lifecycle import MetricsRequested, StopActor
 
 
 def test_message_reaches_the_handler_of_its_class_and_another_class_is_an_error() -> None:
-    """The handler also gets the further arguments, and its result is returned."""
     handlers: Handlers[[int], int] = Handlers()
     handlers.add(MetricsRequested, lambda message, now: message.number + now)
     message = MetricsRequested(number=3)

@@ -27,12 +27,10 @@ Command = tuple[int, bytes]
 
 
 def as_user(kind: int, body: bytes) -> Command:
-    """Return a command of the user root."""
     return CommandKind.AS_USER, encode_with_identity(ROOT, kind, body)
 
 
 def as_node(kind: int, body: bytes) -> Command:
-    """Return a command of a gateway."""
     return CommandKind.AS_NODE, bytes((kind,)) + body
 
 
@@ -62,7 +60,6 @@ def odd_commands() -> Iterator[Command]:
 
 
 def batch(command: Command, number: int = 1) -> bytes:
-    """Return a batch of the sender."""
     return pack((COMMAND_FORMAT_VERSION, SENDER, 1, number, command))
 
 

@@ -65,21 +65,18 @@ class ExistingMember:
         push_socket.close(drain=False)
 
     def close(self) -> None:
-        """Stop the thread and close the sockets."""
         self._stop.set()
         self._thread.join()
         self._pull_socket.close()
         self._sockets.close()
 
     def ask(self, timeout_s: float = 10.0) -> JoinedCluster:
-        """Send the join request of a new node."""
         return ask_members(
             (self.new_node_url,), [parse_listen_url(self.new_node_url)], [self.url], self._tls, timeout_s
         )
 
 
 def head(actor: str = "joiner", version: int = PEER_WIRE_VERSION) -> PeerHeader:
-    """Return the header of an answer."""
     return PeerHeader(version, ClusterId(9), OLD, NEW, StoreId(3), Incarnation(2), actor)
 
 
@@ -92,7 +89,6 @@ DESCRIPTION = peer.ClusterDescription(members=VIEWS, refusal="")
 
 @pytest.fixture
 def member(request: pytest.FixtureRequest) -> Iterator[ExistingMember]:
-    """A member with the answers of the parameter."""
     made = ExistingMember(request.param)
     yield made
     made.close()
@@ -113,7 +109,6 @@ def test_joining_node_receives_its_ids_and_starts_as_a_learner(member: ExistingM
 
 
 def test_joining_with_tls(tmp_path: Path) -> None:
-    """The request and the answer are encrypted, and both sides are authenticated."""
     files = CertificateFiles(tmp_path)
     pair = issue(files.ca, "member", ("127.0.0.1",), 10, server=True, client=True)
     cert_file, key_file = map(str, files.write("member", pair))
@@ -129,7 +124,6 @@ def test_joining_with_tls(tmp_path: Path) -> None:
     "member", [[(head(), peer.ClusterDescription(members=VIEWS, refusal="it was wiped"))]], indirect=True
 )
 def test_refused_join_request_raises_start_refused(member: ExistingMember) -> None:
-    """The text is the member's reason."""
     with pytest.raises(StartRefused, match="it was wiped"):
         member.ask()
 
@@ -147,7 +141,6 @@ def test_join_timeout_names_the_command_member_add(member: ExistingMember) -> No
 
 
 def test_child_process_returns_the_result_or_raises_the_refusal() -> None:
-    """It ends when the node is stopped."""
     assert run_in_child_process(lambda: b"x" * 100_000, lambda: False) == b"x" * 100_000
 
     def refused() -> bytes:

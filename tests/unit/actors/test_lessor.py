@@ -16,7 +16,6 @@ def world() -> LeaseWorld:
 
 
 def test_lease_expires_exactly_after_its_ttl(world: LeaseWorld) -> None:
-    """Its keys are deleted with it."""
     world.grant(7, 10)
     world.attach(7, b"a", b"b")
     world.run(9_999)
@@ -42,7 +41,6 @@ def test_keep_alive_resets_the_ttl_without_a_log_entry(world: LeaseWorld) -> Non
 
 
 def test_keep_alive_of_an_unknown_lease_returns_0(world: LeaseWorld) -> None:
-    """It is not an error."""
     assert world.ask_keep_alive(7) == 0
     world.grant(7, 5)
     world.revoke(7)
@@ -182,7 +180,6 @@ def test_keep_alive_waits_for_a_proposed_checkpoint(world: LeaseWorld) -> None:
 
 
 def test_refused_upkeep_is_proposed_again(world: LeaseWorld) -> None:
-    """Expiries, checkpoints and cleared checkpoints are all proposed again."""
     world.grant(7, 100)
     world.grant(8, 30)
     world.grant(9, 100)
@@ -205,7 +202,6 @@ def test_refused_upkeep_is_proposed_again(world: LeaseWorld) -> None:
 
 
 def test_refusal_of_another_term_is_ignored(world: LeaseWorld) -> None:
-    """The proposed upkeep stays in progress."""
     world.grant(7, 5)
     world.run(4_999)
     world.now = Millis(world.now + 1)
@@ -230,7 +226,6 @@ def test_upkeep_of_a_former_leader_is_applied_after_an_election(world: LeaseWorl
 
 
 def test_new_lease_with_a_reused_id_has_its_own_timer(world: LeaseWorld) -> None:
-    """The timer of the revoked lease does not affect it."""
     world.grant(7, 5)
     world.run(4000)
     world.revoke(7)
@@ -292,7 +287,6 @@ def test_heaps_stay_small_when_leases_are_granted_and_revoked(world: LeaseWorld)
 
 
 def test_leases_sort_by_expiry_time(world: LeaseWorld) -> None:
-    """A keep-alive moves a lease back."""
     world.grant(1, 10)
     world.grant(2, 20)
     assert sorted([2, 1], key=world.lessor.expires_at) == [1, 2]  # type: ignore[arg-type]

@@ -29,7 +29,6 @@ ONE, TWO = MemberId(0x11), MemberId(0x22)
 
 
 def identity(member: MemberId, cluster: int = 5) -> NodeIdentity:
-    """Return the identity of a member."""
     return NodeIdentity(ClusterId(cluster), member, f"n{member}", StoreId(3), Incarnation(1), ())
 
 
@@ -65,7 +64,6 @@ def sender(sockets: SocketPoller, local_context: Context | None) -> Iterator[Sen
 
 
 def receive(links: LocalLinks, count: int = 1) -> list[tuple[str, list[bytes]]]:
-    """Return the next `count` packets."""
     arrived: list[tuple[str, list[bytes]]] = []
     while len(arrived) < count:
         assert arrives(links.sockets, links), f"only {len(arrived)} arrived"
@@ -74,7 +72,6 @@ def receive(links: LocalLinks, count: int = 1) -> list[tuple[str, list[bytes]]]:
 
 
 def test_messages_of_one_turn_are_sent_in_one_packet(sender: Sender, raft: LocalLinks) -> None:
-    """The messages are in order, with the sender's name."""
     wal = sender(1)
     for body in (b"a", b"b", b"c"):
         wal.stage("raft", body)
@@ -101,7 +98,6 @@ def test_packets_sent_before_the_reader_starts_arrive(
 
 
 def test_messages_for_unknown_or_ended_actors_are_dropped(sender: Sender, raft: LocalLinks) -> None:
-    """After `connect`, the next incarnation receives all messages."""
     wal = sender(1)
     wal.stage("gateway", b"unknown actor")
     wal.stage("raft", b"before the end")
@@ -115,7 +111,6 @@ def test_messages_for_unknown_or_ended_actors_are_dropped(sender: Sender, raft: 
 
 
 def test_missing_packet_raises_link_broken(context: Context, raft: LocalLinks) -> None:
-    """The text names the sender and the packet numbers."""
     raw = context.socket(zmq.PUSH)
     raw.connect(local_address("raft", Incarnation(1)))
     head = struct.Struct(">QQ24s")
@@ -308,13 +303,11 @@ class PeerPair:
         wait_until(sent, 10, "a packet is sent")
 
     def receive_packets(self) -> list[tuple[PeerHeader, list[bytes]]]:
-        """Return the packets that arrive next."""
         assert arrives(self.sockets, self.peer_listener), "nothing arrived"
         return self.peer_listener.receive()
 
 
 def test_peer_packets_contain_the_senders_identity(sockets: SocketPoller) -> None:
-    """The header has the cluster, member, store and incarnation of the sender."""
     pair = PeerPair(sockets)
     pair.send_message(b"vote", b"beat", actor="snapshot_receiver")
     [(header, bodies)] = pair.receive_packets()
@@ -329,7 +322,6 @@ def test_peer_packets_contain_the_senders_identity(sockets: SocketPoller) -> Non
 
 
 def test_peers_connect_over_ipv6(sockets: SocketPoller) -> None:
-    """The listener uses the loopback address `[::1]`."""
     try:
         pair = PeerPair(sockets, "[::1]")
     except StartRefused:
@@ -339,7 +331,6 @@ def test_peers_connect_over_ipv6(sockets: SocketPoller) -> None:
 
 
 def test_packets_for_an_unreachable_member_are_dropped_and_counted(sockets: SocketPoller) -> None:
-    """Packets for an unknown member are dropped without a count."""
     metrics = ActorMetrics()
     address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     links = PeerLinks(sockets, identity(ONE), {TWO: (address,)}, metrics)
@@ -381,7 +372,6 @@ def test_packets_with_a_wrong_header_are_refused_with_the_reason(
 def test_packets_without_a_valid_header_are_counted_and_dropped(
     context: Context, sockets: SocketPoller, head: bytes
 ) -> None:
-    """The next valid packet is received."""
     pair = PeerPair(sockets)
     connection = context.socket(zmq.PUSH)
     connection.connect(pair.address)
@@ -399,7 +389,6 @@ def test_packets_without_a_valid_header_are_counted_and_dropped(
 
 
 def test_peer_address_in_use_is_named_in_the_error(sockets: SocketPoller) -> None:
-    """Two nodes cannot listen on the same address."""
     pair = PeerPair(sockets)
     with pytest.raises(StartRefused, match=rf"peer address {pair.address}: Address already in use"):
         PeerListener(sockets, identity(TWO), pair.address, ActorMetrics())
@@ -408,7 +397,6 @@ def test_peer_address_in_use_is_named_in_the_error(sockets: SocketPoller) -> Non
 def test_large_messages_of_one_turn_are_sent_in_several_packets(
     sender: Sender, sockets: SocketPoller, raft: LocalLinks
 ) -> None:
-    """No packet exceeds `PACKET_BYTES_MAX`, and all messages arrive."""
     wal = sender(1)
     bodies = [bytes([number]) * (700_000 if number % 3 else 10) for number in range(24)]
     for body in bodies:
@@ -445,7 +433,6 @@ def test_links_use_new_addresses_and_keep_those_of_former_members(sockets: Socke
 
 
 def test_link_tries_all_addresses_and_keeps_its_connection_when_others_change(sockets: SocketPoller) -> None:
-    """Nothing listens at the first address."""
     pair = PeerPair(sockets)
     closed = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     pair.links.close()

@@ -22,7 +22,6 @@ def fail_with_a_secret(password: str) -> None:
 
 @pytest.mark.parametrize("style", ["console", "json", "zap"])
 def test_tracebacks_contain_no_local_variables(style: str) -> None:
-    """They contain the error and the function."""
     output = io.StringIO()
     try:
         configure_logs(style, "info", [output])
@@ -57,7 +56,6 @@ def test_process_continues_without_stderr(tmp_path: Path, redirection: str) -> N
 
 
 def test_log_on_a_full_disk_loses_lines(tmp_path: Path) -> None:
-    """The other files get them."""
     full, other = open_log(Path("/dev/full")), open_log(tmp_path / "log")
     try:
         configure_logs("zap", "info", [full, other])

@@ -116,7 +116,6 @@ class LoopHarness:
         threading.Thread(target=wait, daemon=True).start()
 
     def run(self) -> Halt:
-        """Run the loop until it ends."""
         return self.loop.run()
 
     def run_through(self) -> Halt:
@@ -133,7 +132,6 @@ class LoopHarness:
         return arrived
 
     def supervisor_messages(self) -> list[Message]:
-        """Return the messages to the supervisor."""
         try:
             return self.supervisor.receive()
         except SupervisorGone:
@@ -145,7 +143,6 @@ class LoopHarness:
         self._theirs.close()
 
     def other_member(self) -> PeerLinks:
-        """Return another member's links to this one."""
         identity = NodeIdentity(ClusterId(5), PEER, "n1", StoreId(1), ONE, ())
         return PeerLinks(self.sockets, identity, {ME: (self.address,)}, ActorMetrics())
 
@@ -190,7 +187,6 @@ def answer(message: Message) -> list[Effect]:
 
 
 def test_messages_of_one_turn_are_answered_in_one_packet(make_harness: MakeHarness) -> None:
-    """All messages are handled in order; then `end_turn` is called once."""
     actor = ScriptedActor(LogCut=answer)
     harness = make_harness(actor)
     actor.at_end_of_turn = lambda: [Send("wal", numbered_message(99)), Halt("done")] if len(actor.seen) == 3 else []
@@ -202,7 +198,6 @@ def test_messages_of_one_turn_are_answered_in_one_packet(make_harness: MakeHarne
 
 
 def test_actor_receives_the_time_of_the_loops_clock(make_harness: MakeHarness) -> None:
-    """The clock is an argument of the loop."""
     ticks = iter(range(100, 100_000, 100))
     harness = make_harness(ScriptedActor(), lambda: Millis(next(ticks)))
     woken_at: list[Millis] = []
@@ -214,7 +209,6 @@ def test_actor_receives_the_time_of_the_loops_clock(make_harness: MakeHarness) -
 
 
 def test_actor_is_woken_when_its_deadline_has_passed(make_harness: MakeHarness) -> None:
-    """No message is needed."""
     actor = ScriptedActor()
     actor.on_wake = lambda _now: [Halt("woken")]
     harness = make_harness(actor)
@@ -224,7 +218,6 @@ def test_actor_is_woken_when_its_deadline_has_passed(make_harness: MakeHarness) 
 
 
 def test_result_of_a_background_job_is_handled_by_the_actor(make_harness: MakeHarness) -> None:
-    """The job runs in another thread."""
     threads: list[str] = []
 
     def job() -> Message:
@@ -265,8 +258,6 @@ def test_exception_in_a_background_job_halts_the_actor(
 
 
 def test_failed_actor_reports_recent_events_and_sends_nothing_more(make_harness: MakeHarness) -> None:
-    """The report goes to the supervisor and to the log."""
-
     def fail(_message: Message) -> list[Effect]:
         raise AssertionError("entry 7 is out of order" + "x" * 10_000)
 
@@ -289,8 +280,6 @@ def test_failed_actor_reports_recent_events_and_sends_nothing_more(make_harness:
 
 
 def test_recent_events_fit_one_supervisor_packet(make_harness: MakeHarness) -> None:
-    """The number of events and the length of each line are limited."""
-
     def fail(_message: Message) -> list[Effect]:
         raise ValueError("x" * 1_000_000)
 
@@ -305,7 +294,6 @@ def test_recent_events_fit_one_supervisor_packet(make_harness: MakeHarness) -> N
 
 
 def test_messages_of_the_last_turn_are_sent_after_a_normal_halt(make_harness: MakeHarness) -> None:
-    """`ActorHalted` then contains no events."""
     actor = ScriptedActor(StopActor=lambda _: [Send("wal", numbered_message(5)), Halt("stopped")])
     harness = make_harness(actor)
     assert harness.run_through() == Halt("stopped")
@@ -326,7 +314,6 @@ def test_nothing_is_handled_after_a_halt(make_harness: MakeHarness) -> None:
 
 
 def test_actor_ends_when_the_supervisor_is_gone(make_harness: MakeHarness) -> None:
-    """Messages that have arrived are not handled."""
     harness = make_harness(ScriptedActor())
     harness.send_packet(numbered_message(1))
     harness.supervisor.close()
@@ -335,7 +322,6 @@ def test_actor_ends_when_the_supervisor_is_gone(make_harness: MakeHarness) -> No
 
 
 def test_actor_started_is_handled_before_messages_of_the_new_actor(make_harness: MakeHarness) -> None:
-    """The answer goes to the new incarnation."""
     actor = ScriptedActor(LogCut=lambda _: [Send("gateway", numbered_message(2))])
     harness = make_harness(actor)
     gateway = LocalLinks(harness.sockets, "gateway", Incarnation(7))
@@ -362,7 +348,6 @@ def test_spawn_helper_is_sent_to_the_supervisor(make_harness: MakeHarness) -> No
 
 
 def test_progress_is_counted_every_second_and_metrics_sent_when_changed(make_harness: MakeHarness) -> None:
-    """The gateway receives the metrics only after a change."""
     actor = ScriptedActor()
     actor.metrics.count("actd_test_total", 2)
     harness = make_harness(actor)
@@ -384,7 +369,6 @@ def test_progress_is_counted_every_second_and_metrics_sent_when_changed(make_har
 
 
 def test_requested_metrics_are_reported_immediately(make_harness: MakeHarness) -> None:
-    """Also without a change since the last report."""
     harness = make_harness(ScriptedActor())
     gateway = LocalLinks(harness.sockets, "gateway", ONE)
     gateway.connect("raft", ONE)
@@ -399,7 +383,6 @@ def test_requested_metrics_are_reported_immediately(make_harness: MakeHarness) -
 
 
 def test_exception_in_measure_is_logged_and_the_actor_continues(make_harness: MakeHarness) -> None:
-    """The other metrics are still reported."""
     actor = ScriptedActor()
 
     def fail() -> None:
@@ -434,12 +417,10 @@ def send(harness: LoopHarness, other_member: PeerLinks, *bodies: bytes, actor: s
 
 
 def vote() -> peer.RequestVoteReply:
-    """Return a valid message of a peer."""
     return peer.RequestVoteReply(term=Term(3), requested_term=Term(3), granted=True, pre_vote=False)
 
 
 def test_invalid_and_local_messages_from_peers_are_dropped_and_counted(make_harness: MakeHarness) -> None:
-    """A valid message in the same packet is handled."""
     harness = make_harness(ScriptedActor())
     forged = codec.encode(raft_applier.EntriesApplied(applied=Index(10**9)))
     send(
@@ -512,7 +493,6 @@ def test_peer_messages_for_other_actors_are_dropped(make_harness: MakeHarness, t
 
 
 def test_refused_member_receives_one_answer(make_harness: MakeHarness) -> None:
-    """Many refused packets cause one answer and one log line."""
     harness = make_harness(ScriptedActor())
     identity = NodeIdentity(ClusterId(5), PEER, "n1", StoreId(1), ONE, ())
     peer_listener = PeerListener(harness.sockets, identity, harness.peer_address, ActorMetrics())
@@ -547,7 +527,6 @@ def test_refused_member_receives_one_answer(make_harness: MakeHarness) -> None:
 
 
 def test_invalid_packets_with_100_member_ids_cause_one_log_line(context: Context, make_harness: MakeHarness) -> None:
-    """Every packet is counted."""
     harness = make_harness(ScriptedActor())
     unknown_sender = context.socket(zmq.PUSH)
     unknown_sender.connect(harness.address)
@@ -562,7 +541,6 @@ def test_invalid_packets_with_100_member_ids_cause_one_log_line(context: Context
 
 
 def test_sender_without_identity_may_only_send_join_requests(context: Context, make_harness: MakeHarness) -> None:
-    """Other messages in its packets are dropped and counted."""
     harness = make_harness(ScriptedActor())
     no_identity = PeerHeader(
         PEER_WIRE_VERSION, ClusterId(0), MemberId(0), MemberId(0), StoreId(0), Incarnation(0), "raft"

@@ -43,7 +43,6 @@ def halts(driver: RaftDriver) -> list[str]:
 
 
 def with_entry(kind: EntryKind, data: bytes = b"", commit: int = 1) -> RaftDriver:
-    """Return a member with one entry in its log."""
     driver = RaftDriver()
     driver.open((Entry(Term(1), Index(1), int(kind), data),), term=Term(1), commit=Index(commit))
     return driver

@@ -29,7 +29,6 @@ from raft.roles import Role
 
 
 def raft_of(driver: RaftDriver) -> Raft:
-    """Return the raft core of a running actor."""
     assert driver.actor.core is not None
     return driver.actor.core
 
@@ -55,7 +54,6 @@ def bound_driver(learner: MemberRecord | None = None) -> RaftDriver:
 
 
 def as_leader() -> RaftDriver:
-    """Return the same member as leader."""
     driver = bound_driver()
     driver.lead()
     driver.persist()
@@ -71,7 +69,6 @@ def as_pre_candidate() -> RaftDriver:
 
 
 def as_candidate() -> RaftDriver:
-    """Return the same member as candidate."""
     driver = as_pre_candidate()
     core = raft_of(driver)
     granted = peer.RequestVoteReply(term=core.term, requested_term=Term(core.term + 1), granted=True, pre_vote=True)
@@ -194,7 +191,6 @@ def test_member_stops_at_its_leaders_notice_of_removal() -> None:
 
 
 def test_leader_tells_a_removed_member_at_the_commit_and_then_closes_its_link() -> None:
-    """The member has sent nothing since."""
     driver = as_leader()
     driver.acknowledge_all()
     driver.forget()
@@ -288,7 +284,6 @@ def test_refusal_of_another_store_id_is_ignored() -> None:
 
 
 def batch(*flat: int | bytes, member: MemberId = N2) -> bytes:
-    """Return a batch of a member's gateway."""
     return encode_batch(Origin(member, Incarnation(1), 1), flat)
 
 

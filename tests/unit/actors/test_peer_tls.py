@@ -36,7 +36,6 @@ LARGE = 3_000_000
 
 
 def identity(member: MemberId) -> NodeIdentity:
-    """Return the identity of a member."""
     return NodeIdentity(ClusterId(5), member, f"n{member}", StoreId(3), Incarnation(1), ())
 
 
@@ -104,13 +103,11 @@ MakePair = Callable[..., Pair]
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """A CA for the tests of this module."""
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 
 @pytest.fixture(name="make_pair")
 def pair_maker(sockets: SocketPoller) -> Iterator[MakePair]:
-    """Makes pairs and closes them after the test."""
     made: list[Pair] = []
 
     def make(one: PeerTlsConfig, two: PeerTlsConfig, schemes: tuple[str, str] = ("tls", "tls")) -> Pair:
@@ -155,7 +152,6 @@ def test_member_without_certificate_is_refused(certificates: Certificates, make_
 def test_certificates_of_another_ca_are_refused_in_both_directions(
     certificates: Certificates, make_pair: MakePair, tmp_path: Path
 ) -> None:
-    """Each side checks the other one."""
     other = Certificates(tmp_path / "other", "other CA")
     both = tmp_path / "both.pem"
     both.write_bytes(certificates.ca_file.read_bytes() + other.ca_file.read_bytes())
@@ -165,7 +161,6 @@ def test_certificates_of_another_ca_are_refused_in_both_directions(
 
 
 def test_certificate_of_the_listener_must_cover_the_host(certificates: Certificates, make_pair: MakePair) -> None:
-    """The side that connects checks the host in the peer URL."""
     pair = make_pair(certificates.member(), certificates.member("elsewhere", "10.9.9.9"))
     pair.await_failure("out", "bad_certificate")
 
@@ -215,7 +210,6 @@ def test_caller_without_alternative_names_is_accepted(certificates: Certificates
 
 
 def test_allowed_names_are_checked_in_both_directions(certificates: Certificates, make_pair: MakePair) -> None:
-    """A valid certificate is not sufficient."""
     strict = certificates.member("strict", allowed_cns=("strict",))
     make_pair(certificates.member("other"), strict).await_failure("in", "not_allowed")
     make_pair(strict, certificates.member("other")).await_failure("out", "not_allowed")
@@ -223,7 +217,6 @@ def test_allowed_names_are_checked_in_both_directions(certificates: Certificates
 
 
 def test_revoked_certificate_is_refused_when_the_list_changes(certificates: Certificates, make_pair: MakePair) -> None:
-    """No restart is needed."""
     revoked = issue(certificates.ca, "stolen", ("127.0.0.1",), 10, server=True, client=True)
     cert_file, key_file = certificates.write("stolen", revoked)
     caller = certificates.member(client_cert_file=str(cert_file), client_key_file=str(key_file))
@@ -333,7 +326,6 @@ def test_refused_stranger_learns_the_reason(certificates: Certificates, make_pai
 
 
 def test_closing_the_listener_ends_its_thread_and_connections(certificates: Certificates, make_pair: MakePair) -> None:
-    """The port is free afterwards."""
     config = certificates.member()
     pair = make_pair(config, config, ("tcp", "tls"))
     with socket.create_connection(pair.place, WAIT_S) as stranger:

@@ -56,7 +56,6 @@ class RaftDriver:
             self.effects.append(effect)
 
     def turn(self, *messages: Message, sender: MemberId = NO_MEMBER, store: StoreId | None = None) -> None:
-        """Handle messages and end the turn."""
         for message in messages:
             source = Source("raft", sender, STORES.get(sender, StoreId(0)) if store is None else store)
             self.take(self.actor.handle(message, source, self.now))
@@ -80,13 +79,11 @@ class RaftDriver:
         self.turn(raft_applier.StoreOpened(applied=state.get("applied", mark.index), revision=Revision(1)))
 
     def persist(self) -> None:
-        """Report all writes as durable."""
         writes = self.sent(raft_wal.PersistEntries)
         if writes:
             self.turn(raft_wal.EntriesPersisted(ticket=writes[-1].ticket, last=writes[-1].last))
 
     def apply(self) -> None:
-        """Report all entries as applied."""
         core = self.actor.core
         if core is not None and core.applying > core.applied:
             self.turn(raft_applier.EntriesApplied(applied=core.applying))
@@ -141,11 +138,9 @@ class RaftDriver:
     # --- inspecting ----------------------------------------------------------------------------------
 
     def forget(self) -> None:
-        """Clear the collected effects."""
         self.effects = []
 
     def sent(self, kind: type[M], to: str | None = None) -> list[M]:
-        """Return the messages of one kind to actors of this node."""
         return [
             effect.message
             for effect in self.effects
@@ -153,7 +148,6 @@ class RaftDriver:
         ]
 
     def to_peers(self, kind: type[M]) -> list[tuple[MemberId, M]]:
-        """Return the messages of one kind to other members."""
         found = []
         for effect in self.effects:
             if isinstance(effect, SendPeer):
@@ -163,7 +157,6 @@ class RaftDriver:
         return found
 
     def halts(self) -> list[Halt]:
-        """Return the `Halt` effects."""
         return [effect for effect in self.effects if isinstance(effect, Halt)]
 
 
@@ -180,7 +173,6 @@ def driver() -> Iterator[RaftDriver]:
 
 
 def test_start_reads_the_log_then_opens_the_store() -> None:
-    """The store is opened with the mark of the log; then the actor runs."""
     driver = RaftDriver()
     assert driver.sent(raft_wal.RecoverLog, "wal")
     mark = LogMark(Index(3), Term(1), founding_configuration(driver.initial_members).encode(), "")
@@ -300,7 +292,6 @@ def test_batches_of_one_turn_make_one_write_and_one_append_per_follower(driver: 
 
 
 def test_committed_entries_go_to_the_applier_once(driver: RaftDriver) -> None:
-    """Entries are applied in order when they are committed and durable on this node."""
     driver.lead()
     driver.persist()
     driver.turn(gateway_raft.ProposeBatch(batch_number=1, data=b"x"))
@@ -313,7 +304,6 @@ def test_committed_entries_go_to_the_applier_once(driver: RaftDriver) -> None:
 
 
 def test_proposal_without_a_leader_is_refused(driver: RaftDriver) -> None:
-    """The refusal has the batch number of the proposal."""
     driver.turn(gateway_raft.ProposeBatch(batch_number=8, data=b"x"))
     assert [(each.batch_number, each.code) for each in driver.sent(gateway_raft.ProposalRefused)] == [
         (8, ErrorCode.NO_LEADER)
@@ -321,7 +311,6 @@ def test_proposal_without_a_leader_is_refused(driver: RaftDriver) -> None:
 
 
 def test_follower_forwards_proposal_and_returns_the_leaders_refusal(driver: RaftDriver) -> None:
-    """The refusal has the batch number of the gateway's proposal."""
     driver.follow()
     driver.turn(gateway_raft.ProposeBatch(batch_number=8, data=b"x"))
     ((to, forward),) = driver.to_peers(peer.ForwardProposal)
@@ -334,7 +323,6 @@ def test_follower_forwards_proposal_and_returns_the_leaders_refusal(driver: Raft
 
 
 def test_append_reply_is_sent_by_the_wal_after_the_write(driver: RaftDriver) -> None:
-    """One reply answers all appends of the turn."""
     driver.follow()
     driver.forget()
     for index in (1, 2):
@@ -355,7 +343,6 @@ def test_append_reply_is_sent_by_the_wal_after_the_write(driver: RaftDriver) -> 
 
 
 def test_append_with_a_gap_is_dropped_and_counted_as_a_fault(driver: RaftDriver) -> None:
-    """The message is invalid; the state does not change."""
     entry = Entry(Term(1), Index(5), EntryKind.COMMANDS, b"x")
     driver.turn(
         peer.AppendEntries(term=Term(1), previous=LOG_START, entries=(entry,), commit=Index(0), commit_only=False),
@@ -369,7 +356,6 @@ def test_append_with_a_gap_is_dropped_and_counted_as_a_fault(driver: RaftDriver)
 
 
 def test_confirmed_read_is_sent_after_the_entries_it_needs(driver: RaftDriver) -> None:
-    """The applier handles `ApplyEntries` before `ServeReads`."""
     driver.lead()
     driver.persist()
     driver.turn(gateway_raft.ProposeBatch(batch_number=1, data=b"x"))
@@ -387,7 +373,6 @@ def test_confirmed_read_is_sent_after_the_entries_it_needs(driver: RaftDriver) -
 
 
 def test_unconfirmed_reads_are_refused_when_leadership_is_lost(driver: RaftDriver) -> None:
-    """The refusal is sent before the leadership change."""
     driver.lead()
     driver.persist()
     driver.acknowledge_all()
@@ -403,7 +388,6 @@ def test_unconfirmed_reads_are_refused_when_leadership_is_lost(driver: RaftDrive
 
 
 def test_gateway_receives_every_change_of_leadership_once(driver: RaftDriver) -> None:
-    """The message contains the term, the leader and the members."""
     driver.follow(1)
     driver.follow(1)
     driver.turn(peer.Heartbeat(term=Term(2), commit=Index(0), round=0), sender=N3)
@@ -414,7 +398,6 @@ def test_gateway_receives_every_change_of_leadership_once(driver: RaftDriver) ->
 
 
 def test_new_gateway_receives_the_leader_and_old_reads_are_dropped(driver: RaftDriver) -> None:
-    """Requests of the previous gateway are not served."""
     driver.follow()
     driver.turn(gateway_raft.RequestReads(batch_number=2, data=b"r"))
     ((_, request),) = driver.to_peers(peer.RequestReadIndex)
@@ -478,7 +461,6 @@ def test_leader_stays_leader_while_its_applier_works_on_a_long_entry(driver: Raf
 
 
 def test_stopping_leader_transfers_leadership_first(driver: RaftDriver) -> None:
-    """It halts when another member leads."""
     driver.lead()
     driver.persist()
     driver.acknowledge_all()
@@ -490,7 +472,6 @@ def test_stopping_leader_transfers_leadership_first(driver: RaftDriver) -> None:
 
 
 def test_stop_of_a_follower_is_immediate(driver: RaftDriver) -> None:
-    """A follower halts in the same turn."""
     driver.follow()
     driver.turn(lifecycle.StopActor())
     assert [halt.reason for halt in driver.halts()] == ["stopped"]
@@ -501,7 +482,6 @@ def test_stop_of_a_follower_is_immediate(driver: RaftDriver) -> None:
 
 
 def test_leader_commits_the_store_ids_of_all_members(driver: RaftDriver) -> None:
-    """It commits its own store id and the one of each member that answers, one at a time."""
     driver.lead()
     for _ in range(8):
         driver.persist()
@@ -516,7 +496,6 @@ def test_leader_commits_the_store_ids_of_all_members(driver: RaftDriver) -> None
 
 
 def test_member_with_another_store_id_is_refused(driver: RaftDriver) -> None:
-    """Its messages are ignored, and it receives the reason once."""
     test_leader_commits_the_store_ids_of_all_members(driver)
     driver.forget()
     core = driver.actor.core
@@ -615,7 +594,6 @@ def test_failed_snapshot_is_retried_later() -> None:
 
 
 def offer(index: int, *, transfer: int = 1, configuration: bytes | None = None) -> peer.OfferSnapshot:
-    """Return an `OfferSnapshot`."""
     initial_members = RaftDriver().initial_members
     return peer.OfferSnapshot(
         transfer=transfer,
@@ -673,7 +651,6 @@ def test_snapshot_install_writes_the_mark_then_replaces_the_store(driver: RaftDr
 
 
 def test_offer_of_a_snapshot_that_is_not_needed_is_refused(driver: RaftDriver) -> None:
-    """No receiver is started."""
     driver.follow()
     driver.turn(offer(0), sender=N2)
     refusals = [
@@ -699,7 +676,6 @@ def test_only_one_snapshot_receiver_runs(driver: RaftDriver) -> None:
 
 
 def test_offer_with_an_unreadable_configuration_is_a_fault(driver: RaftDriver) -> None:
-    """It is dropped and counted."""
     driver.follow()
     driver.turn(offer(50, configuration=b"\xff"), sender=N2)
     assert driver.actor.metrics.counters["actd_peer_faults_total"] == 1

@@ -92,7 +92,6 @@ def test_node_publishes_its_name_and_client_urls_until_they_are_committed() -> N
 def configuration_of(
     *numbers: int, removed: tuple[int, ...] = (), stores: dict[int, int] | None = None
 ) -> Configuration:
-    """Return a configuration with these voters."""
     members = {
         MemberId(each): MemberRecord(
             f"n{each}", (f"http://m{each}:1",), (f"http://c{each}:1",), StoreId((stores or {}).get(each, 0))
@@ -124,7 +123,6 @@ def test_new_configuration_updates_the_links_of_raft_and_wal() -> None:
 
 
 def test_join_request_is_answered_unless_the_member_has_a_store_id() -> None:
-    """The answer is sent to the address in the member list."""
     driver = opened_with(configuration_of(1, 2, 5, stores={2: 77}))
     driver.turn(peer.JoinRequest(peer_urls=("http://unknown:1",)))
     assert driver.to_peers(peer.ClusterDescription) == []

@@ -8,7 +8,6 @@ from testing.simulator.raft_core.cluster import CoreCluster
 
 
 def test_silent_follower_is_not_counted_as_active_peer() -> None:
-    """The disconnection is counted once."""
     cluster = CoreCluster(3, config=RaftConfig())
     leader = cluster.elect(1).core
     cluster.advance(2000)
@@ -37,7 +36,6 @@ def test_member_without_others_knows_itself() -> None:
 
 
 def test_snapshot_transfers_are_counted_by_result() -> None:
-    """A running transfer is in flight; a successful one has a duration."""
     metrics = ActorMetrics()
     sent = SnapshotTransferMetrics(Direction.SENT, MemberId(0x1F), Millis(1000), metrics)
     assert metrics.gauges == {'etcd_network_snapshot_send_inflights_total{To="1f"}': 1}

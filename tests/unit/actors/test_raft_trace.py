@@ -13,7 +13,6 @@ from protocol.types import Incarnation, Index, Millis, Term
 
 
 def records(raft: RaftDriver) -> list[dict[str, Any]]:
-    """Return the records of all reports, and forget them."""
     reports = [json.loads(message.report) for message in raft.sent(gateway_raft.RaftTraced)]
     raft.forget()
     assert all(report["member"] == "1" and report["name"] == "n1" for report in reports)
@@ -22,7 +21,6 @@ def records(raft: RaftDriver) -> list[dict[str, Any]]:
 
 @pytest.fixture
 def raft() -> RaftDriver:
-    """Return a follower that has started."""
     driver = RaftDriver()
     driver.open()
     return driver

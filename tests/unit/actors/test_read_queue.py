@@ -48,7 +48,6 @@ class Reader:
         self._batch_number = 1000
 
     def read(self, *requests: Any) -> list[Ticket]:
-        """Send reads in one batch."""
         self._batch_number += 1
         reads = [(int(KINDS[type(request)]), request.SerializeToString()) for request in requests]
         served = self._received(self.queue.serve(self.store, Incarnation(1), self._batch_number, reads, STATUS))
@@ -105,14 +104,12 @@ class Reader:
         assert self.spools.disk.list(SPOOL_DIR) == []
 
     def response(self, ticket: Ticket, form: Any = rpc.RangeResponse) -> Any:
-        """Return a successful answer."""
         code, body = self.answers[ticket]
         assert code == ErrorCode.OK
         return form.FromString(body)
 
 
 def pairs(found: Any) -> list[tuple[bytes, bytes]]:
-    """Return the keys and values of `KeyValue` messages."""
     return [(pair.key, pair.value) for pair in found]
 
 
@@ -123,7 +120,6 @@ def reader() -> Reader:
 
 
 def test_gets_beyond_the_room_of_their_batch_are_answered_later(reader: Reader) -> None:
-    """All 60 are answered, and no message has much more than the room."""
     tickets = reader.read(*(rpc.RangeRequest(key=key) for key, _ in EVERYTHING * 3))
     assert 0 < len(reader.answers) < 20
     reader.work()
@@ -209,7 +205,6 @@ def test_short_reads_pass_long_ones_of_their_batch(reader: Reader) -> None:
 
 
 def test_dropped_calls_leave_no_job_no_file_and_no_hold_on_a_compaction(reader: Reader) -> None:
-    """A restarted gateway drops all of its calls."""
     reader.read(ALL, ALL)
     reader.write(*[rpc.TxnRequest(success=[rpc.RequestOp(request_range=ALL)])] * 3)
     reader.queued.clear()
@@ -254,7 +249,6 @@ def test_very_long_read_fails_only_if_a_compaction_waits_for_it(reader: Reader, 
 
 
 def test_end_answers_running_and_postponed_calls_with_its_code(reader: Reader) -> None:
-    """Their files are removed."""
     tickets = reader.read(ALL) + reader.write(*[rpc.TxnRequest(success=[rpc.RequestOp(request_range=ALL)])] * 3)
     reader.receive(reader.queue.end(ErrorCode.STOPPED, reader.store))
     assert reader.answers == dict.fromkeys(tickets, (ErrorCode.STOPPED, b""))

@@ -46,7 +46,6 @@ def driver() -> RaftDriver:
 
 
 def last(driver: RaftDriver) -> LogPosition:
-    """Return the last position of the log."""
     core = driver.actor.core
     assert core is not None
     return core.log.last
@@ -98,7 +97,6 @@ def test_commit_is_not_reported_if_the_batch_follows_another_entry(driver: RaftD
 
 
 def test_applier_answers_the_batches_after_one_with_an_early_reply(driver: RaftDriver) -> None:
-    """Only the first entry has an early reply."""
     propose(driver, 7)
     first = last(driver).index
     propose(driver, 8, after=first - 1)
@@ -179,14 +177,12 @@ def apply_answered(node: Node, *entries: Entry) -> list[LocalMessage]:
 
 
 def test_entry_with_an_early_reply_is_applied_without_answer(node: Node) -> None:
-    """The next entry is answered."""
     (answer,) = apply_answered(node, node.puts(b"a", b"b"), node.puts(b"c"))
     assert isinstance(answer, gateway_applier.CommandsApplied)
     assert (answer.batch_number, answer.applied, answer.revision) == (3, 3, 5)
 
 
 def read(key: bytes, batch_number: int) -> raft_applier.ServeReads:
-    """Return a local read of the gateway."""
     flat: list[int | bytes] = [ReadKind.RANGE, range_of(key)]
     return raft_applier.ServeReads(
         batch_number=batch_number, data=encode_batch(Origin(MEMBER, GATEWAY, batch_number), flat)
@@ -207,7 +203,6 @@ def test_read_after_an_early_reply_waits_for_its_entry(node: Node) -> None:
 
 
 def test_read_waits_only_until_its_entry_is_applied(node: Node) -> None:
-    """It does not wait for an applied entry, and an earlier entry is not enough."""
     effects = node.turn(AwaitEntry(index=Index(1)), read(b"a", 7), source=GATEWAY_SOURCE)
     assert len(sent(effects, gateway_applier.ReadsServed)) == 1
     first, second = node.puts(b"a"), node.puts(b"a")
@@ -217,7 +212,6 @@ def test_read_waits_only_until_its_entry_is_applied(node: Node) -> None:
 
 
 def test_messages_of_raft_do_not_wait_for_an_awaited_entry(node: Node) -> None:
-    """Reads sent by raft are served immediately."""
     entry = node.puts(b"new")
     node.turn(AwaitEntry(index=entry.index), source=GATEWAY_SOURCE)
     assert len(sent(node.turn(read(b"a", 7)), gateway_applier.ReadsServed)) == 1

@@ -35,7 +35,6 @@ CHUNKS = WINDOW_CHUNKS + 1 + 1 + 1 + 2
 
 
 def identity(member: MemberId) -> NodeIdentity:
-    """Return the identity of a member."""
     return NodeIdentity(ClusterId(9), member, f"n{member}", StoreId(member), Incarnation(3), ())
 
 
@@ -83,7 +82,6 @@ class Transfer:
         return answers
 
     def answer(self, messages: Iterable[Message]) -> list[Message]:
-        """Send messages to the sender; return its answers."""
         answers: list[Message] = []
         for message in messages:
             answers += messages_to_peer(self.sender.handle(message, Source("snapshot_receiver", FOLLOWER), self.now))
@@ -99,7 +97,6 @@ class Transfer:
         return messages_to_peer(effects)
 
     def stage(self) -> dict[str, bytes]:
-        """Return the files of the staged snapshot."""
         path = stage_path("s")
         return {name: self.to_disk.open(f"{path}/{name}").read_at(0, 1 << 30) for name in self.to_disk.list(path)}
 
@@ -121,7 +118,6 @@ def chunks_of(transfer: Transfer) -> list[Message]:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_snapshot_is_staged_despite_lost_duplicated_and_reordered_messages(seed: int) -> None:
-    """It is complete, durable, and reported once."""
     rng = random.Random(seed)
     transfer = Transfer(seed)
 
@@ -151,7 +147,6 @@ def test_snapshot_is_staged_despite_lost_duplicated_and_reordered_messages(seed:
 
 
 def test_sender_waits_after_window_chunks() -> None:
-    """It continues when the receiver reports progress."""
     transfer = Transfer()
     progress = transfer.accept(transfer.offered())
     assert len(transfer.answer(progress)) == WINDOW_CHUNKS
@@ -185,7 +180,6 @@ def test_damaged_chunk_ends_the_transfer(change: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("name", ["", "..", "../store", "a/b", "/etc/passwd", ".hidden", "x.partial", "a\0b", "ä"])
 def test_names_outside_the_stage_directory_are_refused(name: str) -> None:
-    """No file is created, neither for a file name nor for a snapshot name."""
     transfer = Transfer()
     offer = transfer.offered()
     answers = transfer.accept(offer, files=((name, 3, 0),))

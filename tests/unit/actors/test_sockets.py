@@ -26,8 +26,6 @@ RETRY_MS = (5, 50)
 
 
 def serve_until(sockets: SocketPoller, condition: Callable[[], object]) -> None:
-    """Serve sockets until `condition()` is true."""
-
     def serve() -> object:
         sockets.wait(5)
         return condition()
@@ -45,7 +43,6 @@ def address(request: pytest.FixtureRequest) -> str:
 def test_libzmq_receives_messages_of_all_sizes_from_push_socket(
     context: Context, sockets: SocketPoller, address: str
 ) -> None:
-    """The socket connects before the reader listens; the messages arrive in order."""
     push_socket = PushSocket(sockets, address, None, RETRY_MS)
     messages = [b"", b"x", b"y" * 255, b"z" * 256, b"w" * 3_000_000, b"last"]
     for message in messages:
@@ -84,7 +81,6 @@ class PartialSendSocket(socket.socket):
     sends_partly = False
 
     def send(self, data: Any, flags: int = 0) -> int:
-        """Send the beginning of `data`."""
         return super().send(data[:3] if self.sends_partly else data, flags)
 
 
@@ -120,7 +116,6 @@ def test_partly_sent_heartbeat_reply_is_finished_before_the_next_message(sockets
 def test_bounded_push_socket_refuses_messages_without_a_reader_and_reconnects(
     sockets: SocketPoller, address: str
 ) -> None:
-    """It connects again to the next reader at its address."""
     push_socket = PushSocket(sockets, address, 4, RETRY_MS)
     assert not push_socket.send([b"no reader"])
     for reader_name in (b"first", b"second"):
@@ -155,7 +150,6 @@ def test_slow_connection_is_established_while_messages_of_the_other_side_arrive(
 
 
 def test_bounded_push_socket_refuses_messages_when_its_queue_is_full(sockets: SocketPoller, address: str) -> None:
-    """Accepted messages arrive complete and in order when the reader continues."""
     theirs = SocketPoller()
     pull_socket = PullSocket(theirs, 2_000_000)
     pull_socket.listen(address)
@@ -211,7 +205,6 @@ def test_lossless_push_socket_reconnects_to_a_running_reader(sockets: SocketPoll
 
 
 def test_close_with_drain_sends_accepted_messages(sockets: SocketPoller, address: str) -> None:
-    """A 9 MB message arrives after `close`."""
     pull_socket = PullSocket(sockets, 10_000_000)
     pull_socket.listen(address)
     push_socket = PushSocket(sockets, address, None, RETRY_MS)
@@ -225,7 +218,6 @@ def test_close_with_drain_sends_accepted_messages(sockets: SocketPoller, address
 
 @pytest.mark.usefixtures("node_dir")
 def test_connection_with_another_protocol_is_closed_with_a_reason(sockets: SocketPoller) -> None:
-    """Other connections continue."""
     faults: list[str] = []
     pull_socket = PullSocket(sockets, 1000, faults.append)
     pull_socket.listen("ipc://run/reader")
@@ -310,7 +302,6 @@ def test_push_socket_does_not_connect_to_itself(sockets: SocketPoller) -> None:
 
 
 def test_push_socket_pauses_after_immediate_disconnect(sockets: SocketPoller) -> None:
-    """A connection that is closed immediately is followed by the retry pause."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
         push_socket = PushSocket(sockets, f"tcp://127.0.0.1:{server.getsockname()[1]}", 4, (100, 100))
@@ -429,7 +420,6 @@ def test_vanished_connection_is_removed_from_the_pull_socket(
 
 @pytest.mark.usefixtures("node_dir")
 def test_accept_pauses_without_a_free_descriptor(sockets: SocketPoller) -> None:
-    """The waiting connection is accepted when a descriptor is free."""
     pull_socket = PullSocket(sockets, 1000)
     pull_socket.listen("ipc://run/reader")
     before = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -43,27 +43,22 @@ class Node:
 
     @property
     def log(self) -> list[Line]:
-        """The structured lines of the log."""
         return [json.loads(line) for line in self.text.splitlines() if line.startswith("{")]
 
     @property
     def text(self) -> str:
-        """The log as text."""
         return self._log.read_text()
 
     @property
     def journal(self) -> list[Line]:
-        """The events that the actors have written."""
         with contextlib.suppress(FileNotFoundError):
             return [json.loads(line) for line in (self.path / "journal").read_text().splitlines()]
         return []
 
     def starts(self, role: str) -> list[Line]:
-        """Return the `started` events of an actor."""
         return [line for line in self.journal if line["role"] == role and line["event"] == "started"]
 
     def received(self, role: str, kind: str) -> list[Line]:
-        """Return the messages of one kind that an actor has received."""
         return [line for line in self.journal if line["role"] == role and line.get("kind") == kind]
 
     def await_starts(self, **starts_by_role: int) -> None:
@@ -82,7 +77,6 @@ class Node:
         return pid
 
     def pids(self) -> list[int]:
-        """Return the pids of all processes that were started."""
         return [line["pid"] for line in self.journal if line["event"] == "started"]
 
     def stop(self) -> int:
@@ -91,7 +85,6 @@ class Node:
         return self.supervisor.wait(30)
 
     def close(self) -> None:
-        """Kill all processes of the node."""
         with contextlib.suppress(psutil.NoSuchProcess):
             for process in psutil.Process(self.supervisor.pid).children(recursive=True):
                 process.kill()
@@ -187,7 +180,6 @@ def test_killed_actor_restarts_wal_applier_and_raft_together(make_node: MakeNode
 
 
 def test_killed_gateway_is_restarted_alone(make_node: MakeNode) -> None:
-    """The other actors continue and are notified of the new incarnation."""
     node = make_node({"gateway": "greet"})
     node.await_up()
     wait_until(lambda: node.received("raft", "LogCut"), 10, "raft receives from the first gateway")
@@ -204,7 +196,6 @@ def test_killed_gateway_is_restarted_alone(make_node: MakeNode) -> None:
 
 
 def test_node_fails_after_max_restarts(make_node: MakeNode) -> None:
-    """The exit status is 1, and the log contains the reason."""
     node = make_node({"applier": "crash"}, max_restarts=2)
     assert node.supervisor.wait(30) == 1
     assert len(node.starts("applier")) == 3
@@ -238,7 +229,6 @@ def test_exception_before_the_actor_loop_is_reported(make_node: MakeNode) -> Non
 
 
 def test_fatal_halt_ends_the_node_without_a_restart(make_node: MakeNode) -> None:
-    """The log contains the reason."""
     node = make_node({"wal": "fatal"})
     assert node.supervisor.wait(30) == 1
     assert len(node.starts("wal")) == 1
@@ -247,7 +237,6 @@ def test_fatal_halt_ends_the_node_without_a_restart(make_node: MakeNode) -> None
 
 
 def test_actors_end_when_the_supervisor_is_killed(make_node: MakeNode) -> None:
-    """The data directory can be opened again."""
     node = make_node()
     node.await_up()
     node.supervisor.kill()
@@ -262,7 +251,6 @@ def test_actors_end_when_the_supervisor_is_killed(make_node: MakeNode) -> None:
 
 @pytest.mark.parametrize(("behaviour", "failure"), [("done", ""), ("crash", "ValueError: test failure")])
 def test_raft_is_notified_of_a_helpers_start_and_end(make_node: MakeNode, behaviour: str, failure: str) -> None:
-    """No actor is restarted, even if the helper fails."""
     node = make_node({"raft": "spawn", "snapshot_sender": behaviour})
     wait_until(lambda: node.received("raft", "HelperEnded"), 20, "raft is notified of the helper's end")
     [ended] = node.received("raft", "HelperEnded")
@@ -277,7 +265,6 @@ def test_raft_is_notified_of_a_helpers_start_and_end(make_node: MakeNode, behavi
 
 
 def test_actor_that_does_not_stop_in_time_is_killed(make_node: MakeNode) -> None:
-    """The limit is `stop_timeout_ms`."""
     node = make_node({"applier": "deaf"}, stop_timeout_ms=300)
     node.await_up()
     assert node.stop() == 0
@@ -287,7 +274,6 @@ def test_actor_that_does_not_stop_in_time_is_killed(make_node: MakeNode) -> None
 
 @pytest.mark.slow
 def test_hanging_gateway_is_reported_to_raft_then_restarted(make_node: MakeNode) -> None:
-    """Raft is notified again when the new gateway runs."""
     node = make_node(watchdog_timeout_ms=4000)
     node.await_up()
     os.kill(node.pid("gateway"), signal.SIGSTOP)

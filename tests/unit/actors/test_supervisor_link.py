@@ -23,7 +23,6 @@ def pair() -> Iterator[Pair]:
 
 
 def test_messages_arrive_whole_and_in_order(pair: Pair) -> None:
-    """Both ends can send."""
     ours, theirs = pair
     assert ours.send(STARTED)
     assert ours.send(lifecycle.StopActor())
@@ -34,7 +33,6 @@ def test_messages_arrive_whole_and_in_order(pair: Pair) -> None:
 
 
 def test_receive_raises_supervisor_gone_after_the_last_message(pair: Pair) -> None:
-    """Messages sent before the close are returned first."""
     ours, theirs = pair
     theirs.send(HALTED)
     theirs.close()
@@ -57,7 +55,6 @@ def test_messages_arrive_from_an_end_that_closed_without_reading(pair: Pair) -> 
 
 @pytest.mark.parametrize("size", [PACKET_BYTES_MAX, 10 * PACKET_BYTES_MAX])
 def test_message_over_the_packet_limit_is_refused(pair: Pair, size: int) -> None:
-    """`send` returns False, and later messages arrive."""
     ours, theirs = pair
     assert not ours.send(lifecycle.SpawnRequested(helper="snapshot_receiver", arguments={"files": b"x" * size}))
     assert ours.send(STARTED)
@@ -65,7 +62,6 @@ def test_message_over_the_packet_limit_is_refused(pair: Pair, size: int) -> None
 
 
 def test_packet_of_the_largest_size_arrives(pair: Pair) -> None:
-    """The socket buffer accepts `PACKET_BYTES_MAX`."""
     ours, theirs = pair
     request = lifecycle.SpawnRequested(helper="snapshot_receiver", arguments={"files": b"x" * (PACKET_BYTES_MAX - 100)})
     assert ours.send(request)

@@ -114,12 +114,10 @@ class Applier:
         return [effect.message for effect in effects if isinstance(effect, Send)]
 
     def data(self, kind: int, request: Any) -> bytes:
-        """Return one request as a batch of this member."""
         self.batch_number += 1
         return encode_batch(Origin(MEMBER, Incarnation(1), self.batch_number), [int(kind), request.SerializeToString()])
 
     def apply(self, kind: int, request: Any) -> None:
-        """Apply one request and check that it is answered."""
         assert self.actor.store is not None
         index = Index(self.actor.store.applied + 1)
         entry = Entry(Term(1), index, EntryKind.COMMANDS, self.data(kind, request))
@@ -127,14 +125,12 @@ class Applier:
         assert [message for message in sent if isinstance(message, CommandsApplied)], request
 
     def read(self, kind: int, request: Any) -> None:
-        """Serve one read and check that it is answered."""
         sent = self.turn(ServeReads(batch_number=self.batch_number, data=self.data(kind, request)))
         assert [message for message in sent if isinstance(message, ReadsServed)], request
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_commands_with_random_fields_are_answered(seed: int) -> None:
-    """Afterwards the whole store can be read and exported."""
     rng = random.Random(seed)
     applier = Applier()
     for _ in range(400):

@@ -122,7 +122,6 @@ def test_event_over_the_limit_for_messages_ends_the_wait(
 
 
 def test_ended_waits_are_forgotten(clients: WaitingClients) -> None:
-    """Their clients have disconnected, or their gateway has restarted."""
     for number in (1, 2, 3):
         clients.begin(number, "/a")
     assert clients.answered() == []

@@ -90,7 +90,6 @@ def persist_request(ticket: int, *indexes: int) -> raft_wal.PersistEntries:
 
 
 def test_requests_of_one_turn_share_one_sync() -> None:
-    """The messages of all requests and one answer are sent after it."""
     disk = FaultyDisk(SimDisk(random.Random(1)), lambda: 0)
     wal = WalActor(disk, StorageConfig(wal_segment_bytes=1 << 20), IDENTITY)
     wal.start(NOW)
@@ -116,7 +115,6 @@ def delayed_request(ticket: int, answer_within_ms: int) -> raft_wal.PersistEntri
 
 
 def answers(effects: list[Effect]) -> list[int]:
-    """Return the tickets of the answers to raft."""
     return [
         effect.message.ticket
         for effect in effects
@@ -125,7 +123,6 @@ def answers(effects: list[Effect]) -> list[int]:
 
 
 def test_delayed_answers_are_sent_as_one_when_the_first_is_due() -> None:
-    """The messages to peers are sent after each sync."""
     wal = started(SimDisk(random.Random(1)))
     recovered(wal)
     for ticket, at in ((1, 0), (2, 4), (3, 9)):
@@ -141,7 +138,6 @@ def test_delayed_answers_are_sent_as_one_when_the_first_is_due() -> None:
 
 
 def test_immediate_answer_includes_the_delayed_ones() -> None:
-    """Tickets are answered in order."""
     wal = started(SimDisk(random.Random(1)))
     recovered(wal)
     wal.handle(delayed_request(1, 10), RAFT, NOW)
@@ -154,7 +150,6 @@ def test_immediate_answer_includes_the_delayed_ones() -> None:
 
 @pytest.mark.parametrize("ending", [lifecycle.StopActor(), raft_wal.CutLog(ticket=2, mark=NO_MARK)])
 def test_cut_and_stop_send_delayed_answers_first(ending: LocalMessage) -> None:
-    """No answer is lost."""
     wal = started(SimDisk(random.Random(1)))
     recovered(wal)
     wal.handle(delayed_request(1, 10), RAFT, NOW)
@@ -174,7 +169,6 @@ def test_reading_reports_progress_for_each_frame() -> None:
 
 
 def test_failed_sync_halts_the_node_fatally_and_sends_nothing() -> None:
-    """Neither the messages nor the answer of the turn are sent."""
     disk = FaultyDisk(SimDisk(random.Random(1)), lambda: 0)
     wal = WalActor(disk, StorageConfig(wal_segment_bytes=1 << 20), IDENTITY)
     wal.start(NOW)
@@ -189,7 +183,6 @@ def test_failed_sync_halts_the_node_fatally_and_sends_nothing() -> None:
 
 
 def test_cut_is_written_after_earlier_requests_of_the_turn() -> None:
-    """The earlier requests are answered first."""
     disk = SimDisk(random.Random(1))
     wal = started(disk)
     recovered(wal)
@@ -206,7 +199,6 @@ def test_cut_is_written_after_earlier_requests_of_the_turn() -> None:
 
 
 def test_stop_persists_waiting_requests() -> None:
-    """The entries are durable and answered."""
     disk = SimDisk(random.Random(1))
     wal = started(disk)
     recovered(wal)
@@ -229,7 +221,6 @@ def test_peer_changes_of_raft_update_the_links() -> None:
 
 
 def test_damaged_log_halts_the_node_fatally() -> None:
-    """The reason contains the file and the offset."""
     disk = SimDisk(random.Random(1))
     written(disk, [100, 100, 100])
     [name] = disk.list("wal")

@@ -35,7 +35,6 @@ class Watched:
 
 @pytest.fixture
 def actor(monkeypatch: pytest.MonkeyPatch) -> Watched:
-    """An actor that has just started."""
     return Watched(monkeypatch)
 
 
@@ -84,7 +83,6 @@ def test_long_work_with_progress_is_reported_and_does_not_hang(actor: Watched) -
 
 
 def test_activity_has_states_of_all_threads_and_cpu_time_of_the_main_thread() -> None:
-    """A thread that works for the actor appears in the states."""
     mine = activity_of(os.getpid())
     assert "R" in mine.states
     assert mine.cpu_s > 0

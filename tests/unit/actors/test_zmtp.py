@@ -22,7 +22,6 @@ def feed(parser: ZmtpParser, data: bytes, cuts: list[int]) -> list[bytes]:
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=700), max_size=12), st.lists(st.integers(0, 10_000), max_size=30))
 def test_messages_are_complete_wherever_the_stream_is_cut(messages: list[bytes], cuts: list[int]) -> None:
-    """The cuts can be in the greeting, in a length or at an empty message."""
     parser = ZmtpParser(1000)
     data = handshake("PUSH") + b"".join(frame_head(len(message)) + message for message in messages)
     assert feed(parser, data, cuts) == messages

@@ -56,7 +56,6 @@ class FakeActor:
         self._context = context
 
     def note(self, event: str, **keys: object) -> None:
-        """Write a line to the journal."""
         line = {"role": self.name, "incarnation": self._context.identity.incarnation, "pid": os.getpid()}
         line |= {"event": event, "siblings": self._context.siblings, **keys}
         journal = os.open("journal", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)

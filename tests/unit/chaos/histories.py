@@ -17,7 +17,6 @@ class MadeUpHistory:
 
     @property
     def records(self) -> list[Record]:
-        """Return all calls so far."""
         return self.history.records
 
     def call(self, request: Message, response: Message | None, outcome: Outcome = "ok", **note: object) -> Record:
@@ -34,12 +33,10 @@ class MadeUpHistory:
 
 
 def header(revision: int) -> rpc.ResponseHeader:
-    """Return a header with a revision."""
     return rpc.ResponseHeader(revision=revision)
 
 
 def put_answer(revision: int) -> rpc.PutResponse:
-    """Return the response to a put at `revision`."""
     return rpc.PutResponse(header=header(revision))
 
 
@@ -51,7 +48,6 @@ def pair(key: str, value: str, revision: int) -> mvcc.KeyValue:
 
 
 def listing(revision: int, *pairs: mvcc.KeyValue, more: bool = False, count: int | None = None) -> rpc.RangeResponse:
-    """Return the response to a range read."""
     return rpc.RangeResponse(
         header=header(revision), kvs=pairs, more=more, count=len(pairs) if count is None else count
     )
@@ -64,7 +60,6 @@ def _operation(name: str, answer: Message) -> rpc.ResponseOp:
 
 
 def txn_answer(revision: int, *answers: Message, succeeded: bool = True) -> rpc.TxnResponse:
-    """Return the response to a txn."""
     names: dict[type[Message], str] = {rpc.PutResponse: "response_put", rpc.RangeResponse: "response_range"}
     names[rpc.DeleteRangeResponse] = "response_delete_range"
     return rpc.TxnResponse(

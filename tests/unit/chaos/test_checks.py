@@ -16,12 +16,10 @@ from testing.chaos.workloads.table import WORKLOADS
 
 
 def faults(workload: str, made: MadeUpHistory) -> str:
-    """Return the faults that the workload's check finds."""
     return "\n".join(WORKLOADS[workload]().check(made.records))
 
 
 def revision_faults(made: MadeUpHistory) -> str:
-    """Return the faults that `RevisionChecker` finds."""
     return "\n".join(RevisionChecker(made.records).check())
 
 
@@ -42,7 +40,6 @@ def test_correct_revisions_pass() -> None:
 
 
 def test_two_writes_at_one_revision_are_a_fault() -> None:
-    """Each revision belongs to one write."""
     made = MadeUpHistory("x")
     made.call(put("a", "1"), put_answer(2))
     made.call(put("b", "1"), put_answer(2))
@@ -50,7 +47,6 @@ def test_two_writes_at_one_revision_are_a_fault() -> None:
 
 
 def test_read_with_lower_revision_than_earlier_response_is_a_fault() -> None:
-    """A read that begins after a response has at least its revision."""
     made = MadeUpHistory("x")
     made.call(put("a", "1"), put_answer(5))
     made.call(get("b"), listing(4))
@@ -82,7 +78,6 @@ def test_lower_revision_from_same_member_is_a_fault() -> None:
 
 
 def test_read_without_acknowledged_write_is_a_fault() -> None:
-    """Every later listing contains a successful write."""
     made = MadeUpHistory("x")
     made.call(put("a", "1"), put_answer(2))
     made.call(put("a", "2"), put_answer(3))
@@ -91,7 +86,6 @@ def test_read_without_acknowledged_write_is_a_fault() -> None:
 
 
 def test_two_values_at_one_revision_are_a_fault() -> None:
-    """All reads of a key at one revision return the same value."""
     made = MadeUpHistory("x")
     made.call(get("a"), listing(3, pair("a", "1", 2)))
     made.call(get("a"), listing(3, pair("a", "2", 2)))
@@ -99,14 +93,12 @@ def test_two_values_at_one_revision_are_a_fault() -> None:
 
 
 def test_pair_newer_than_its_listing_is_a_fault() -> None:
-    """A listing has no pair with a higher revision than its own."""
     made = MadeUpHistory("x")
     made.call(get("a"), listing(3, pair("a", "1", 4)))
     assert "of revision 4 in a listing of revision 3" in revision_faults(made)
 
 
 def test_read_of_value_that_was_not_written_is_a_fault() -> None:
-    """A read returns the value that was written at its revision."""
     made = MadeUpHistory("x")
     made.call(put("a", "1"), put_answer(2))
     made.call(get("a"), listing(2, pair("a", "other", 2)))
@@ -132,7 +124,6 @@ def test_search_finds_swap_that_compared_with_a_replaced_value() -> None:
 
 
 def swap(old: str, new: str) -> rpc.TxnRequest:
-    """Return a compare-and-swap of a register."""
     return txn([if_value("register/0", old)], [put("register/0", new)], [get("register/0")])
 
 
@@ -247,7 +238,6 @@ BAD: list[tuple[str, Callable[[], MadeUpHistory], str]] = [
 
 @pytest.mark.parametrize("workload", sorted(WORKLOADS))
 def test_correct_history_passes(workload: str) -> None:
-    """No check reports a fault in it."""
     assert faults(workload, GOOD[workload]()) == ""
 
 
@@ -259,26 +249,22 @@ def test_leases_may_end_earlier_by_the_jump_of_the_leaders_clock() -> None:
 
 @pytest.mark.parametrize(("workload", "make", "expected_fault"), BAD)
 def test_faulty_history_is_reported(workload: str, make: Callable[[], MadeUpHistory], expected_fault: str) -> None:
-    """Each check finds the fault that it looks for."""
     assert expected_fault in faults(workload, make())
 
 
 def test_list_with_element_of_failed_write_is_a_fault() -> None:
-    """The element of a failed write is in no list."""
     made = appended("a b")
     made.call(put("append/0", "a b"), None, "failed", element="b")
     assert "has elements of failed writes" in faults("append", made)
 
 
 def test_register_with_value_that_nobody_wrote_is_a_fault() -> None:
-    """Every value in a register comes from a write."""
     made = MadeUpHistory("register")
     made.call(get("register/0"), listing(2, pair("register/0", "ghost", 2)))
     assert "which no client wrote" in faults("register", made)
 
 
 def test_final_read_without_last_element_is_a_fault() -> None:
-    """The final read returns the newest state of the list."""
     made = appended("a", "a b")
     made.call(get("append/0"), listing(9, pair("append/0", "a", 2)), final=True)
     assert "ends at revision 2" in faults("append", made)
@@ -300,7 +286,6 @@ def event(key: str, value: str | None, revision: int, previous: mvcc.KeyValue | 
 
 
 def watch_response(*events: mvcc.Event, revision: int = 9) -> rpc.WatchResponse:
-    """Return a watch response."""
     return rpc.WatchResponse(header=rpc.ResponseHeader(revision=revision), events=events)
 
 
@@ -341,7 +326,6 @@ def watched(*listeners: tuple[rpc.WatchResponse, ...], behind: tuple[str, ...] =
     ],
 )
 def test_watcher_with_wrong_events_is_a_fault(fault: str, responses: tuple[rpc.WatchResponse, ...]) -> None:
-    """Each violation of the watch guarantees is reported."""
     assert fault in faults("watch", watched(RESPONSES, responses))
 
 
@@ -350,7 +334,6 @@ def test_event_that_differs_from_the_acknowledged_write_is_a_fault() -> None:
 
 
 def test_watcher_that_misses_the_last_write_is_a_fault() -> None:
-    """Every watcher receives the last write after the faults have ended."""
     assert "had not received" in faults("watch", watched(RESPONSES, behind=("w0",)))
 
 

@@ -45,7 +45,6 @@ class ScriptedStream:
         self._silent = silent
 
     def take(self, timeout_s: float) -> list[rpc.WatchResponse]:
-        """See `WatchStream.take`."""
         taken, self._responses = self._responses, []
         if not taken and self._silent:
             threading.Event().wait(timeout_s)
@@ -54,7 +53,6 @@ class ScriptedStream:
         return taken
 
     def close(self) -> None:
-        """See `WatchStream.close`."""
         self.ended = "closed"
 
 
@@ -202,7 +200,6 @@ def test_cross_check_ignores_revisions_after_the_cut() -> None:
 
 
 def test_cross_check_reports_a_feed_that_contradicts_the_responses() -> None:
-    """The result with the wrong feed differs from the result without it."""
     made, feed = busy_history(300)
     revision = max(revision for revision, changes in feed.items() if int(next(iter(changes.values())) or 0) % 3 == 0)
     wrong = {**feed, revision: {"elsewhere": "x"}}

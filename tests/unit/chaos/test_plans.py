@@ -7,7 +7,6 @@ from testing.chaos.scenarios import EVERYTHING, SCENARIOS, plan_faults
 
 
 def test_scenarios_cover_all_faults() -> None:
-    """There are at least twelve scenarios with faults."""
     with_faults = [scenario for scenario in SCENARIOS.values() if scenario.faults]
     assert len(with_faults) >= 12
     assert {fault for scenario in with_faults for fault in scenario.faults} == set(FAULTS)

@@ -35,7 +35,6 @@ class Echo:
                 connection.sendall(data)
 
     def close(self) -> None:
-        """Stop listening."""
         self._server.close()
 
 
@@ -48,7 +47,6 @@ class TwoNodes(Network):
         super().__init__([Listener("b", self.listen, to), Listener("a", back, to)], {a_is_known_as: "a"})
 
     def connect(self) -> socket.socket:
-        """Connect to b as a."""
         return socket.create_connection(("127.0.0.1", self.listen), WAIT_S)
 
     def close(self) -> None:
@@ -59,7 +57,6 @@ class TwoNodes(Network):
 
 @pytest.fixture
 def network() -> Iterator[TwoNodes]:
-    """A network without faults."""
     with contextlib.closing(TwoNodes()) as made:
         yield made
 
@@ -76,7 +73,6 @@ def echoed(connection: socket.socket, data: bytes, wait_s: float = WAIT_S) -> by
 
 
 def test_bytes_pass_in_order(network: TwoNodes) -> None:
-    """One MiB returns unchanged."""
     data = bytes(range(256)) * 4096
     with network.connect() as connection:
         sending = threading.Thread(target=connection.sendall, args=(data,))
@@ -91,7 +87,6 @@ def test_bytes_pass_in_order(network: TwoNodes) -> None:
 
 @pytest.mark.parametrize(("source", "target"), [("a", "b"), ("b", "a")])
 def test_stalled_link_delivers_after_it_opens(network: TwoNodes, source: str, target: str) -> None:
-    """No data passes while the link is stalled, in either direction."""
     with network.connect() as connection:
         assert echoed(connection, b"one") == b"one"
         network.shape([(source, target)], mode="stall")
@@ -117,7 +112,6 @@ def test_cut_link_resets_connections_and_refuses_new_ones(network: TwoNodes) -> 
 
 
 def test_delayed_link_keeps_the_order(network: TwoNodes) -> None:
-    """The delay applies to one direction."""
     network.shape([("a", "b")], delay_ms=300.0, jitter_ms=50.0)
     with network.connect() as connection:
         began = time.monotonic()

@@ -38,7 +38,6 @@ def test_checker_reads_the_written_history(tmp_path: Path) -> None:
 
 
 def test_report_has_faults_verdict_logs_and_plot(tmp_path: Path) -> None:
-    """The directory is created if it does not exist."""
     write(verdict(), tmp_path / "deep")
     faults = [json.loads(line) for line in (tmp_path / "deep" / FAULTS).read_text().splitlines()]
     assert [(fault["kind"], fault["fault"]) for fault in faults] == [("begin", "kill-node"), ("end", "kill-node")]
@@ -49,7 +48,6 @@ def test_report_has_faults_verdict_logs_and_plot(tmp_path: Path) -> None:
 
 
 def test_feed_is_written_only_if_it_is_complete(tmp_path: Path) -> None:
-    """Without a complete feed there is no file, and the verdict has the reason."""
     whole = verdict()
     whole.feed, whole.feed_status = {2: {"a": "1"}, 3: {"a": None}}, "2 revisions without a gap"
     write(whole, tmp_path / "whole")
@@ -62,7 +60,6 @@ def test_feed_is_written_only_if_it_is_complete(tmp_path: Path) -> None:
 
 
 def test_one_fault_makes_the_verdict_failed(tmp_path: Path) -> None:
-    """The verdict lists the fault."""
     broken = verdict()
     broken.safety.append("two writes at revision 2")
     write(broken, tmp_path)

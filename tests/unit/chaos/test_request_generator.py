@@ -31,7 +31,6 @@ def steps() -> list[Step]:
 
 
 def parts(message: Message) -> Iterator[Message]:
-    """Yield a message and all messages in it."""
     yield message
     for field, value in message.ListFields():
         if field.message_type is not None:
@@ -63,7 +62,6 @@ def test_learned_revisions_do_not_change_the_sequence() -> None:
 
 
 def test_every_field_of_every_request_is_used(steps: Sequence[Step]) -> None:
-    """The steps contain all services, all methods, and all fields at every depth."""
     used = {
         field.full_name
         for step in steps
@@ -112,7 +110,6 @@ def test_steps_keep_root_and_the_first_members(steps: Sequence[Step]) -> None:
 
 
 def test_placeholder_members_become_real_ids() -> None:
-    """The ids of leases do not change."""
     move = Step(RPCS["etcdserverpb.Maintenance/MoveLeader"], (rpc.MoveLeaderRequest(targetID=2),))
     revoke = Step(RPCS["etcdserverpb.Lease/LeaseRevoke"], (rpc.LeaseRevokeRequest(ID=2),))
     assert with_member_ids(move, [70, 80, 90], 5).messages == (rpc.MoveLeaderRequest(targetID=80),)
@@ -133,5 +130,4 @@ def test_sequence_is_shortened_to_what_fails() -> None:
 
 @pytest.mark.parametrize("event", ["actor_died", "actor_silent", "node_failed", "internal_error"])
 def test_log_line_of_unexpected_actor_exit_is_recognized(event: str) -> None:
-    """These are the log events of supervisors."""
     assert ENDED.search(f"2026-01-01T00:00:00Z [error    ] {event}  actor=supervisor node=n1 role=applier")

@@ -16,7 +16,6 @@ from testing.chaos.cluster.fault_switches import FaultSwitches
 
 @pytest.fixture
 def switches(tmp_path: Path) -> Iterator[FaultSwitches]:
-    """Return switches that are all off."""
     made = FaultSwitches(tmp_path / "switches")
     yield made
     made.close()
@@ -29,7 +28,6 @@ def disk(tmp_path: Path, switches: FaultSwitches) -> PosixDisk:
 
 
 def test_switch_is_visible_through_another_mapping(tmp_path: Path, switches: FaultSwitches) -> None:
-    """`clear` keeps the clock offset."""
     other = FaultSwitches(tmp_path / "switches")
     switches.set("disk_full", 1)
     switches.set("clock_ahead_ms", -500)
@@ -40,7 +38,6 @@ def test_switch_is_visible_through_another_mapping(tmp_path: Path, switches: Fau
 
 
 def test_disk_works_while_all_switches_are_off(disk: PosixDisk) -> None:
-    """The wrapped system calls behave as usual."""
     file = disk.open("f", create=True)
     file.allocate(8192)
     file.write_at(0, b"abc")
@@ -51,7 +48,6 @@ def test_disk_works_while_all_switches_are_off(disk: PosixDisk) -> None:
 
 
 def test_failed_sync_raises_and_blocks_later_writes(disk: PosixDisk, switches: FaultSwitches) -> None:
-    """The error is the disk's own exception with the kernel's text."""
     file = disk.open("f", create=True)
     switches.set("fsync_fails", 1)
     with pytest.raises(DiskFailed, match=os.strerror(errno.EIO)):
@@ -63,7 +59,6 @@ def test_failed_sync_raises_and_blocks_later_writes(disk: PosixDisk, switches: F
 
 
 def test_full_disk_accepts_only_writes_to_allocated_blocks(disk: PosixDisk, switches: FaultSwitches) -> None:
-    """Writes that need new blocks fail."""
     file = disk.open("f", create=True)
     file.allocate(8192)
     switches.set("disk_full", 1)
@@ -87,7 +82,6 @@ def test_clock_stops_instead_of_going_back(switches: FaultSwitches) -> None:
 
 
 def test_context_uses_the_faulty_clock(switches: FaultSwitches) -> None:
-    """The production context uses the kernel's clock."""
     context = FaultInjectingContext.__new__(FaultInjectingContext)
     object.__setattr__(context, "switches", switches)
     switches.set("clock_ahead_ms", 5_000_000)

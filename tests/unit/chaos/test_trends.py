@@ -18,7 +18,6 @@ def series(value: "float", *, slope: float = 0.0, noise: float = 0.0, warm_up: f
 
 
 def is_flat(values: Series) -> bool:
-    """Return the verdict for a series."""
     trend = trend_of(values, TOLERANCE)
     assert trend is not None
     return trend.flat
@@ -26,7 +25,6 @@ def is_flat(values: Series) -> bool:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_noise_is_flat(seed: int) -> None:
-    """The seed does not matter."""
     assert is_flat(series(60, noise=5, seed=seed))
 
 

@@ -37,7 +37,6 @@ CALLS: list[Callable[[str, str], V2Call]] = [
 
 
 def answer_of(driver: StoreDriver, call: V2Call) -> V2Answer:
-    """Return a store's response to a call."""
     parameters = urlencode(call.parameters).encode()
     content = parse_v2_request(call.method, call.key.encode(), parameters, b"", 0).content
     assert isinstance(content, V2Command | V2Read), "no call waits"
@@ -76,7 +75,6 @@ def test_mixed_history_is_linearizable() -> None:
 
 
 def with_node(answer: V2Answer, **fields: object) -> V2Answer:
-    """Return a response with other fields of its node."""
     return answer._replace(body={"node": answer.body["node"] | fields})
 
 

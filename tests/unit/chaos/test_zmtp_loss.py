@@ -16,7 +16,6 @@ STREAM = GREETING + READY + SMALL + LARGE + SMALL
 
 @pytest.mark.parametrize("size", [1, 2, 7, 64, 65, 1000])
 def test_without_loss_all_bytes_pass(size: int) -> None:
-    """The sizes of the chunks do not matter."""
     loss = MessageLoss(random.Random(0))
     out = b"".join(loss.feed(STREAM[at : at + size], 0.0) for at in range(0, len(STREAM), size))
     assert out == STREAM
@@ -24,7 +23,6 @@ def test_without_loss_all_bytes_pass(size: int) -> None:
 
 @pytest.mark.parametrize("size", [1, 5, 1000])
 def test_total_loss_keeps_greeting_and_commands(size: int) -> None:
-    """Each message is dropped with all its frames."""
     loss = MessageLoss(random.Random(0))
     out = b"".join(loss.feed(STREAM[at : at + size], 1.0) for at in range(0, len(STREAM), size))
     assert out == GREETING + READY
@@ -38,7 +36,6 @@ def test_greeting_is_not_buffered() -> None:
 
 
 def test_partial_loss_keeps_whole_messages_in_order() -> None:
-    """The output is a subsequence of the messages."""
     loss = MessageLoss(random.Random(3))
     messages = [bytes((0, 2, 65, number)) for number in range(100)]
     out = loss.feed(GREETING + b"".join(messages), 0.5)[GREETING_BYTES:]

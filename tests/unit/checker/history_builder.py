@@ -40,7 +40,6 @@ class Call:
         self.invoked = builder.tick()
 
     def ok(self, revision: int, response: Any = None, **fields: Any) -> Operation:
-        """End the call with a response."""
         answers: dict[type[Message], type[Any]] = {
             PutRequest: PutResponse,
             RangeRequest: RangeResponse,
@@ -57,11 +56,9 @@ class Call:
         return self.ok(revision, RangeResponse(kvs=pairs, count=len(pairs)))
 
     def refused(self, code: ErrorCode) -> Operation:
-        """End the call with an error."""
         return self._builder.add(refused(self._client, self.request, code, self.invoked, self._builder.tick()))
 
     def lost(self) -> Operation:
-        """End the call with an unknown outcome."""
         return self._builder.add(lost(self._client, self.request, self.invoked, self._builder.tick()))
 
 
@@ -73,41 +70,32 @@ class HistoryBuilder:
         self._now = 0
 
     def tick(self) -> int:
-        """Return the next time."""
         self._now += 1
         return self._now
 
     def add(self, operation: Operation) -> Operation:
-        """Add a finished call."""
         self.history.operations.append(operation)
         return operation
 
     def call(self, request: Any, client: str = "c") -> Call:
-        """Begin a call."""
         return Call(self, client, request)
 
     def put(self, key: str, value: str, client: str = "c", **options: Any) -> Call:
-        """Begin a put."""
         return self.call(PutRequest(key=key.encode(), value=value.encode(), **options), client)
 
     def get(self, key: str, client: str = "c", **options: Any) -> Call:
-        """Begin a read of one key."""
         return self.call(RangeRequest(key=key.encode(), **options), client)
 
     def list(self, client: str = "c", **options: Any) -> Call:
-        """Begin a read of all keys."""
         return self.call(RangeRequest(key=b"\0", range_end=b"\0", **options), client)
 
     def delete(self, key: str, client: str = "c", **options: Any) -> Call:
-        """Begin a delete of one key."""
         return self.call(DeleteRangeRequest(key=key.encode(), **options), client)
 
     def compact(self, revision: int, client: str = "c") -> Call:
-        """Begin a compaction."""
         return self.call(CompactionRequest(revision=revision), client)
 
     def verdict(self) -> SearchVerdict:
-        """Return the result of the search."""
         return find_linearization(problem_of(self.history))
 
     def holds(self) -> bool:

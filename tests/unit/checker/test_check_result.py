@@ -28,7 +28,6 @@ def busy_history_builder() -> HistoryBuilder:
 
 
 def contradiction(builder: HistoryBuilder) -> list[Operation]:
-    """Return the operations of the contradiction."""
     check_result = check_linearizability(builder.history)
     assert check_result.contradiction is not None, check_result.text()
     assert check_result.contradiction.shortest
@@ -56,7 +55,6 @@ def test_wrong_value_is_reported_with_its_writer_as_related() -> None:
 
 
 def test_wrong_version_is_reported_as_a_difference() -> None:
-    """The text has the path of the field."""
     builder = busy_history_builder()
     wrong = builder.get("k3").shows(41, pair("k3", "39", 41, create=5, version=11))
     assert contradiction(builder) == [wrong]
@@ -74,7 +72,6 @@ def test_contradiction_about_an_unknown_write_is_found() -> None:
 
 
 def test_refusal_without_a_compaction_is_reported() -> None:
-    """A read fails with COMPACTED, but nothing was compacted."""
     builder = busy_history_builder()
     refused = builder.get("k0", revision=5).refused(ErrorCode.COMPACTED)
     assert contradiction(builder) == [refused]
@@ -131,7 +128,6 @@ def test_page_has_every_operation_and_marks_the_contradiction() -> None:
 
 @pytest.mark.parametrize("correct", [True, False])
 def test_long_history_is_reduced_to_the_contradiction(correct: bool) -> None:
-    """The number of bars is limited, and the contradiction is among them."""
     builder = HistoryBuilder()
     for number in range(OPERATIONS_MAX):
         builder.put("k", str(number)).ok(number + 2)

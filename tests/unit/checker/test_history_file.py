@@ -31,7 +31,6 @@ def _answer(revision: int) -> PutResponse:
 
 
 def test_read_history_equals_the_written_one() -> None:
-    """The operations have all outcomes, binary keys, servers and tags."""
     operations = [
         answered("c1", PUT, _answer(2), 1, 5, server="n1/1", tag="t"),
         refused("c2", RangeRequest(key=b"k", revision=9), ErrorCode.FUTURE_REVISION, 2, 3),
@@ -73,7 +72,6 @@ def test_invalid_operation_is_refused_with_its_line(line: str) -> None:
 
 
 def test_file_without_header_is_refused() -> None:
-    """An empty file and other versions of the format are refused too."""
     for lines in ([], [GOOD], ['{"history": 2}']):
         with pytest.raises(InvalidHistory, match="line 1"):
             read_history(lines)

@@ -32,7 +32,6 @@ def cas(key: str, mod: int, value: str) -> TxnRequest:
 
 
 def swapped(revision: int) -> TxnResponse:
-    """Return the response to a txn with one put."""
     response = TxnResponse(succeeded=True)
     response.responses.add().response_put.header.revision = revision
     return response
@@ -84,7 +83,6 @@ def test_value_without_a_write_is_found(builder: HistoryBuilder) -> None:
     ],
 )
 def test_pair_with_one_wrong_field_is_found(builder: HistoryBuilder, wrong_pair: KeyValue) -> None:
-    """The fields are version, creation, key and value."""
     builder.get("a").shows(2, wrong_pair)
     assert not builder.holds()
 
@@ -151,7 +149,6 @@ def test_write_that_is_applied_twice_is_found(builder: HistoryBuilder) -> None:
 
 
 def test_two_writes_with_one_revision_are_found() -> None:
-    """Each successful write has its own revision."""
     builder = HistoryBuilder()
     first, second = builder.put("a", "1", "p"), builder.put("b", "2", "q")
     first.ok(2)
@@ -221,7 +218,6 @@ def test_delete_without_a_match_makes_no_revision(builder: HistoryBuilder) -> No
 
 
 def test_wrong_previous_pair_is_found(builder: HistoryBuilder) -> None:
-    """The previous pair of a put or a delete is the newest one."""
     builder.put("a", "2", prev_kv=True).ok(3, prev_kv=pair("a", "1", 2))
     assert builder.holds()
     builder.delete("a", prev_kv=True).ok(4, deleted=1, prev_kvs=[pair("a", "1", 2)])
@@ -232,7 +228,6 @@ def test_wrong_previous_pair_is_found(builder: HistoryBuilder) -> None:
 
 
 def test_partial_effect_of_a_txn_is_found(builder: HistoryBuilder) -> None:
-    """All puts of a txn have one revision."""
     puts = [RequestOp(request_put=PutRequest(key=key, value=b"2")) for key in (b"x", b"y")]
     response = TxnResponse(succeeded=True)
     for _ in puts:
@@ -267,7 +262,6 @@ def test_compares_are_evaluated(compare: Compare, succeeds: bool) -> None:
 
 
 def test_range_in_a_txn_returns_earlier_puts_of_the_txn() -> None:
-    """The range has the revision of the txn."""
     builder = HistoryBuilder()
     put = RequestOp(request_put=PutRequest(key=b"a", value=b"1"))
     read = RequestOp(request_range=RangeRequest(key=b"a"))
@@ -299,7 +293,6 @@ def test_txn_at_a_revision_before_an_acknowledged_write_is_found(builder: Histor
 
 
 def test_only_reads_below_the_compacted_revision_fail(builder: HistoryBuilder) -> None:
-    """A successful read of a compacted revision is wrong."""
     builder.put("a", "2").ok(3)
     builder.put("a", "3").ok(4)
     builder.compact(3).ok(4)

@@ -17,8 +17,6 @@ def addresses(name: str) -> frozenset[str]:
 def settings_of(
     arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None
 ) -> Settings:
-    """Return the settings of a start."""
-
     def read_text(path: str) -> str:
         if path not in (files or {}):
             raise FileNotFoundError(2, "No such file or directory", path)
@@ -33,14 +31,12 @@ def planned(
     files: Mapping[str, str] | None = None,
     has_data: bool = False,
 ) -> NodePlan:
-    """Return the plan of the node."""
     return plan(settings_of(arguments, environment, files), addresses, has_data=has_data)
 
 
 def warned(
     *arguments: str, environment: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None
 ) -> str:
-    """Return all warnings of a start as one text."""
     settings = settings_of(arguments, environment, files)
     plan(settings, addresses, has_data=False)
     return "\n".join(f"{event} {fields}" for event, fields in settings.warnings)

@@ -23,7 +23,6 @@ def parts_of(line: str) -> tuple[list[str], Mapping[str, str]]:
 
 
 def started(line: str) -> tuple[NodePlan, str]:
-    """Return the node that a line of a shell starts, and its warnings."""
     arguments, variables = parts_of(line)
     return planned(*arguments, environment=variables), warned(*arguments, environment=variables)
 
@@ -43,7 +42,6 @@ def test_command_line_starts_node(name: str) -> None:
 
 @pytest.mark.parametrize("name", SHELL_WITH_PEER_TLS)
 def test_command_line_with_tls_between_members_starts_node(name: str) -> None:
-    """The certificates are used, and no traffic is in plain text."""
     _, warnings = started(SHELL_WITH_PEER_TLS[name])
     assert "'flag': '--peer-" not in warnings
     assert NOT_ENCRYPTED not in warnings
@@ -60,7 +58,6 @@ def test_configuration_file_starts_node(name: str) -> None:
 
 
 def test_certificates_for_members_with_http_peer_urls_cause_warning() -> None:
-    """The members speak plain text, as with etcd."""
     _, warnings = started(SHELL["certificates for members with http peer URLs"])
     assert warnings.count("the peer URLs are http, so members do not use certificates") == 4
     assert "'listening_on': ['http://0.0.0.0:2380']" in warnings

@@ -40,7 +40,6 @@ def test_kubernetes_manifest_starts_node() -> None:
 
 
 def test_systemd_unit_starts_node_with_variables() -> None:
-    """Name and directory come from the unit, other settings from a file with variables."""
     unit = (DEPLOY / "actd.service").read_text()
     variables = dict(re.findall(r"^Environment=(\w+)=(.*)$", unit, re.MULTILINE))
     (command,) = re.findall(r"^ExecStart=(.*)$", unit, re.MULTILINE)

@@ -88,7 +88,6 @@ def test_dns_error_is_reported() -> None:
 
 @given(st.binary(max_size=80))
 def test_any_dns_reply_is_read_or_refused(data: bytes) -> None:
-    """No other exception occurs."""
     question = pack_question(NAME, 7)
     for reply in (question[:4] + data, reply_to(question)[:60] + data):
         try:
@@ -106,7 +105,6 @@ class RegistryKeys:
         """Number of requests that fail first."""
 
     def call(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        """Serve a range or a put."""
         if self.failures:
             self.failures -= 1
             raise OSError("no answer")
@@ -133,7 +131,6 @@ def join(keys: RegistryKeys, member: str, urls: str, pause: Callable[[str], None
 
 
 def test_member_waits_until_all_have_registered() -> None:
-    """The members are in the order of their registration. A failed request is repeated."""
     registry = RegistryKeys("2")
     reasons: list[str] = []
 

@@ -135,7 +135,6 @@ def outcome(arguments: Sequence[str], environment: Mapping[str, str]) -> object:
 
 
 def test_table_contains_all_flags_of_etcd() -> None:
-    """All other flags in the table exist only in actd."""
     assert NAMES - set(FLAGS) == set()
     assert set(FLAGS) - NAMES == {flag.name for flag in FLAGS.values() if flag.is_actd_only}
     assert sum(len(group.flags) for group in GROUPS) == len(FLAGS), "no flag is in the table twice"
@@ -143,7 +142,6 @@ def test_table_contains_all_flags_of_etcd() -> None:
 
 @for_each_flag(lambda flag: flag.name not in TESTED_ELSEWHERE)
 def test_flag_is_supported_ignored_with_warning_or_refused(flag: Flag) -> None:
-    """A supported flag changes the plan. Warnings and refusals contain the reason."""
     argument = f"--{flag.name}={sample(flag)}"
     others = REQUIRED_FLAGS.get(flag.name, ())
     support = FLAGS[flag.current_name].support if flag.current_name else flag.support
@@ -178,7 +176,6 @@ def test_default_value_causes_no_warning(flag: Flag) -> None:
 
 @for_each_flag(lambda flag: flag.name not in ("config-file", "version"))
 def test_environment_variable_equals_flag(flag: Flag) -> None:
-    """The variable is ETCD_ and the name in capitals."""
     value, others = sample(flag), REQUIRED_FLAGS.get(flag.name, ())
     assert outcome(others, {flag.environment: value}) == outcome([f"--{flag.name}={value}", *others], {})
 
@@ -230,7 +227,6 @@ def test_local_address_gate_takes_the_first_advertised_ip_address(urls: str, on:
 
 
 def test_help_contains_all_flags() -> None:
-    """The text contains the default and the meaning of each flag."""
     text = help_text()
     for flag in FLAGS.values():
         assert f"--{flag.name} '{flag.default}'\n" in text

@@ -49,7 +49,6 @@ def test_invalid_command_line_has_gos_error_text(arguments: list[str], expected:
 
 
 def test_help_is_recognized_in_any_position() -> None:
-    """It can have one or two dashes."""
     for argument in ("-h", "--help", "-help"):
         with pytest.raises(HelpRequested):
             settings_of(["--name=x", argument])
@@ -60,19 +59,16 @@ def test_help_is_recognized_in_any_position() -> None:
     [("0", 0), ("100ms", 10**8), ("1h30m", 5400 * 10**9), ("1.5s", 15 * 10**8), ("-2us", -2000), (".5m", 30 * 10**9)],
 )
 def test_durations_have_gos_format(text: str, nanoseconds: int) -> None:
-    """A duration has any number of parts with units."""
     assert values.nanoseconds(text) == nanoseconds
 
 
 @pytest.mark.parametrize("text", ["", "5", "1d", "s", "9" * 400 + "h", "1s 2s", "1e3s", "--1s"])
 def test_invalid_duration_is_refused(text: str) -> None:
-    """A number without a unit is invalid."""
     with pytest.raises(ValueError, match=r"parse error|value out of range"):
         values.nanoseconds(text)
 
 
 def test_flag_overrides_variable_with_warning() -> None:
-    """A variable overrides the default. An empty variable is ignored."""
     environment = {"ETCD_NAME": "env", "ETCD_MAX_TXN_OPS": "5", "ETCD_DATA_DIR": "", "ETCD_COLOUR": "red", "HOME": "/"}
     settings = settings_of(["--name=flag"], environment)
     assert (settings.text("name"), settings.number("max-txn-ops")) == ("flag", 5)
@@ -95,7 +91,6 @@ def test_corrupt_check_time_sets_hash_check_interval() -> None:
 
 
 def test_old_and_new_name_of_flag_exclude_each_other() -> None:
-    """The old name causes a warning with the new one."""
     assert planned("--experimental-watch-progress-notify-interval=5s").config.watch.progress_notify_interval_ms == 5000
     assert "--watch-progress-notify-interval" in warned("--experimental-watch-progress-notify-interval=5s")
     with pytest.raises(ConfigError, match="say the same thing"):
@@ -159,20 +154,17 @@ def test_configuration_file_replaces_flags_and_variables() -> None:
     ],
 )
 def test_error_names_file_and_invalid_key(text: str, expected: str) -> None:
-    """This includes invalid YAML and wrong types."""
     with pytest.raises(ConfigError) as refused:
         planned("--config-file=f", files={"f": text})
     assert str(refused.value).startswith(expected)
 
 
 def test_missing_configuration_file_is_refused() -> None:
-    """The error contains its path."""
     with pytest.raises(ConfigError, match="g: cannot be read: No such file or directory"):
         planned("--config-file=g")
 
 
 def test_flags_set_addresses_members_and_limits() -> None:
-    """The member ids are those of etcd."""
     made = planned(
         "--name=s1", "--initial-cluster-token=tkn", "--election-timeout=20000", "--heartbeat-interval=200",
         "--listen-client-urls=http://127.0.0.1:1,unix://x.sock", "--advertise-client-urls=http://a.example:1",
@@ -213,7 +205,6 @@ def test_auto_compaction_flags_set_mode_and_retention(arguments: list[str], kept
 
 
 def test_auth_flags_set_tokens_and_passwords() -> None:
-    """A TTL of 0 means the default."""
     auth = planned("--auth-token=jwt,sign-method=ES256,pub-key=/k", "--bcrypt-cost=5", "--auth-token-ttl=0").config.auth
     assert (auth.token_options.sign_method, auth.bcrypt_cost, auth.token_ttl_s) == ("ES256", 5, 300)
     assert planned("--auth-token-ttl=7").config.auth.token_ttl_s == 7
@@ -341,7 +332,6 @@ def test_host_name_equals_its_ip_address() -> None:
 
 
 def test_joining_node_uses_given_members() -> None:
-    """The ids are those of the running cluster."""
     arguments = [
         "--initial-cluster=default=http://localhost:2380,old=http://127.0.0.1:7",
         "--initial-cluster-state=existing",

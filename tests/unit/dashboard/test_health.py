@@ -32,7 +32,6 @@ def healthy(**changes: Any) -> dict[str, Any]:
 
 
 def titles(*members: dict[str, Any] | None) -> list[str]:
-    """Return the titles of the problems of a cluster."""
     point = {"time": 0.0, "members": {f"n{number}": member for number, member in enumerate(members, 1)}}
     return [finding.title for finding in findings([point])]
 
@@ -74,7 +73,6 @@ def test_healthy_cluster_has_no_findings() -> None:
 
 
 def test_findings_name_what_is_wrong() -> None:
-    """The worst come first."""
     assert titles(healthy(), None, healthy()) == ["n2 does not answer"]
     assert titles(healthy(), None, None) == ["No majority"]
     assert titles(healthy(has_leader=0)) == ["No leader"]

@@ -70,7 +70,6 @@ def test_level_does_not_read_the_keys_in_its_folders() -> None:
 
 @given(st.binary(max_size=12))
 def test_text_of_key_leads_back_to_key(key: bytes) -> None:
-    """This holds for all bytes, and the text is printable."""
     text = key_text(key)
     assert key_bytes(text) == key
     assert text.isprintable()
@@ -83,7 +82,6 @@ def test_text_that_reorders_characters_is_escaped() -> None:
 
 
 def test_incomplete_escape_is_refused() -> None:
-    """The error says how to write a backslash."""
     with pytest.raises(BadRequest, match="for a backslash"):
         key_bytes("a\\b")
 
@@ -104,7 +102,6 @@ def test_incomplete_escape_is_refused() -> None:
     ],
 )
 def test_value_has_the_formats_in_which_it_is_readable(value: bytes, names: list[str]) -> None:
-    """The most useful format comes first, and no value is an error."""
     assert [found.name for found in formats_of(value)] == names
 
 

@@ -28,8 +28,6 @@ def nodes() -> Iterator[list[SingleNode]]:
 
 
 def test_reports_of_all_members_come_in_one_stream(nodes: list[SingleNode]) -> None:
-    """A stream that is closed stops the reports of every member."""
-
     def report(node: SingleNode) -> None:
         wait_until(lambda: len(node.core.streams) == 1, TIMEOUT_S, "the dashboard watches")
         traced = RaftTraced(report=b'{"member":"%s"}' % node.name.encode())
@@ -52,13 +50,11 @@ def test_reports_of_all_members_come_in_one_stream(nodes: list[SingleNode]) -> N
 
 
 def state(at: int, member: str, role: str, term: int) -> dict[str, object]:
-    """Return a record of a member's state."""
     members = [{"id": name, "name": f"n{name}", "votes": True} for name in "123"]
     return {"type": "state", "at": at, "member": member, "role": role, "term": term, "members": members}
 
 
 def event(at: int, member: str, name: str, **fields: object) -> dict[str, object]:
-    """Return a record of a log event."""
     return {"type": "event", "at": at, "member": member, "event": name, "fields": fields}
 
 

@@ -18,7 +18,6 @@ SESSION = OWN | {"dashboard-session": ""}
 def request(
     path: str, headers: dict[str, str], method: str = "GET", body: bytes = b""
 ) -> tuple[int, dict[str, str], bytes]:
-    """Return status, headers and body of the response."""
     path, _, query = path.partition("?")
     scope: dict[str, Any] = {"type": "http", "method": method, "path": path, "query_string": query.encode()}
     scope |= {"headers": [(name.encode(), value.encode()) for name, value in headers.items()], "http_version": "1.1"}
@@ -90,20 +89,17 @@ def test_unknown_login_must_log_in_again() -> None:
     ],
 )
 def test_invalid_body_is_refused_with_a_reason(path: str, body: bytes, expected: str) -> None:
-    """Nothing is sent to the store."""
     status, _, answer = request(path, SESSION, "POST", body)
     assert status == 400
     assert expected in json.loads(answer)["error"]
 
 
 def test_large_body_is_refused_before_it_is_read() -> None:
-    """A body of unknown length is refused too."""
     assert request("/api/keys/put", SESSION | {"content-length": "9999999"}, "POST")[0] == 413
     assert request("/api/keys/put", SESSION | {"transfer-encoding": "chunked"}, "POST")[0] == 413
 
 
 def test_every_view_has_its_files() -> None:
-    """A page loads a script and a style sheet with the name of its view."""
     for name in (*(view.name for view in VIEWS), "login"):
         assert (STATIC / f"{name}.js").exists()
         assert (STATIC / f"{name}.css").exists()
@@ -120,7 +116,6 @@ def test_unsafe_address_is_refused(address: str, expected: str) -> None:
 
 
 def test_address_in_use_is_refused() -> None:
-    """The address for the browser has the port in use."""
     with open_listener("127.0.0.1:0") as listener:
         address = url_of(listener).removeprefix("http://").rstrip("/")
         with pytest.raises(ListenRefused, match="Address already in use"):

@@ -65,7 +65,6 @@ def auth_disabled() -> AuthChanged:
 
 
 def view(member: MemberId, name: str) -> membership.MemberView:
-    """Return a member as raft reports it."""
     urls = (f"http://{name}",)
     return membership.MemberView(member=member, name=name, peer_urls=urls, client_urls=urls, is_learner=False)
 
@@ -74,18 +73,15 @@ MEMBERS = (view(ME, "n"), view(OTHER, "other"))
 
 
 def tell(gateway: Gateway, source: str, message: LocalMessage, now: int = 0) -> None:
-    """Pass a message of another actor to the gateway."""
     assert gateway.handle(message, Source(source), Millis(now)) == []
 
 
 def lead(gateway: Gateway, term: int, leader: int = ME, now: int = 0) -> None:
-    """Report a leader."""
     message = gateway_raft.LeadershipChanged(term=Term(term), leader=MemberId(leader), members=MEMBERS)
     tell(gateway, "raft", message, now)
 
 
 def progress(gateway: Gateway, applied: int, logical_bytes: int = 0) -> None:
-    """Report the state of the store."""
     message = gateway_applier.StoreProgressed(
         applied=Index(applied), revision=Revision(applied), compacted=Revision(0), logical_bytes=logical_bytes
     )
@@ -93,22 +89,18 @@ def progress(gateway: Gateway, applied: int, logical_bytes: int = 0) -> None:
 
 
 def method(name: str, service: str = "KV") -> Method:
-    """Return a method by its short name."""
     return METHODS[f"/etcdserverpb.{service}/{name}".encode()]
 
 
 def ask(gateway: Gateway, call_id: int, name: str, body: bytes, now: int = 0, until: int | None = None) -> None:
-    """Submit a request of KV."""
     gateway.submit(call_id, method(name), body, Millis(now), None if until is None else Millis(until))
 
 
 def put(key: bytes = b"k", value: bytes = b"v") -> bytes:
-    """Return an encoded PutRequest."""
     return rpc.PutRequest(key=key, value=value).SerializeToString()
 
 
 def get(key: bytes = b"k", *, serializable: bool = False) -> bytes:
-    """Return an encoded RangeRequest."""
     return rpc.RangeRequest(key=key, serializable=serializable).SerializeToString()
 
 
@@ -139,7 +131,6 @@ def only_turn(
 
 
 def applied(batch_number: int, *codes: int, index: int = 9) -> gateway_applier.CommandsApplied:
-    """Return the applier's answers to a batch."""
     results = tuple((code, b"" if code else b"response") for code in codes)
     return gateway_applier.CommandsApplied(
         incarnation=INCARNATION,
@@ -151,7 +142,6 @@ def applied(batch_number: int, *codes: int, index: int = 9) -> gateway_applier.C
 
 
 def served(batch_number: int, *results: tuple[int, bytes], index: int = 9) -> gateway_applier.ReadsServed:
-    """Return the applier's answers to reads."""
     return gateway_applier.ReadsServed(
         incarnation=INCARNATION,
         batch_number=batch_number,

@@ -80,7 +80,6 @@ class EchoCore:
         return min([*due, *(due for due, _ in self._later[:1])], default=None)
 
     def start(self, now: Millis) -> list[Effect]:
-        """Return no effects."""
         return []
 
     def submit(
@@ -114,7 +113,6 @@ class EchoCore:
             self.answers.append(answer)
 
     def cancel(self, call_id: int) -> None:
-        """Forget a held call."""
         self.held.pop(call_id, None)
         self.cancelled.append(call_id)
 
@@ -132,7 +130,6 @@ class EchoCore:
         return []
 
     def end_turn(self, now: Millis) -> list[Effect]:
-        """Return no effects."""
         return []
 
     def measure(self) -> None:
@@ -182,7 +179,6 @@ class EchoGateway:
         self.halt: Halt | None = None
 
     def run(self) -> None:
-        """Run until the loop halts."""
         asyncio.set_event_loop(self.asyncio_loop)
         try:
             self.halt = self.loop.run()
@@ -224,7 +220,6 @@ class EchoGateway:
 
     @property
     def address(self) -> str:
-        """The address for clients."""
         return f"127.0.0.1:{self.client_port.port}"
 
 
@@ -237,7 +232,6 @@ class _StartedSignal:
         self.opened = threading.Event()
 
     def start(self) -> None:
-        """Set the event."""
         self.opened.set()
 
     def drain(self) -> None:

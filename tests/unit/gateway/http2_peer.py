@@ -42,7 +42,6 @@ def read_frames(data: bytes) -> list[Frame]:
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """Return one frame."""
     return wire.frame_header(len(payload), kind, flags, stream_id) + payload
 
 
@@ -53,23 +52,18 @@ class Recorder:
         self.events: list[tuple[object, ...]] = []
 
     def on_request(self, stream_id: int, head: RequestHead, body: bytes) -> None:
-        """Record a complete request."""
         self.events.append(("request", stream_id, head.path, body))
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
-        """Record the head of a request."""
         self.events.append(("headers", stream_id, head.path))
 
     def on_data(self, stream_id: int, data: bytes, *, ended: bool) -> None:
-        """Record a part of a body."""
         self.events.append(("data", stream_id, data, ended))
 
     def on_reset(self, stream_id: int) -> None:
-        """Record a reset."""
         self.events.append(("reset", stream_id))
 
     def on_closed(self) -> None:
-        """Record the end of the connection."""
         self.events.append(("closed",))
 
 
@@ -88,7 +82,6 @@ class Peer:
             self.frames()
 
     def send(self, data: bytes) -> None:
-        """Pass bytes to the server."""
         self.connection.receive(data, self.now)
 
     def frames(self) -> list[Frame]:
@@ -109,7 +102,6 @@ class Peer:
         *,
         end_stream: bool = False,
     ) -> bytes:
-        """Return a HEADERS frame."""
         flags = wire.END_HEADERS | (wire.END_STREAM if end_stream else 0)
         return frame(wire.HEADERS, flags, stream_id, self.block(fields))
 
@@ -123,7 +115,6 @@ class Peer:
 
     @property
     def events(self) -> list[tuple[object, ...]]:
-        """The events of the handler."""
         return self.handler.events
 
     def goaway(self) -> wire.Http2ErrorCode | None:

@@ -227,7 +227,6 @@ class Client:
         return self._hello_replies < 2
 
     def close(self) -> None:
-        """Disconnect."""
         if self._zmq is not None:
             self._zmq.close(linger=0)
         else:
@@ -236,7 +235,6 @@ class Client:
 
 @contextmanager
 def metered_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[MeteredGateway]:
-    """Run a gateway."""
     made = MeteredGateway()
     for module in (dispatcher, endpoint):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1 + made.calls * CALL_S))

@@ -84,11 +84,9 @@ class ServiceWorld:
         return response
 
     def waits(self, call_id: int) -> bool:
-        """Return whether a call has no answer yet."""
         return call_id not in self.answers
 
     def cancel(self, call_id: int) -> None:
-        """Cancel a call."""
         self.core.cancel(call_id)
         self.run()
 
@@ -109,7 +107,6 @@ class ServiceWorld:
         return int(self.do(rpc.LeaseGrantRequest(TTL=ttl_s)).ID)
 
     def revoke(self, lease: int) -> None:
-        """Revoke a lease."""
         self.do(rpc.LeaseRevokeRequest(ID=lease))
 
     def keys(self, prefix: bytes) -> list[bytes]:
@@ -152,7 +149,6 @@ class ServiceWorld:
         self.now = until
 
     def lead(self, term: int, leader: int) -> None:
-        """Report a leader."""
         message = gateway_raft.LeadershipChanged(term=Term(term), leader=MemberId(leader), members=self.core.members)
         self.core.handle(message, Source("raft"), self.now)
         self.run()

@@ -37,11 +37,9 @@ class Echo:
         self.stream.end()
 
     def on_writable(self, now: Millis) -> None:
-        """Record the call."""
         self.notified.append("room")
 
     def on_cancel(self) -> None:
-        """Record the call."""
         self.notified.append("cancel")
 
 
@@ -69,7 +67,6 @@ class Flood:
         self._produce()
 
     def on_cancel(self) -> None:
-        """Record the call."""
         self.cancelled = True
 
     def _produce(self) -> None:

@@ -34,12 +34,10 @@ class BufferingConnection:
         self.closed = False
 
     def abort(self) -> None:
-        """Record the call."""
         self.closed = True
 
 
 def test_connections_with_largest_buffers_are_closed_over_the_limit() -> None:
-    """Connections of all ports are closed until a quarter of the limit is free."""
     http = [BufferingConnection(size) for size in (10, 400, 5)]
     zmq = [BufferingConnection(300), BufferingConnection(350)]
     memory = ClientMemory(1000, ActorMetrics(), resident=lambda: 2000)
@@ -52,7 +50,6 @@ def test_connections_with_largest_buffers_are_closed_over_the_limit() -> None:
 
 @pytest.mark.parametrize(("buffered_bytes", "resident"), [(1000, 5000), (5000, 1000)])
 def test_no_connection_is_closed_below_the_limit(buffered_bytes: int, resident: int) -> None:
-    """Neither if the buffers are within the limit, nor if the whole process is."""
     connection = BufferingConnection(buffered_bytes)
     memory = ClientMemory(1000, ActorMetrics(), resident=lambda: resident)
     memory.sources.append(lambda: {Holder(): connection})
@@ -63,7 +60,6 @@ def test_no_connection_is_closed_below_the_limit(buffered_bytes: int, resident: 
 
 
 def test_buffered_bytes_include_incomplete_requests() -> None:
-    """Heads without bodies, incomplete messages and incomplete frames are counted."""
     heads, begun = 50, 100_000
     with echo_gateway() as gateway, socket.create_connection(("127.0.0.1", gateway.client_port.port)) as connection:
         peer = Peer(send_preface=False)
@@ -117,19 +113,15 @@ class Socket:
         self.closing = False
 
     def pause_reading(self) -> None:
-        """Record that reading is paused."""
         self.reading = False
 
     def resume_reading(self) -> None:
-        """Record that reading is resumed."""
         self.reading = True
 
     def is_closing(self) -> bool:
-        """Return whether it is closed."""
         return self.closing
 
     def abort(self) -> None:
-        """Record the call."""
         self.closing = True
 
     close = abort
@@ -150,15 +142,12 @@ class NextProtocol(asyncio.Protocol):
         self.writes_paused = False
 
     def data_received(self, data: bytes) -> None:
-        """Record `data`."""
         self.received.append(data)
 
     def pause_writing(self) -> None:
-        """Record the call."""
         self.writes_paused = True
 
     def resume_writing(self) -> None:
-        """Record the call."""
         self.writes_paused = False
 
 
@@ -174,19 +163,16 @@ class Loop:
         return 0
 
     def receive_in_pieces(self, connection: Any) -> bool:
-        """Queue the connection."""
         self.waiting.append(connection)
         return False
 
     def process_piece(self) -> None:
-        """Process one piece."""
         connection = self.waiting.pop(0)
         if connection.receive_piece():
             self.waiting.append(connection)
 
 
 def http1_connection() -> tuple[Http1Socket, Socket, NextProtocol, Loop]:
-    """Return a connection with its socket, protocol and loop."""
     loop, raw, protocol = Loop(), Socket(), NextProtocol()
     connection = Http1Socket(loop, raw, Holder(), not_found, 1000, lambda _connection: None)
     connection._protocol = protocol

@@ -100,7 +100,6 @@ def test_connections_with_requests_are_not_closed_for_others(gateway: EchoGatewa
 
 @pytest.mark.parametrize("data", [b"GET /version HTTP/1.1\r\nhost: x\r\n", b"PRI", b""])
 def test_connection_with_incomplete_request_is_idle(gateway: EchoGateway, connect: Connect, data: bytes) -> None:
-    """A connection with an incomplete HTTP/1.1 request, or with no data at all, is closed for a new one."""
     for _ in range(2 * CONNECTIONS_MAX):
         connect(gateway, data)
 
@@ -108,7 +107,6 @@ def test_connection_with_incomplete_request_is_idle(gateway: EchoGateway, connec
 
 
 def test_grpc_client_reconnects_after_its_idle_connection_was_closed(gateway: EchoGateway, connect: Connect) -> None:
-    """Its first call succeeds on a new connection."""
     with grpc.insecure_channel(gateway.address) as channel:
         grpc.channel_ready_future(channel).result(TIMEOUT_S)
         for _ in range(2 * CONNECTIONS_MAX):

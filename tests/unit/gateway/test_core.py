@@ -45,18 +45,15 @@ def gateway() -> Iterator[Gateway]:
 
 
 def lead(gateway: Gateway, term: int, leader: int = 2) -> None:
-    """Report a leader."""
     message = gateway_raft.LeadershipChanged(term=Term(term), leader=MemberId(leader), members=())
     gateway.handle(message, Source("raft"), Millis(0))
 
 
 def method(name: str) -> Method:
-    """Return a method of KV."""
     return METHODS[f"/etcdserverpb.KV/{name}".encode()]
 
 
 def put(key: bytes = b"k", value: bytes = b"v", **more: object) -> bytes:
-    """Return an encoded PutRequest."""
     return rpc.PutRequest(key=key, value=value, **more).SerializeToString()  # type: ignore[arg-type]
 
 
@@ -67,7 +64,6 @@ def turn(gateway: Gateway, now: int = 0) -> list[LocalMessage]:
 
 
 def applied(batch_number: int, *codes: int) -> gateway_applier.CommandsApplied:
-    """Return the applier's answers to a batch."""
     results = tuple((code, b"" if code else b"response") for code in codes)
     return gateway_applier.CommandsApplied(
         incarnation=INCARNATION, batch_number=batch_number, results=results, applied=Index(9), revision=Revision(5)
@@ -75,7 +71,6 @@ def applied(batch_number: int, *codes: int) -> gateway_applier.CommandsApplied:
 
 
 def test_calls_of_one_turn_share_a_batch_and_get_their_own_results(gateway: Gateway) -> None:
-    """One entry has all commands of a turn, in order."""
     for call_id in (10, 11, 12):
         gateway.submit(call_id, method("Put"), put(b"k%d" % call_id), Millis(0), None)
     (message,) = turn(gateway)
@@ -110,22 +105,18 @@ def test_invalid_request_is_refused_before_it_is_proposed(
 
 
 def operation(**fields: object) -> rpc.RequestOp:
-    """Return one operation of a txn."""
     return rpc.RequestOp(**fields)  # type: ignore[arg-type]
 
 
 def put_op(key: bytes) -> rpc.RequestOp:
-    """Return a put for a txn."""
     return operation(request_put=rpc.PutRequest(key=key))
 
 
 def delete_op(key: bytes, end: bytes = b"") -> rpc.RequestOp:
-    """Return a deletion for a txn."""
     return operation(request_delete_range=rpc.DeleteRangeRequest(key=key, range_end=end))
 
 
 def nested(success: list[rpc.RequestOp], failure: list[rpc.RequestOp]) -> rpc.RequestOp:
-    """Return a nested txn."""
     return operation(request_txn=rpc.TxnRequest(success=success, failure=failure))
 
 
@@ -193,7 +184,6 @@ def test_calls_without_leader_wait_until_their_deadline() -> None:
 
 
 def test_call_over_max_pending_requests_is_refused() -> None:
-    """It is refused immediately."""
     gateway = core(max_pending_requests=2)
     for call_id in (1, 2, 3):
         gateway.submit(call_id, method("Put"), put(), Millis(0), None)
@@ -201,7 +191,6 @@ def test_call_over_max_pending_requests_is_refused() -> None:
 
 
 def test_stop_answers_open_calls(gateway: Gateway) -> None:
-    """Each open call gets the code `STOPPED`."""
     gateway.submit(1, method("Put"), put(), Millis(0), None)
     turn(gateway)
     gateway.handle(lifecycle.StopActor(), Source("supervisor"), Millis(1))

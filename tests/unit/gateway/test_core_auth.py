@@ -33,7 +33,6 @@ class FastPasswords:
         return f"hash of {password}".encode()
 
     def matches(self, password: str, hashed: bytes) -> bool:
-        """Compare the hashes."""
         return self.hash(password) == hashed
 
     def has_verified(self, password: str, hashed: bytes) -> bool:
@@ -66,7 +65,6 @@ def core() -> Gateway:
 
 
 def call(core: Gateway, call_id: int, name: str, body: bytes, who: Credentials, service: str = "KV") -> None:
-    """Submit a request with credentials."""
     core.submit(call_id, method(name, service), body, Millis(0), None, who)
 
 
@@ -102,7 +100,6 @@ def hand_back(core: Gateway, done: list[PasswordHashFinished]) -> None:
 
 
 def test_request_with_token_has_user_and_auth_revision(core: Gateway) -> None:
-    """Reads have them, too."""
     call(core, 1, "Put", put(), ALICE)
     assert only_command(core)[1] == (Identity("alice", 7), CommandKind.PUT, put())
     call(core, 2, "Range", get(), ALICE)
@@ -114,14 +111,12 @@ def test_request_with_token_has_user_and_auth_revision(core: Gateway) -> None:
 
 
 def test_token_is_ignored_while_authentication_is_disabled(core: Gateway) -> None:
-    """The command has no identity."""
     changed(core, enabled=False, at=6)
     call(core, 1, "Put", put(), Credentials("rubbish"))
     assert bare_command(core)[1] == (CommandKind.PUT, put())
 
 
 def test_common_name_is_used_only_without_a_token(core: Gateway) -> None:
-    """An invalid token is an error even with a common name."""
     call(core, 1, "Put", put(), Credentials(common_name="bob"))
     assert only_command(core)[1][0] == Identity("bob", 7)
     call(core, 2, "Put", put(), Credentials("rubbish", "bob"))
@@ -260,7 +255,6 @@ def test_replay_of_a_restarted_applier_changes_no_credentials(core: Gateway) -> 
 
 
 def authenticate(core: Gateway, call_id: int = 1, password: str = "pw") -> None:
-    """Request a token for alice."""
     body = rpc.AuthenticateRequest(name="alice", password=password).SerializeToString()
     call(core, call_id, "Authenticate", body, NO_CREDENTIALS, "Auth")
 
@@ -272,7 +266,6 @@ def tell_credentials(core: Gateway, batch_number: int, revision: int = 7, passwo
 
 
 def test_authenticate_checks_password_and_proposes_token(core: Gateway) -> None:
-    """The proposal has user, revision and prefix, but not the password."""
     authenticate(core)
     batch_number, command = bare_command(core)
     assert command == (ReadKind.CREDENTIALS, b"alice")
@@ -288,7 +281,6 @@ def test_authenticate_checks_password_and_proposes_token(core: Gateway) -> None:
 
 
 def test_wrong_password_fails_authenticate(core: Gateway) -> None:
-    """Nothing is proposed."""
     authenticate(core, password="wrong")
     tell_credentials(core, bare_command(core)[0])
     hand_back(core, work(core))
@@ -320,7 +312,6 @@ def test_authenticate_starts_again_if_users_have_changed(core: Gateway) -> None:
 
 
 def test_signed_token_is_made_without_a_log_entry() -> None:
-    """The response header comes from the store."""
     passwords = FastPasswords()
     signed = Authenticator(
         SimpleTokens(1000), passwords, signs=True, signer=lambda user, revision: f"{user}@{revision}"
@@ -364,7 +355,6 @@ def test_password_is_hashed_after_the_permission_check(core: Gateway) -> None:
 
 
 def test_user_without_password_or_with_given_hash_needs_no_hashing(core: Gateway) -> None:
-    """A password over 72 bytes is refused."""
     root = Credentials("root.4")
     request = rpc.AuthUserAddRequest(name="u", password="secret")
     request.options.no_password = True
@@ -420,7 +410,6 @@ def test_many_attempts_for_one_user_do_not_delay_others(core: Gateway) -> None:
 
 
 def test_call_expires_while_its_password_is_hashed(core: Gateway) -> None:
-    """The result of the job is ignored."""
     body = rpc.AuthUserChangePasswordRequest(name="u", password="pw").SerializeToString()
     core.submit(1, method("UserChangePassword", "Auth"), body, Millis(0), Millis(50), Credentials("root.4"))
     done = work(core)

@@ -83,7 +83,6 @@ def test_member_add_proposes_the_new_id_and_returns_the_member(gateway: Gateway)
 
 @pytest.mark.parametrize("name", ["MemberAdd", "MemberUpdate"])
 def test_invalid_peer_urls_are_refused_by_the_gateway(gateway: Gateway, name: str) -> None:
-    """Raft gets no message."""
     request = rpc.MemberAddRequest if name == "MemberAdd" else rpc.MemberUpdateRequest
     submit(gateway, 1, name, request(peerURLs=["a:1"]))
     assert gateway.answers == [(1, ErrorCode.MEMBER_BAD_URLS, b"")]
@@ -122,7 +121,6 @@ def test_raft_restart_fails_open_membership_change(gateway: Gateway) -> None:
 
 
 def test_move_leader_works_on_the_leader_only(gateway: Gateway) -> None:
-    """A timeout has its own error text."""
     for outcome, expected in ((0, 0), (ErrorCode.TIMEOUT, ErrorCode.TIMEOUT_LEADER_TRANSFER), (26, 26)):
         submit(gateway, 1, "MoveLeader", rpc.MoveLeaderRequest(targetID=OTHER))
         (asked,) = to_raft(gateway)

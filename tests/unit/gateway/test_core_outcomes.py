@@ -47,7 +47,6 @@ def started(gateway: Gateway, actor: str, incarnation: int = 5) -> None:
 
 
 def compact(physical: bool = True) -> bytes:
-    """Return an encoded CompactionRequest."""
     return rpc.CompactionRequest(revision=1, physical=physical).SerializeToString()
 
 
@@ -72,7 +71,6 @@ def test_call_expires_at_client_deadline_or_request_timeout(
 
 
 def test_late_result_of_expired_call_is_ignored(gateway: Gateway) -> None:
-    """Each call gets one answer."""
     ask(gateway, 1, "Put", put(), until=100)
     batch_number = only_turn(gateway).batch_number
     turn(gateway, 100)
@@ -165,7 +163,6 @@ def test_closed_calls_leave_the_queue_without_a_leader() -> None:
 
 
 def test_byte_limit_counts_open_calls_only() -> None:
-    """An answered call frees its bytes."""
     body = put(b"k", b"x" * 600_000)
     gateway = make_core(max_request_bytes=1 << 20, max_pending_bytes=1 << 20)
     lead(gateway, 1)
@@ -217,14 +214,12 @@ def test_txn_with_a_put_is_refused_over_the_quota(operation: rpc.RequestOp, refu
 
 
 def test_quota_of_zero_means_no_limit(gateway: Gateway) -> None:
-    """A put is accepted at any size of the store."""
     progress(gateway, 1, logical_bytes=1 << 60)
     ask(gateway, 1, "Put", put())
     assert gateway.answers == []
 
 
 def test_stopped_gateway_fails_open_and_new_calls(gateway: Gateway) -> None:
-    """Waiting, sent and deferred calls get `STOPPED`."""
     ask(gateway, 1, "Compact", compact())
     tell(gateway, "applier", applied(only_turn(gateway).batch_number, ErrorCode.PENDING))
     ask(gateway, 2, "Put", put())
@@ -238,7 +233,6 @@ def test_stopped_gateway_fails_open_and_new_calls(gateway: Gateway) -> None:
 
 
 def test_proposals_fail_only_if_leader_or_term_changes(gateway: Gateway) -> None:
-    """A message with new members only changes nothing."""
     ask(gateway, 1, "Put", put())
     turn(gateway)
     lead(gateway, 1)
@@ -249,7 +243,6 @@ def test_proposals_fail_only_if_leader_or_term_changes(gateway: Gateway) -> None
 
 
 def test_unsent_requests_wait_for_the_next_leader(gateway: Gateway) -> None:
-    """They succeed after the election."""
     lead(gateway, 2, 0)
     ask(gateway, 1, "Put", put())
     ask(gateway, 2, "Range", get())

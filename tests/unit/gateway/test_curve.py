@@ -28,17 +28,14 @@ class KeyRing:
         self.known.mkdir()
 
     def make(self, name: str) -> KeyFile:
-        """Create a key pair."""
         keys = make_keys()
         (self.directory / f"{name}.key_secret").write_bytes(key_file_text(keys, secret=True))
         return keys
 
     def allow(self, name: str, keys: KeyFile) -> None:
-        """Allow a public key."""
         (self.known / f"{name}.key").write_bytes(key_file_text(keys, secret=False))
 
     def config(self, name: str, *, directory: bool = True) -> CurveConfig:
-        """Return the CURVE settings of a node."""
         known = str(self.known) if directory else ""
         return CurveConfig(secret_key_file=str(self.directory / f"{name}.key_secret"), client_keys_dir=known)
 
@@ -69,7 +66,6 @@ class Server:
         return bool(self.socket.poll(0)) and self.socket.recv() == b"hello"
 
     def close(self) -> None:
-        """Close the sockets and end the thread."""
         self.socket.close(linger=0)
         self._curve.close()
         self.context.close_all()
@@ -77,13 +73,11 @@ class Server:
 
 @pytest.fixture(name="ring")
 def key_ring(tmp_path: Path) -> KeyRing:
-    """An empty directory for keys."""
     return KeyRing(tmp_path)
 
 
 @pytest.fixture
 def clients() -> Iterator[Context]:
-    """The ZeroMQ context of the clients."""
     made = Context()
     yield made
     made.close_all()
@@ -146,7 +140,6 @@ def test_key_files_of_zmq_auth_can_be_used(tmp_path: Path) -> None:
     ],
 )
 def test_unusable_own_key_raises_config_error(tmp_path: Path, text: bytes | None, message: str) -> None:
-    """The text contains the file and the reason."""
     path = tmp_path / "node.key_secret"
     if text is not None:
         path.write_bytes(text)

@@ -44,7 +44,6 @@ def gateway() -> Iterator[Gateway]:
 
 
 def committed(batch_number: int, *, index: int = 9, term: int = 3) -> BatchCommitted:
-    """Return raft's report of a committed batch."""
     return BatchCommitted(batch_number=batch_number, term=Term(term), index=Index(index))
 
 
@@ -58,7 +57,6 @@ def propose(gateway: Gateway, call_id: int = 1, *, after: int = 8) -> int:
 
 
 def answer(revision: int, *, term: int = 3) -> bytes:
-    """Return the response to a plain put."""
     header = rpc.ResponseHeader(cluster_id=1, member_id=ME, revision=revision, raft_term=term)
     return rpc.PutResponse(header=header).SerializeToString()
 
@@ -106,7 +104,6 @@ def test_batch_without_commit_report_is_answered_when_applied(gateway: Gateway) 
 
 
 def test_commit_report_for_another_entry_is_ignored(gateway: Gateway) -> None:
-    """So is one for a batch without an early reply."""
     batch_number = propose(gateway)
     tell(gateway, "raft", committed(batch_number, index=10))
     ask(gateway, 2, "Put", put())
@@ -159,7 +156,6 @@ def test_no_early_reply_while_authentication_is_enabled(gateway: Gateway) -> Non
 
 
 def test_applier_request_after_early_reply_follows_await_entry(gateway: Gateway) -> None:
-    """One `AwaitEntry` is enough for an entry."""
     tell(gateway, "raft", committed(propose(gateway)))
     assert turn(gateway) == []
     ask(gateway, 2, "Range", get(serializable=True))

@@ -32,13 +32,11 @@ def running_gateway() -> Iterator[EchoGateway]:
 
 @pytest.fixture(name="channel")
 def open_channel(gateway: EchoGateway) -> Iterator[grpc.Channel]:
-    """A channel of the gRPC library."""
     with grpc.insecure_channel(gateway.address, options=[("grpc.max_receive_message_length", -1)]) as channel:
         yield channel
 
 
 def put(key: bytes, value: bytes = b"") -> bytes:
-    """Return a put request."""
     return rpc.PutRequest(key=key, value=value).SerializeToString()
 
 
@@ -48,14 +46,12 @@ def refused(call: "grpc.Call | grpc.RpcError") -> tuple[grpc.StatusCode, str]:
 
 
 def test_unary_call_is_answered(channel: grpc.Channel) -> None:
-    """The response contains the key and value of the put."""
     answer = rpc.PutResponse.FromString(channel.unary_unary(PUT)(put(b"k", b"v"), timeout=CALL_S))
 
     assert (answer.prev_kv.key, answer.prev_kv.value, answer.header.revision) == (b"k", b"v", 5)
 
 
 def test_concurrent_calls_get_their_own_responses(channel: grpc.Channel) -> None:
-    """500 puts on one connection are not mixed up."""
     futures = [channel.unary_unary(PUT).future(put(b"%d" % number), timeout=CALL_S) for number in range(500)]
 
     keys = [rpc.PutResponse.FromString(future.result()).prev_kv.key for future in futures]
@@ -103,7 +99,6 @@ def test_unknown_method_is_unimplemented(channel: grpc.Channel, path: str, text:
 
 @pytest.mark.parametrize("code", [code for code in ErrorCode if code in WIRE_ERRORS and code])
 def test_error_codes_have_their_status_and_text(gateway: EchoGateway, channel: grpc.Channel, code: ErrorCode) -> None:
-    """Each error code is sent with the status and text in `WIRE_ERRORS`."""
     gateway.core.code = code
 
     with pytest.raises(grpc.RpcError) as caught:
@@ -114,7 +109,6 @@ def test_error_codes_have_their_status_and_text(gateway: EchoGateway, channel: g
 
 
 def test_gzip_request_is_decompressed(channel: grpc.Channel) -> None:
-    """A client can compress its requests with gzip."""
     call = channel.unary_unary(PUT)
 
     answer = call(put(b"k", b"v" * 5000), timeout=CALL_S, compression=grpc.Compression.Gzip)
@@ -123,7 +117,6 @@ def test_gzip_request_is_decompressed(channel: grpc.Channel) -> None:
 
 
 def test_unknown_compression_is_unimplemented(channel: grpc.Channel) -> None:
-    """The error names the compression."""
     with pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary(PUT)(put(b"k", b"v" * 5000), timeout=CALL_S, compression=grpc.Compression.Deflate)
 
@@ -167,7 +160,6 @@ def test_calls_are_counted_by_client_version(gateway: EchoGateway, channel: grpc
 
 
 def test_deadline_reaches_the_core(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """grpc-timeout becomes the deadline of the call."""
     before = gateway.call(gateway.loop.dispatcher.now_ms)
     call = channel.unary_unary(PUT).future(put(HOLD), timeout=CALL_S)
     wait_for(lambda: len(gateway.core.held) == 1)
@@ -180,7 +172,6 @@ def test_deadline_reaches_the_core(gateway: EchoGateway, channel: grpc.Channel) 
 
 
 def test_cancel_reaches_the_core(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """When a client cancels a call, the core forgets it."""
     call = channel.unary_unary(PUT).future(put(HOLD), timeout=CALL_S)
     wait_for(lambda: len(gateway.core.held) == 1)
 
@@ -191,7 +182,6 @@ def test_cancel_reaches_the_core(gateway: EchoGateway, channel: grpc.Channel) ->
 
 
 def test_lost_connection_cancels_its_calls(gateway: EchoGateway) -> None:
-    """The core forgets all calls of the connection."""
     with socket.create_connection(("127.0.0.1", gateway.client_port.port)) as raw:
         peer = Peer(send_preface=False)
         raw.sendall(wire.PREFACE + wire.settings(()))
@@ -227,7 +217,6 @@ def test_health_watch_reports_stop(gateway: EchoGateway, channel: grpc.Channel) 
 
 
 def test_open_call_is_answered_during_stop(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """A call that is open when the gateway stops still gets its response."""
     call = channel.unary_unary(PUT).future(put(HOLD), timeout=CALL_S)
     wait_for(lambda: len(gateway.core.held) == 1)
     gateway.asyncio_loop.call_soon_threadsafe(gateway.loop.stop)
@@ -239,7 +228,6 @@ def test_open_call_is_answered_during_stop(gateway: EchoGateway, channel: grpc.C
 
 
 def test_unfinished_call_fails_when_stop_times_out(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """The error says that the server has stopped."""
     call = channel.unary_unary(PUT).future(put(HOLD), timeout=CALL_S)
     wait_for(lambda: len(gateway.core.held) == 1)
 
@@ -355,7 +343,6 @@ def test_malformed_message_is_refused(gateway: EchoGateway, body: bytes, text: b
 
 
 def test_invalid_bytes_close_only_their_own_connection(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """Other connections are served afterwards."""
     for data in (
         bytes(range(256)) * 20,
         wire.PREFACE + bytes(range(255, -1, -1)) * 20,

@@ -29,13 +29,11 @@ LIMIT = 1000
     ],
 )
 def test_timeout_is_rounded_up_to_milliseconds(value: bytes, milliseconds: int) -> None:
-    """All units are supported."""
     assert parse_timeout(value) == milliseconds
 
 
 @pytest.mark.parametrize("value", [b"", b"S", b"5", b"5s", b"-5S", b"+5S", b"5.5S", b"123456789S", b"5 S", b"\xb2S"])
 def test_malformed_timeout_is_refused(value: bytes) -> None:
-    """A timeout must be one to eight digits and a unit."""
     with pytest.raises(GrpcError) as caught:
         parse_timeout(value)
 
@@ -51,7 +49,6 @@ def test_error_text_is_percent_encoded_as_utf8() -> None:
 @settings(deadline=None)
 @given(st.binary(max_size=400), st.lists(st.integers(1, 50), max_size=20))
 def test_message_is_assembled_from_pieces(message: bytes, sizes: list[int]) -> None:
-    """The message is returned with its last byte."""
     reader = MessageReader(b"", LIMIT)
     framed = frame_message(message)
     got = None
@@ -78,12 +75,10 @@ def test_message_over_the_limit_is_refused_by_its_prefix() -> None:
 
 
 def compressed(data: bytes) -> bytes:
-    """Return a compressed message with its prefix."""
     return b"\x01" + len(data).to_bytes(4, "big") + data
 
 
 def test_gzip_message_is_decompressed() -> None:
-    """The reader returns the original message."""
     assert MessageReader(b"gzip", LIMIT).feed(compressed(gzip.compress(b"hello", mtime=0))) == b"hello"
 
 

@@ -26,7 +26,6 @@ def running_gateway() -> Iterator[EchoGateway]:
 
 @pytest.fixture(name="channel")
 def open_channel(gateway: EchoGateway) -> Iterator[grpc.Channel]:
-    """A channel of the gRPC library."""
     with grpc.insecure_channel(gateway.address, options=[("grpc.max_receive_message_length", -1)]) as channel:
         yield channel
 
@@ -44,7 +43,6 @@ def serve(gateway: EchoGateway, make: Callable[[Stream], StreamHandler]) -> list
 
 
 def wait_for(condition: Callable[[], bool]) -> None:
-    """Wait until `condition` is true."""
     deadline = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < deadline, "the condition did not become true"
@@ -60,13 +58,11 @@ class RequestStream:
         self._closed = False
 
     def send(self, message: bytes) -> None:
-        """Add a message."""
         with self._changed:
             self._messages.append(message)
             self._changed.notify()
 
     def close(self) -> None:
-        """End the stream."""
         with self._changed:
             self._closed = True
             self._changed.notify()
@@ -83,7 +79,6 @@ class RequestStream:
 
 
 def test_messages_are_exchanged_while_stream_is_open(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """The stream ends with the status of the service."""
     serve(gateway, Echo)
     requests = RequestStream(b"a")
     call = channel.stream_stream(STREAM)(requests, timeout=20)
@@ -99,14 +94,12 @@ def test_messages_are_exchanged_while_stream_is_open(gateway: EchoGateway, chann
 
 
 def test_half_closed_stream_gets_remaining_responses(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """The client ends its side first."""
     serve(gateway, Echo)
 
     assert list(channel.stream_stream(STREAM)(iter([b"x", b"y"]), timeout=20)) == [b"x", b"x", b"y", b"y"]
 
 
 def test_service_error_becomes_stream_status(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """The status is the same with and without messages before it."""
     serve(gateway, Echo)
     for before in ([], [b"m"]):
         requests = RequestStream(*before, FAIL)
@@ -121,7 +114,6 @@ def test_service_error_becomes_stream_status(gateway: EchoGateway, channel: grpc
 
 
 def test_client_cancel_reaches_service(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """The stream is removed from the table."""
     made = serve(gateway, Echo)
     requests = RequestStream(b"x")
     call = channel.stream_stream(STREAM)(requests, timeout=20)
@@ -135,7 +127,6 @@ def test_client_cancel_reaches_service(gateway: EchoGateway, channel: grpc.Chann
 
 
 def test_lost_connection_cancels_its_streams(gateway: EchoGateway) -> None:
-    """The service is notified of the cancellation."""
     made = serve(gateway, Echo)
     channel = grpc.insecure_channel(gateway.address)
     requests = RequestStream(b"x")
@@ -149,7 +140,6 @@ def test_lost_connection_cancels_its_streams(gateway: EchoGateway) -> None:
 
 
 def test_stream_ends_at_its_deadline(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """The client gets DEADLINE_EXCEEDED, and the stream is removed from the table."""
     serve(gateway, Echo)
     requests = RequestStream(b"x")
     call = channel.stream_stream(STREAM)(requests, timeout=0.3)
@@ -176,7 +166,6 @@ def test_fast_service_is_limited_to_high_water_mark(gateway: EchoGateway, channe
 
 
 def test_client_that_does_not_read_pauses_service(gateway: EchoGateway, channel: grpc.Channel) -> None:
-    """Other calls are served meanwhile, and the service continues when the client reads."""
     made = serve(gateway, lambda stream: Flood(stream, 2000, 50_000))
     call = channel.unary_stream(STREAM)(b"go", timeout=60)
     assert next(call)[:8] == b"%08d" % 0

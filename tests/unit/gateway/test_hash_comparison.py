@@ -71,7 +71,6 @@ def test_hashes_of_an_older_check_are_ignored() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.integers(-1, 2)), max_size=12))
 def test_member_that_agrees_with_a_majority_is_never_corrupt(findings: list[tuple[int, int]]) -> None:
-    """This holds in any order, and with repeated hashes."""
     voters = [MemberId(number) for number in range(1, 6)]
     hashes = dict(findings)
     corrupt_members = find_corrupt_members([(MemberId(member), hashes[member]) for member, _ in findings], voters)
@@ -92,7 +91,6 @@ def proposed(message: object) -> list[tuple[int, bytes]]:
 
 
 def test_leader_starts_hash_checks_and_each_member_proposes_its_hash() -> None:
-    """A follower starts none."""
     gateway = make_core()
     progress(gateway, 1)
     lead(gateway, 1, OTHER)
@@ -122,7 +120,6 @@ def test_hash_checks_take_half_a_second_whatever_a_revision_costs(revision_ms: f
 
 
 def test_alarm_is_raised_once_for_a_corrupt_member() -> None:
-    """A repeated hash raises no second alarm."""
     gateway = make_core()
     lead(gateway, 1)
     progress(gateway, 5)

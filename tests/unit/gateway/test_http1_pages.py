@@ -22,7 +22,6 @@ VERSION = {"etcdserver": "3.7.1", "etcdcluster": "3.7.0", "storage": "3.7.0"}
 
 @pytest.fixture(name="gateway")
 def running_gateway() -> Iterator[EchoGateway]:
-    """A gateway with a healthy core."""
     with echo_gateway() as gateway:
         yield gateway
 
@@ -71,7 +70,6 @@ def test_health_without_leader_is_false_unless_serializable(gateway: EchoGateway
 
 
 def test_health_reports_alarms_unless_excluded(gateway: EchoGateway) -> None:
-    """Each alarm makes the node unhealthy; `exclude` can be repeated."""
     gateway.core.errors = ["memberID:31 alarm:NOSPACE "]
 
     assert get(gateway, "/health")[:2] == (503, '{"health":"false","reason":"ALARM NOSPACE"}')
@@ -82,7 +80,6 @@ def test_health_reports_alarms_unless_excluded(gateway: EchoGateway) -> None:
 
 
 def test_health_reports_reason_of_failed_read(gateway: EchoGateway) -> None:
-    """The reason is the error text that clients get."""
     gateway.core.code = ErrorCode.TIMEOUT
 
     assert get(gateway, "/health")[:2] == (
@@ -93,7 +90,6 @@ def test_health_reports_reason_of_failed_read(gateway: EchoGateway) -> None:
 
 @pytest.mark.parametrize("path", ["/version", "/health", "/metrics", "/livez", "/readyz"])
 def test_page_refuses_methods_other_than_get(gateway: EchoGateway, path: str) -> None:
-    """The response names the allowed method."""
     status, _, fields = get(gateway, path, "POST")
 
     assert (status, fields["allow"]) == (405, "GET")
@@ -117,7 +113,6 @@ def test_livez_and_readyz_of_healthy_node_are_ok(gateway: EchoGateway) -> None:
 
 
 def test_readyz_reports_failed_checks(gateway: EchoGateway) -> None:
-    """The page fails if one check fails; excluded checks are not run."""
     gateway.core.errors = ["memberID:31 alarm:CORRUPT "]
     gateway.core.learner = True
 
@@ -132,7 +127,6 @@ def test_readyz_reports_failed_checks(gateway: EchoGateway) -> None:
 
 
 def test_metrics_page_is_prometheus_text(gateway: EchoGateway) -> None:
-    """The page contains metrics of the node, its health checks and its processes."""
     get(gateway, "/health")
     get(gateway, "/readyz")
 
@@ -149,7 +143,6 @@ def test_metrics_page_is_prometheus_text(gateway: EchoGateway) -> None:
 
 
 def test_keep_alive_serves_several_requests(gateway: EchoGateway) -> None:
-    """The client reuses its HTTP/1.1 connection."""
     connection = http.client.HTTPConnection("127.0.0.1", gateway.client_port.port, timeout=20)
     for _ in range(3):
         connection.request("GET", "/version")
@@ -246,7 +239,6 @@ def test_pages_over_http2(gateway: EchoGateway) -> None:
 
 
 def test_large_body_over_http2_is_refused(gateway: EchoGateway) -> None:
-    """The body exceeds `BODY_BYTES_MAX`."""
     peer = Peer(send_preface=False)
     body = frame(wire.DATA, 0, 1, bytes(16_384)) * (BODY_BYTES_MAX // 16_384 + 2)
 
@@ -256,7 +248,6 @@ def test_large_body_over_http2_is_refused(gateway: EchoGateway) -> None:
 
 
 def test_concurrent_page_requests_over_http2_all_get_responses(gateway: EchoGateway) -> None:
-    """3,000 requests wait for their turn."""
     count = 3000
     peer = Peer(send_preface=False)
     request = b"".join(peer.headers(2 * number + 1, plain(b"/livez"), end_stream=True) for number in range(count))
@@ -280,7 +271,6 @@ def test_concurrent_page_requests_over_http2_all_get_responses(gateway: EchoGate
 
 
 def test_connection_over_the_limit_is_closed() -> None:
-    """The existing connection is still served."""
     with echo_gateway(LimitsConfig(max_connections=1)) as gateway:
         first = http.client.HTTPConnection("127.0.0.1", gateway.client_port.port, timeout=20)
         first.request("POST", "/v3/kv/range", b"{}")

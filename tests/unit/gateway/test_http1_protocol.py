@@ -68,29 +68,23 @@ class Connection(asyncio.Transport):
             self.loop.run_until_complete(asyncio.sleep(0))
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Collect the output."""
         self.output += b"" if self.closed else data
 
     def close(self) -> None:
-        """Record the call."""
         self.closed = True
 
     def is_closing(self) -> bool:
-        """Return whether it is closed."""
         return self.closed
 
     def pause_reading(self) -> None:
-        """Record the call."""
         self.is_read = False
 
     def resume_reading(self) -> None:
-        """Record the call."""
         self.is_read = True
 
 
 @pytest.fixture(name="connection")
 def new_connection() -> Iterator[Connection]:
-    """A connection on a loop of its own."""
     with asyncio.Runner() as runner:
         yield Connection(runner.get_loop())
 
@@ -139,7 +133,6 @@ def test_requests_behind_a_waiting_one_are_not_read(connection: Connection) -> N
 
 
 def test_body_is_not_read_before_the_application_wants_it(connection: Connection) -> None:
-    """The buffered part is counted."""
     connection.send(b"PUT /held" + HOST + b"content-length: 999999\r\n\r\n" + bytes(999_999))
     assert BODY_BYTES_HIGH < connection.protocol.buffered_bytes < BODY_BYTES_HIGH + 2 * PIECE_BYTES
 
@@ -163,7 +156,6 @@ def test_offer_of_http2_is_ignored(connection: Connection, body: bytes) -> None:
 
 
 def test_websocket_begins_after_earlier_responses(connection: Connection) -> None:
-    """Its protocol gets a connection that is read."""
     head = b"GET /" + HOST + b"connection: upgrade\r\nupgrade: websocket\r\n\r\n"
     connection.send(HELD + head)
     assert not connection.websockets
@@ -188,14 +180,12 @@ def test_continue_is_sent_when_the_application_reads(connection: Connection) -> 
 
 
 def test_body_after_its_response_is_dropped(connection: Connection) -> None:
-    """The connection serves the next request."""
     assert connection.send(b"PUT /early" + HOST + b"content-length: 200001\r\n\r\n" + bytes(200_000)) == echoed(b"")
     assert connection.protocol.buffered_bytes == 0
     assert connection.send(b"\0GET /" + HOST + b"\r\n") == echoed(b"")
 
 
 def test_error_of_the_application_gets_500(connection: Connection) -> None:
-    """It ends only the connection."""
     assert connection.send(b"GET /fail" + HOST + b"\r\n") == encode_failure(500)
     assert connection.closed
 
@@ -225,7 +215,6 @@ def test_waiting_request_before_another_does_not_keep_connection_open(connection
 
 
 def test_stopping_gateway_sends_the_current_response(connection: Connection) -> None:
-    """Later requests are not started."""
     connection.send(HELD * 2)
     connection.protocol.shutdown()
     connection.held[0].set_result(b"1")

@@ -73,7 +73,6 @@ def test_arbitrary_input_raises_nothing_and_leaks_no_streams(parts: list[bytes],
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=8), st.data())
 def test_requests_do_not_depend_on_how_input_is_split(bodies: list[bytes], data: st.DataObject) -> None:
-    """Each request arrives once with its body."""
     peer = Peer()
     stream = b"".join(peer.request(2 * number + 1, body) for number, body in enumerate(bodies))
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=20)))

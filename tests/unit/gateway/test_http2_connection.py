@@ -20,7 +20,6 @@ def test_server_begins_with_settings_and_larger_window() -> None:
 
 
 def test_settings_are_acknowledged() -> None:
-    """The acknowledgement is empty."""
     peer = Peer()
 
     peer.send(wire.settings(((wire.INITIAL_WINDOW_SIZE, 100),)))
@@ -29,7 +28,6 @@ def test_settings_are_acknowledged() -> None:
 
 
 def test_headers_with_final_data_are_one_event() -> None:
-    """The handler gets the complete request."""
     peer = Peer()
 
     peer.send(peer.request(1, b"body"))
@@ -65,7 +63,6 @@ BETWEEN = {
 
 @pytest.mark.parametrize("name", BETWEEN)
 def test_frame_between_headers_and_final_data_finds_open_stream(name: str) -> None:
-    """The handler gets the events in order, each once."""
     between, expected = BETWEEN[name]
     peer = Peer()
 
@@ -85,7 +82,6 @@ def test_connection_error_between_headers_and_data_is_the_only_event() -> None:
 
 
 def test_request_without_body_is_one_event() -> None:
-    """This holds for the first decoding of the header block and for the cached one."""
     peer = Peer()
 
     for stream_id in (1, 3, 5):
@@ -116,7 +112,6 @@ def test_requests_do_not_depend_on_pieces() -> None:
 
 
 def test_padding_and_priority_are_removed() -> None:
-    """The handler gets only the request."""
     peer = Peer()
     block = peer.block()
     padded = bytes((3,)) + b"\0\0\0\0\x10" + block + b"\0\0\0"
@@ -128,7 +123,6 @@ def test_padding_and_priority_are_removed() -> None:
 
 
 def test_continuation_completes_a_header_block() -> None:
-    """HEADERS is followed by two CONTINUATION frames."""
     peer = Peer()
     block = peer.block()
 
@@ -150,7 +144,6 @@ def test_trailers_end_a_request() -> None:
 
 
 def test_ping_is_acknowledged_and_acknowledgement_is_not() -> None:
-    """The acknowledgement has the payload of the PING."""
     peer = Peer()
 
     peer.send(wire.ping(b"12345678", ack=False) + wire.ping(b"12345678", ack=True))
@@ -159,7 +152,6 @@ def test_ping_is_acknowledged_and_acknowledgement_is_not() -> None:
 
 
 def test_frames_of_unknown_type_are_ignored() -> None:
-    """The next request is processed."""
     peer = Peer()
 
     peer.send(frame(0x42, 0xFF, 7, b"whatever") + peer.request(1))
@@ -169,7 +161,6 @@ def test_frames_of_unknown_type_are_ignored() -> None:
 
 
 def test_reset_reaches_the_handler_once() -> None:
-    """A second RST_STREAM on the closed stream is ignored."""
     peer = Peer()
     peer.send(peer.request(1))
 
@@ -187,7 +178,6 @@ CONNECTION_FAULTS = {
 
 @pytest.mark.parametrize("name", CONNECTION_FAULTS)
 def test_invalid_preface_ends_the_connection(name: str) -> None:
-    """The client gets GOAWAY with the code."""
     data, code = CONNECTION_FAULTS[name]
     peer = Peer(send_preface=False)
 
@@ -260,7 +250,6 @@ FAULTS = {
 
 @pytest.mark.parametrize("name", FAULTS)
 def test_connection_error_is_sent_in_goaway(name: str) -> None:
-    """GOAWAY has the code of RFC 9113, and the handler gets `on_closed`."""
     data, code = FAULTS[name]
     peer = Peer()
 
@@ -294,7 +283,6 @@ def test_headers_on_a_skipped_stream_end_the_connection() -> None:
 
 
 def test_data_after_end_stream_resets_the_stream() -> None:
-    """The code is STREAM_CLOSED, and the call is cancelled."""
     peer = Peer()
     peer.send(peer.request(1))
 
@@ -347,7 +335,6 @@ def test_trailers_without_end_stream_reset_the_stream() -> None:
 
 
 def test_pseudo_header_in_trailers_is_reset() -> None:
-    """Trailers must not contain pseudo-header fields."""
     peer = Peer()
     peer.send(peer.headers(1))
 
@@ -382,7 +369,6 @@ def test_stream_over_the_limit_is_refused() -> None:
 
 
 def test_window_is_updated_when_half_is_used() -> None:
-    """This holds for the window of the stream and that of the connection."""
     peer = Peer(Http2Limits(stream_window_bytes=65_535, connection_window_bytes=100_000))
     peer.send(peer.headers(1))
 
@@ -396,7 +382,6 @@ def test_window_is_updated_when_half_is_used() -> None:
 
 
 def test_data_over_the_stream_window_resets_the_stream() -> None:
-    """Other streams are not affected."""
     limits = Http2Limits(stream_window_bytes=20_000, connection_window_bytes=1 << 20)
     peer = Peer(limits)
     peer.send(peer.headers(1) + peer.headers(3))

@@ -104,7 +104,6 @@ def test_cache_size_is_limited() -> None:
 
 
 def test_header_block_that_expands_over_the_limit_ends_the_connection() -> None:
-    """Decoding stops at the limit."""
     encoder, decoder = Encoder(), HeaderDecoder(4096)
     decoder.request(encoder.encode([*GET, (b"x", b"v" * 3000)]))
     reference = encoder.encode([(b"x", b"v" * 3000)])
@@ -119,7 +118,6 @@ def test_header_block_that_expands_over_the_limit_ends_the_connection() -> None:
 @settings(deadline=None)
 @given(st.binary(max_size=200))
 def test_arbitrary_block_is_decoded_or_refused(block: bytes) -> None:
-    """The only exception is the one that ends the connection."""
     decoder = HeaderDecoder(4096)
     code = None
     try:
@@ -197,7 +195,6 @@ def test_header_list_over_the_limit_is_oversized() -> None:
     )
 )
 def test_encoded_fields_decode_in_any_decoder_state(fields: list[tuple[bytes, bytes]]) -> None:
-    """The blocks do not change the decoder's table."""
     decoder = Decoder()
     decoder.decode(Encoder().encode([(b"seen", b"before"), (b"x", b"y")]))
     entries = list(decoder.header_table.dynamic_entries)

@@ -45,7 +45,6 @@ def test_flood_ends_the_connection(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["PING", "WINDOW_UPDATE", "PING acknowledgement"])
 def test_requests_earn_control_frames(name: str) -> None:
-    """A client that sends control frames between its requests is not limited."""
     peer = Peer(SMALL)
 
     for number in range(200):
@@ -58,7 +57,6 @@ def test_requests_earn_control_frames(name: str) -> None:
 
 
 def test_large_response_earns_window_updates() -> None:
-    """A client can read a large response through a small window."""
     peer = Peer(SMALL)
     peer.send(peer.request(1))
     peer.connection.respond(1, OK, b"x" * 3_000_000, OK)
@@ -119,7 +117,6 @@ def test_continuation_flood_ends_the_connection() -> None:
 
 
 def test_header_list_over_the_limit_gets_431() -> None:
-    """The connection stays open."""
     peer = Peer(SMALL)
 
     for stream_id in (1, 3):
@@ -143,7 +140,6 @@ def test_window_settings_cost_more_with_many_streams() -> None:
 
 
 def test_client_without_settings_is_disconnected() -> None:
-    """The limit is `preface_ms_max`."""
     peer = Peer(SMALL, send_preface=False)
     peer.send(wire.PREFACE)
 
@@ -181,7 +177,6 @@ def test_response_that_waits_too_long_for_window_is_reset() -> None:
 
 
 def test_client_that_reads_nothing_is_disconnected() -> None:
-    """The unread responses of one client are limited in bytes."""
     peer = Peer(Http2Limits(unsent_bytes_max=1_000_000))
     for number in range(20):
         peer.send(peer.request(2 * number + 1))
@@ -194,7 +189,6 @@ def test_client_that_reads_nothing_is_disconnected() -> None:
 
 
 def test_token_bucket_is_filled_by_time_and_work() -> None:
-    """It never has more tokens than the burst."""
     budget = TokenBucket(burst=2, per_s=1, now=1000)
     assert [budget.spend(1000) for _ in range(3)] == [True, True, False]
 

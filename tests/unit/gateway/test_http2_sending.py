@@ -14,12 +14,10 @@ DONE = encode_fields([(b"grpc-status", b"0")])
 
 
 def data_of(frames: list[Frame], stream_id: int) -> bytes:
-    """Return the DATA of one stream."""
     return b"".join(sent.payload for sent in frames if sent.kind == wire.DATA and sent.stream_id == stream_id)
 
 
 def grant(stream_id: int, increment: int) -> bytes:
-    """Return a WINDOW_UPDATE."""
     return wire.window_update(stream_id, increment)
 
 
@@ -44,7 +42,6 @@ def test_small_response_is_three_frames() -> None:
 
 
 def test_response_waits_for_stream_window() -> None:
-    """Data is sent as the client opens the window, and trailers last."""
     peer = Peer()
     peer.send(wire.settings(((wire.INITIAL_WINDOW_SIZE, 4),)))
     peer.send(peer.request(1))
@@ -63,7 +60,6 @@ def test_response_waits_for_stream_window() -> None:
 
 
 def test_streams_share_connection_window() -> None:
-    """If the connection's window is too small, streams take turns, one frame each."""
     peer = Peer()
     peer.send(wire.settings(((wire.INITIAL_WINDOW_SIZE, 1 << 20),)))
     peer.send(peer.request(1) + peer.request(3))
@@ -105,7 +101,6 @@ def test_settings_that_overflow_a_window_end_the_connection() -> None:
 
 
 def test_window_update_that_overflows_resets_the_stream() -> None:
-    """Only the stream is affected."""
     peer = Peer()
     peer.send(peer.request(1))
 
@@ -115,7 +110,6 @@ def test_window_update_that_overflows_resets_the_stream() -> None:
 
 
 def test_window_update_with_increment_0_resets_the_stream() -> None:
-    """This is a stream error."""
     peer = Peer()
     peer.send(peer.request(1))
 
@@ -168,7 +162,6 @@ def test_output_per_turn_is_limited() -> None:
 
 
 def test_reset_drops_queued_data() -> None:
-    """The data of a cancelled response does not stay in memory."""
     peer = Peer()
     peer.send(peer.request(1))
     peer.connection.respond(1, OK, b"x" * 1_000_000, DONE)
@@ -194,7 +187,6 @@ def test_response_before_end_of_request_resets_the_stream() -> None:
 
 
 def test_response_without_trailers_ends_with_data() -> None:
-    """END_STREAM is set on the last DATA frame, or on an empty one."""
     peer = Peer()
     peer.send(peer.request(1) + peer.request(3))
     peer.connection.send_headers(1, OK)
@@ -253,7 +245,6 @@ def test_drain_waits_until_the_client_has_read_everything() -> None:
     window=st.integers(0, 20_000),
 )
 def test_data_never_exceeds_windows(sizes: list[int], grants: list[tuple[int, int]], window: int) -> None:
-    """All data arrives once and in order."""
     peer = Peer()
     peer.send(wire.settings(((wire.INITIAL_WINDOW_SIZE, window),)))
     streams = [2 * number + 1 for number in range(len(sizes))]

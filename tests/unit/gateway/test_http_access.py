@@ -14,7 +14,6 @@ from config.cluster import HttpConfig
 
 
 async def page(_scope: Any, _receive: Any, send: Any) -> None:
-    """An application with one response."""
     await send({"type": "http.response.start", "status": 200, "headers": [(b"x", b"y")]})
     await send({"type": "http.response.body", "body": b"page"})
 
@@ -22,7 +21,6 @@ async def page(_scope: Any, _receive: Any, send: Any) -> None:
 def request(
     app: Any, path: str = "/health", method: str = "GET", scheme: str = "http", **fields: str
 ) -> tuple[int, dict[str, str], bytes]:
-    """Return status, header fields and body of one request."""
     events: list[dict[str, Any]] = []
 
     async def send(event: dict[str, Any]) -> None:

@@ -64,7 +64,6 @@ class Gateway(NamedTuple):
 
 @contextmanager
 def serving(files: CertificateFiles) -> Iterator[Gateway]:
-    """Run a gateway in a thread."""
     with closing(SingleNode()) as node:
         identity = IDENTITY._replace(cluster=node.cluster, member=node.member)
         core = SingleNodeCore(identity, node.config, node.store)
@@ -84,13 +83,11 @@ def channel(gateway: Gateway) -> Iterator[grpc.Channel]:
 
 
 def unary(gateway: Gateway) -> None:
-    """Read a key."""
     with channel(gateway) as opened:
         opened.unary_unary("/etcdserverpb.KV/Range")(RANGE, timeout=WAIT_S)
 
 
 def first_messages(gateway: Gateway, path: str, request: bytes, count: int) -> None:
-    """Read some messages of a stream."""
     with channel(gateway) as opened:
         call: Any = opened.stream_stream(path)(iter([request]), timeout=WAIT_S)
         for _ in range(count):
@@ -99,7 +96,6 @@ def first_messages(gateway: Gateway, path: str, request: bytes, count: int) -> N
 
 
 def watch(gateway: Gateway) -> None:
-    """Read an old event."""
     with channel(gateway) as opened:
         opened.unary_unary("/etcdserverpb.KV/Put")(rpc.PutRequest(key=b"w").SerializeToString(), timeout=WAIT_S)
     request = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"w", start_revision=1))
@@ -107,7 +103,6 @@ def watch(gateway: Gateway) -> None:
 
 
 def range_stream(gateway: Gateway) -> None:
-    """Read a key as a stream."""
     first_messages(gateway, "/etcdserverpb.KV/RangeStream", RANGE, 1)
 
 
@@ -127,18 +122,15 @@ def page(connection: http.client.HTTPConnection, method: str, path: str, body: s
 
 
 def json_call(gateway: Gateway) -> None:
-    """Read a key through the JSON gateway."""
     page(http.client.HTTPConnection(gateway.echo.address, timeout=WAIT_S), "POST", "/v3/kv/range", '{"key": "aw=="}')
 
 
 def v2_with_tls(gateway: Gateway) -> None:
-    """List the top directory."""
     connection = http.client.HTTPSConnection(gateway.echo.address, context=gateway.files.context(), timeout=WAIT_S)
     page(connection, "GET", "/v2/keys/")
 
 
 def zeromq(gateway: Gateway) -> None:
-    """Read a key."""
     with closing(RawZmqClient(gateway.node.endpoint)) as client:
         client.greet()
         client.send(CallBatch(calls=((1, 2, 0, RANGE),)))

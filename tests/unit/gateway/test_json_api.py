@@ -40,13 +40,11 @@ STREAM = "/v3/lease/keepalive"
 
 @pytest.fixture(name="gateway")
 def running_gateway() -> Iterator[EchoGateway]:
-    """A gateway with a healthy core."""
     with echo_gateway() as gateway:
         yield gateway
 
 
 def wait_for(condition: Callable[[], bool]) -> None:
-    """Wait until `condition` is true."""
     deadline = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < deadline, "the condition did not become true"
@@ -86,7 +84,6 @@ def test_unary_call_gets_json_response(gateway: EchoGateway) -> None:
 
 
 def test_error_has_grpc_code_and_http_status(gateway: EchoGateway) -> None:
-    """The body has `code` and `message`."""
     gateway.core.code = ErrorCode.FUTURE_REVISION
 
     assert post(gateway, "/v3/kv/range", {"key": "YQ=="}) == (
@@ -98,14 +95,12 @@ def test_error_has_grpc_code_and_http_status(gateway: EchoGateway) -> None:
 
 
 def test_invalid_json_is_an_invalid_argument(gateway: EchoGateway) -> None:
-    """The body is not JSON, or not the expected message."""
     for body in ("{", "[]", '{"key":"foo bar"}', '{"key":5}'):
         status, answer = post(gateway, PUT, body)
         assert (status, answer["code"]) == (400, 3), body
 
 
 def test_unknown_path_and_method_are_refused(gateway: EchoGateway) -> None:
-    """Unknown paths get 404, other methods than POST get 501."""
     assert post(gateway, "/v3/nothing", {}) == (404, {"code": 5, "message": "Not Found"})
     connection = http.client.HTTPConnection("127.0.0.1", gateway.client_port.port, timeout=20)
     connection.request("GET", PUT)
@@ -117,7 +112,6 @@ def test_unknown_path_and_method_are_refused(gateway: EchoGateway) -> None:
 
 
 def test_openapi_document_matches_served_paths(gateway: EchoGateway) -> None:
-    """`openapi.json` is up to date, and all its references are valid."""
     connection = http.client.HTTPConnection("127.0.0.1", gateway.client_port.port, timeout=20)
     connection.request("GET", "/openapi.json")
     response = connection.getresponse()
@@ -166,7 +160,6 @@ def test_rendering_counts_for_the_client_and_ends_when_it_is_gone(gateway: EchoG
 
 
 def test_call_of_disconnected_client_is_cancelled(gateway: EchoGateway) -> None:
-    """The core forgets the call."""
     body = json.dumps({"key": b64encode(HOLD).decode()}).encode()
     with socket.create_connection(("127.0.0.1", gateway.client_port.port), timeout=20) as raw:
         raw.sendall(b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
@@ -176,7 +169,6 @@ def test_call_of_disconnected_client_is_cancelled(gateway: EchoGateway) -> None:
 
 
 def test_call_ends_at_client_timeout(gateway: EchoGateway) -> None:
-    """`Grpc-Timeout` is the limit; a malformed value is an error."""
     held = {"key": b64encode(HOLD).decode()}
 
     assert post(gateway, PUT, held, grpc_timeout="50m") == (504, {"code": 4, "message": "context deadline exceeded"})
@@ -213,7 +205,6 @@ class LargeMessages:
             self.stream.end()
 
     def on_cancel(self) -> None:
-        """Record the call."""
         self.cancelled = True
 
 
@@ -232,12 +223,10 @@ def serve(
 
 
 def lines(response: http.client.HTTPResponse) -> list[Any]:
-    """Return the JSON value of each line of a response."""
     return [json.loads(line) for line in response.read().splitlines()]
 
 
 def test_stream_of_objects_gets_one_line_per_result(gateway: EchoGateway) -> None:
-    """White space between the objects is optional."""
     made = serve(gateway, Echo)
 
     with posted(gateway, STREAM, '{"ID":7} {"ID":"8"}') as response:
@@ -268,13 +257,10 @@ def test_responses_arrive_while_request_is_open(gateway: EchoGateway) -> None:
 
 
 def test_stream_error_is_status_before_first_result_and_line_after_it(gateway: EchoGateway) -> None:
-    """In both cases the body ends with a line that contains the error."""
-
     class Failing(Echo):
         """Fails immediately for id 1, otherwise after one result."""
 
         def on_message(self, body: bytes, now: Millis) -> None:
-            """End the stream with an error."""
             if body != b"\x08\x01":
                 self.stream.send(b"")
             self.stream.end(ErrorCode.COMPACTED)
@@ -293,7 +279,6 @@ def test_stream_error_is_status_before_first_result_and_line_after_it(gateway: E
 
 
 def test_call_that_requires_leader_fails_without_leader(gateway: EchoGateway) -> None:
-    """`Grpc-Metadata-hasleader` works for streams and for unary calls."""
     serve(gateway, Echo)
     gateway.call(gateway.core.streams.require_leader.on_leader_changed, MemberId(0), Millis(0))
 
@@ -321,7 +306,6 @@ def test_client_that_does_not_read_pauses_service(gateway: EchoGateway) -> None:
 
 
 def test_stream_of_disconnected_client_is_cancelled(gateway: EchoGateway) -> None:
-    """Its queue is removed."""
     made = serve(gateway, lambda stream: LargeMessages(stream, 1_000_000, 100_000), WATCH)
     with posted(gateway, "/v3/watch", {}) as response:
         response.readline()

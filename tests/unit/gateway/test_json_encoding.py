@@ -24,7 +24,6 @@ TEXT = st.text('aé"\\/{}[]\n\u2028😀', max_size=6)
 
 @st.composite
 def key_values(draw: st.DrawFn) -> mvcc.KeyValue:
-    """An arbitrary pair."""
     return mvcc.KeyValue(
         key=draw(SMALL_BYTES), value=draw(SMALL_BYTES), lease=draw(NUMBERS), mod_revision=draw(NUMBERS)
     )
@@ -51,7 +50,6 @@ def responses(draw: st.DrawFn) -> Any:
 
 @given(responses(), st.integers(1, 60))
 def test_written_json_is_read_back_and_equals_json_format(message: Any, part_bytes: int) -> None:
-    """This holds for messages in one piece and in parts."""
     codec = json_codec(message.DESCRIPTOR)
     text = codec.render(message)
 
@@ -63,7 +61,6 @@ def test_written_json_is_read_back_and_equals_json_format(message: Any, part_byt
 
 @given(responses())
 def test_json_format_output_in_camel_case_is_read(message: Any) -> None:
-    """Enums are numbers in this output."""
     text = json_format.MessageToJson(message, preserving_proto_field_name=False, use_integers_for_enums=True)
 
     assert read_message(type(message), text.encode()) == message
@@ -71,7 +68,6 @@ def test_json_format_output_in_camel_case_is_read(message: Any) -> None:
 
 @given(st.binary(max_size=80))
 def test_arbitrary_bytes_are_a_message_or_raise_json_error(body: bytes) -> None:
-    """No other exception is raised."""
     for codec in (rpc.TxnRequest, rpc.RangeRequest):
         try:
             read_message(codec, body)
@@ -132,7 +128,6 @@ def test_invalid_message_raises_json_error(text: str) -> None:
 
 
 def test_two_fields_of_a_oneof_raise_json_error() -> None:
-    """Only one of them can be set."""
     with pytest.raises(JsonError):
         read_message(rpc.RequestOp, b'{"request_range":{},"request_put":{}}')
 
@@ -167,7 +162,6 @@ def test_invalid_stream_of_objects_raises_json_error() -> None:
 
 
 def test_every_rpc_has_a_json_path() -> None:
-    """The message types are those of the RPC."""
     table = all_methods()
     reachable = {f"/{service}/{name}".encode() for service, name in JSON_PATHS.values()}
 

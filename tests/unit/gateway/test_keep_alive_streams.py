@@ -26,7 +26,6 @@ class Lessor:
         self.asked: dict[bytes, OnAnswer] = {}
 
     def request(self, _method: Method, body: bytes, _credentials: Credentials, on_answer: OnAnswer) -> None:
-        """Store the callback of a request."""
         self.asked[body] = on_answer
 
 
@@ -51,7 +50,6 @@ def taken(table: StreamTable) -> tuple[list[bytes], ErrorCode | None]:
 
 
 def test_keep_alive_responses_have_the_order_of_requests() -> None:
-    """Later answers wait for the first one."""
     table, lessor = stream_of(b"1", b"2", b"3")
     lessor.asked[b"3"](0, b"three")
     lessor.asked[b"2"](0, b"two")
@@ -62,7 +60,6 @@ def test_keep_alive_responses_have_the_order_of_requests() -> None:
 
 
 def test_keep_alive_error_ends_the_stream_after_earlier_responses() -> None:
-    """Later requests get no response."""
     table, lessor = stream_of(b"1", b"2", b"3")
     lessor.asked[b"2"](int(ErrorCode.PERMISSION_DENIED), b"")
     lessor.asked[b"3"](0, b"three")

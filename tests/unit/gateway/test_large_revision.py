@@ -58,7 +58,6 @@ def test_more_different_watchers_than_one_pass_serves_all_get_the_revision() -> 
 
 
 def test_other_watchers_catch_up_between_the_slices_of_a_large_revision() -> None:
-    """They do not wait for its end."""
     world = loaded(30)
     world.do(DELETION)
     world.put(b"small")
@@ -102,7 +101,6 @@ def test_compaction_after_a_large_revision_waits_for_the_watchers_that_were_sync
 
 
 def test_full_disk_cancels_only_the_watcher_that_needs_a_spool() -> None:
-    """Its stream stays open."""
     world = loaded(12)
     world.spools.directory.disk.capacity_bytes = FREE_BYTES_MIN
     world.do(DELETION)

@@ -14,7 +14,6 @@ TWICE = rpc.TxnRequest(success=[*txn_of(put_or_delete, 200_000).success] * 2).Se
 
 
 def leading_core() -> Gateway:
-    """Return a gateway with a leader."""
     core = make_core()
     lead(core, 1)
     progress(core, 1)
@@ -33,7 +32,6 @@ def turns_until_proposed(core: Gateway, now: int = 0) -> tuple[int, list[bytes]]
 
 
 def test_large_txn_does_not_delay_a_later_put() -> None:
-    """The put is proposed first; the txn follows unchanged."""
     core = leading_core()
     ask(core, 1, "Txn", LARGE)
     ask(core, 2, "Put", put())
@@ -46,7 +44,6 @@ def test_large_txn_does_not_delay_a_later_put() -> None:
 
 
 def test_large_txn_with_duplicate_keys_is_refused() -> None:
-    """All of its operations are checked."""
     core = leading_core()
     ask(core, 1, "Txn", TWICE)
 
@@ -57,7 +54,6 @@ def test_large_txn_with_duplicate_keys_is_refused() -> None:
 
 
 def test_cancelled_large_txn_is_not_checked() -> None:
-    """The next one is checked instead."""
     core = leading_core()
     ask(core, 1, "Txn", TWICE)
     ask(core, 2, "Txn", LARGE)
@@ -70,7 +66,6 @@ def test_cancelled_large_txn_is_not_checked() -> None:
 
 
 def test_large_txn_expires_during_its_check() -> None:
-    """Its check does not continue."""
     core = leading_core()
     ask(core, 1, "Txn", LARGE, until=50)
     ask(core, 2, "Txn", LARGE)

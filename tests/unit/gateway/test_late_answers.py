@@ -39,7 +39,6 @@ FIRST, SECOND = Holder("10.0.0.1"), Holder("10.0.0.2")
 
 @pytest.fixture
 def gateway() -> Gateway:
-    """Return a gateway with a leader."""
     core = make_core(max_spool_bytes=SPOOL_BYTES_MAX)
     lead(core, 1)
     return core
@@ -57,7 +56,6 @@ def late(gateway: Gateway, holders: list[Holder], code: ErrorCode, name: str = "
 
 
 def answer(gateway: Gateway, ticket: Ticket, body: bytes = b"late", *, in_spool: bool = False) -> None:
-    """Answer a call as the applier does."""
     spool = None
     if in_spool:
         spool = gateway.spools.directory.new_path()

@@ -42,7 +42,6 @@ class ListeningCore(EchoCore):
         self.on_message: Callable[[Message], list[Effect]] = lambda _message: []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Record a message."""
         self.received.append((source.actor, message))
         return [*super().handle(message, source, now), *self.on_message(message)]
 
@@ -76,7 +75,6 @@ def lonely_node() -> Node:
 
 
 def test_callback_runs_after_submit_returns(node: Node) -> None:
-    """Each runs once."""
     recent_events: list[object] = []
 
     def on_last_answer(code: int, _body: bytes) -> None:
@@ -94,7 +92,6 @@ def test_callback_runs_after_submit_returns(node: Node) -> None:
 
 
 def test_cancelled_call_is_not_answered(node: Node) -> None:
-    """This holds also if the core has already answered."""
     recent_events: list[object] = []
 
     def ask() -> None:
@@ -110,7 +107,6 @@ def test_cancelled_call_is_not_answered(node: Node) -> None:
 
 
 def test_deadline_wakes_the_core(node: Node) -> None:
-    """A new deadline before the current one replaces the timer."""
     recent_events: list[tuple[str, int]] = []
 
     def ask() -> None:
@@ -133,7 +129,6 @@ def test_deadline_wakes_the_core(node: Node) -> None:
 
 
 def test_connection_is_flushed_once_after_all_answers_of_a_turn(node: Node) -> None:
-    """Ten answers cause one write."""
     answered: list[int] = []
     written: list[int] = []
 
@@ -154,7 +149,6 @@ def test_connection_is_flushed_once_after_all_answers_of_a_turn(node: Node) -> N
 
 
 def test_many_answers_do_not_block_other_events(node: Node) -> None:
-    """The loop handles them in time slices."""
     total = 12 * ANSWERS_PER_SLICE
     answered = 0
     seen_between: list[int] = []
@@ -185,8 +179,6 @@ def test_many_answers_do_not_block_other_events(node: Node) -> None:
 
 
 def test_exception_in_the_core_ends_the_loop(node: Node) -> None:
-    """The halt has the exception as its reason."""
-
     def fail(_now: Millis) -> list[Effect]:
         raise ValueError("no such thing")
 
@@ -196,8 +188,6 @@ def test_exception_in_the_core_ends_the_loop(node: Node) -> None:
 
 
 def test_exception_in_a_background_job_ends_the_loop(node: Node) -> None:
-    """The halt has the exception as its reason."""
-
     def job() -> Message:
         raise ValueError("no such thing")
 
@@ -209,7 +199,6 @@ def test_exception_in_a_background_job_ends_the_loop(node: Node) -> None:
 
 
 def test_result_of_a_background_job_is_passed_to_the_core(node: Node) -> None:
-    """It is a message from the gateway itself."""
     message = gateway_applier.StoreProgressed(
         applied=Index(1), revision=Revision(2), compacted=Revision(0), logical_bytes=3
     )
@@ -242,12 +231,10 @@ def links_of(sockets: SocketPoller, actor: str, incarnation: int, to: str) -> Lo
 
 
 def progressed(number: int) -> raft_applier.EntriesApplied:
-    """Return a message with a number."""
     return raft_applier.EntriesApplied(applied=Index(number))
 
 
 def test_messages_of_a_burst_arrive_in_order(sockets: SocketPoller) -> None:
-    """They arrive while the loop is busy."""
     raft = links_of(sockets, "raft", 1, "gateway")
     node = Node(links_of(sockets, "gateway", 1, "raft"))
     total = 3000
@@ -269,7 +256,6 @@ def test_messages_of_a_burst_arrive_in_order(sockets: SocketPoller) -> None:
 
 
 def test_message_that_arrives_during_a_send_is_handled(sockets: SocketPoller) -> None:
-    """Each answer arrives while the loop sends."""
     theirs = SocketPoller()
     raft = links_of(theirs, "raft", 1, "gateway")
     node = Node(links_of(sockets, "gateway", 1, "raft"))
@@ -302,7 +288,6 @@ def test_message_that_arrives_during_a_send_is_handled(sockets: SocketPoller) ->
 
 
 def test_metrics_reports_are_not_passed_to_the_core(sockets: SocketPoller) -> None:
-    """The metrics page gets them."""
     wal = links_of(sockets, "wal", 1, "gateway")
     node = Node(links_of(sockets, "gateway", 1, "raft"))
     report = lifecycle.MetricsReported(
@@ -342,7 +327,6 @@ def test_lost_packet_on_a_link_ends_the_gateway(sockets: SocketPoller) -> None:
 
 
 def test_stop_message_ends_the_loop_without_failure() -> None:
-    """The supervisor gets `ActorHalted`."""
     supervisor, own = SupervisorLink.pair()
     node = Node(supervisor_link=own)
 
@@ -410,7 +394,6 @@ def test_gateway_ends_without_its_supervisor() -> None:
 
 
 def test_restarted_actor_is_connected_and_reported_to_the_core(sockets: SocketPoller) -> None:
-    """Messages go to the new process."""
     supervisor, own = SupervisorLink.pair()
     node = Node(links_of(sockets, "gateway", 1, "raft"), own)
     theirs = SocketPoller()

@@ -23,7 +23,6 @@ RAISE = (
 
 
 def stands(gateway: Gateway, size: int, *alarms: tuple[int, MemberId], revision: int = 1, now: int = 0) -> None:
-    """Report the state of the store."""
     message = gateway_applier.StoreProgressed(
         applied=Index(1), revision=Revision(revision), compacted=Revision(0), logical_bytes=size, alarms=alarms
     )
@@ -31,7 +30,6 @@ def stands(gateway: Gateway, size: int, *alarms: tuple[int, MemberId], revision:
 
 
 def proposed(message: object) -> list[Command]:
-    """Return the commands of a batch."""
     assert isinstance(message, gateway_raft.ProposeBatch)
     return decode_batch(message.data).commands
 
@@ -76,7 +74,6 @@ def test_member_raises_its_own_alarm_beside_that_of_another(full: Gateway) -> No
 
 
 def test_put_over_the_quota_is_refused_if_the_alarm_fails(full: Gateway) -> None:
-    """The next put proposes the alarm again."""
     ask(full, 1, "Put", put())
     batch = only_turn(full)
     lead(full, 2)
@@ -86,7 +83,6 @@ def test_put_over_the_quota_is_refused_if_the_alarm_fails(full: Gateway) -> None
 
 
 def test_cancelled_put_over_the_quota_gets_no_answer(full: Gateway) -> None:
-    """The alarm is raised all the same."""
     ask(full, 1, "Put", put())
     batch = only_turn(full)
     full.cancel(1)
@@ -95,7 +91,6 @@ def test_cancelled_put_over_the_quota_gets_no_answer(full: Gateway) -> None:
 
 
 def test_put_below_the_quota_is_proposed() -> None:
-    """No alarm is raised."""
     gateway = make_core(quota_bytes=QUOTA)
     lead(gateway, 1)
     stands(gateway, 100)
@@ -178,7 +173,6 @@ def test_revision_mode_compacts_every_five_minutes() -> None:
 
 
 def test_auto_compaction_mode_follows_the_configuration() -> None:
-    """Mode and retention must fit; the default keeps all history."""
     assert CompactionConfig().auto_mode == "off"
     for bad in ({"auto_mode": "periodic"}, {"auto_retention_ms": 5}, {"auto_mode": "revision", "auto_retention_ms": 5}):
         with pytest.raises(ValueError, match="no other"):
@@ -187,7 +181,6 @@ def test_auto_compaction_mode_follows_the_configuration() -> None:
 
 @given(period_ms=st.integers(1, 100 * HOUR_MS), steps=st.lists(st.integers(1, HOUR_MS), max_size=60))
 def test_history_of_a_period_is_never_compacted(period_ms: int, steps: list[int]) -> None:
-    """This holds for any period, and if `wake` is called late."""
     clock, reported_at = Clock(period_ms), [0]
     for revision, step in enumerate(steps, start=2):
         reported_at.append(reported_at[-1] + step)

@@ -16,7 +16,6 @@ FSYNC = "etcd_disk_wal_fsync_duration_seconds"
 
 
 def report(page: MetricsPage, actor: str, incarnation: int, metrics: ActorMetrics) -> None:
-    """Report `metrics` as an actor's loop does."""
     page.report(
         MetricsReported(
             actor=actor,
@@ -38,14 +37,12 @@ def samples(page: MetricsPage) -> dict[tuple[str, tuple[tuple[str, str], ...]], 
 
 
 def counted(**counters: float) -> ActorMetrics:
-    """Return metrics with these counters."""
     metrics = ActorMetrics()
     metrics.counters.update(counters)
     return metrics
 
 
 def test_actor_restart_does_not_decrease_counters() -> None:
-    """The counts of earlier incarnations are added."""
     page = MetricsPage(ActorMetrics())
     seen = []
     for incarnation, values in ((1, (5, 9)), (2, (0, 3)), (4, (1,))):
@@ -57,7 +54,6 @@ def test_actor_restart_does_not_decrease_counters() -> None:
 
 
 def test_late_report_of_earlier_incarnation_is_ignored() -> None:
-    """The actor has restarted before the report arrives."""
     page = MetricsPage(ActorMetrics())
     report(page, "wal", 2, counted(etcd_mvcc_put_total=4))
 
@@ -67,7 +63,6 @@ def test_late_report_of_earlier_incarnation_is_ignored() -> None:
 
 
 def test_counters_of_actors_and_gateway_are_summed() -> None:
-    """The page has one counter per node."""
     own = counted(actd_peer_faults_total=1)
     page = MetricsPage(own)
     report(page, "raft", 1, counted(actd_peer_faults_total=2))
@@ -77,7 +72,6 @@ def test_counters_of_actors_and_gateway_are_summed() -> None:
 
 
 def test_labels_in_keys_become_labels_of_samples() -> None:
-    """Actors report labels as part of the key."""
     page = MetricsPage(ActorMetrics())
     metrics = ActorMetrics()
     metrics.count('etcd_network_peer_sent_bytes_total{To="1f"}', 10)
@@ -101,12 +95,10 @@ def test_labels_in_keys_become_labels_of_samples() -> None:
     ],
 )
 def test_key_is_parsed_into_name_and_labels(key: str, parsed: tuple[str, dict[str, str]]) -> None:
-    """Escaped characters are supported; an invalid key becomes a valid name."""
     assert parse_key(key) == parsed
 
 
 def test_histograms_are_summed_over_incarnations() -> None:
-    """The buckets on the page are cumulative."""
     page = MetricsPage(ActorMetrics())
     for incarnation in (1, 2):
         metrics = ActorMetrics()
@@ -124,7 +116,6 @@ def test_histograms_are_summed_over_incarnations() -> None:
 
 
 def test_histogram_with_other_bounds_is_ignored() -> None:
-    """The number of its buckets does not match `HISTOGRAM_BOUNDS`."""
     page = MetricsPage(ActorMetrics())
     page.report(
         MetricsReported(
@@ -140,7 +131,6 @@ def test_histogram_with_other_bounds_is_ignored() -> None:
 
 
 def test_gauge_has_latest_value() -> None:
-    """Its value can decrease."""
     page = MetricsPage(ActorMetrics())
     for value in (7.0, 2.0):
         metrics = ActorMetrics()
@@ -160,15 +150,12 @@ def test_metrics_without_labels_are_present_before_first_report() -> None:
 
 
 def test_described_histograms_have_bounds() -> None:
-    """Every histogram in `DESCRIPTIONS` is also in `HISTOGRAM_BOUNDS`."""
     described = {name for name, description in DESCRIPTIONS.items() if description.kind == "histogram"}
 
     assert described <= set(HISTOGRAM_BOUNDS)
 
 
 def test_samples_of_gateway_ports_are_included() -> None:
-    """The page collects them at each scrape."""
-
     def collect() -> Iterator[Sample]:
         yield "grpc_server_started_total", {"grpc_method": "Put"}, 3
 
@@ -176,7 +163,6 @@ def test_samples_of_gateway_ports_are_included() -> None:
 
 
 def test_process_metrics_of_this_process_are_read() -> None:
-    """CPU time, memory, descriptors and start time are plausible."""
     metrics = {name: value for name, _, value in read_processes(node_pids())}
 
     assert metrics["process_resident_memory_bytes"] > 1_000_000

@@ -95,7 +95,6 @@ def answer_members(core: Gateway, now: int = 0) -> None:
 
 
 def test_no_request_reaches_the_applier_directly_before_catch_up(core: Gateway) -> None:
-    """This holds for each method and stream."""
     for number, each in METHODS_BY_NUMBER.items():
         core.submit(number, each, BODIES.get(each.name, b""), Millis(0), None)
     for call_id, (stream, body) in enumerate(STREAMS.items(), start=1000):
@@ -187,7 +186,6 @@ def test_member_is_no_learner_before_catch_up(core: Gateway) -> None:
 
 
 def test_on_ready_is_called_once_when_the_member_table_has_the_client_urls() -> None:
-    """Restarts of actors do not repeat it."""
     made = make_core(caught_up=False)
     made.identity = made.identity._replace(client_urls=("http://n",))
     done_at_call: list[bool] = []

@@ -43,7 +43,6 @@ def gateway() -> Iterator[Gateway]:
 
 
 def test_commands_over_the_limit_of_a_batch_follow_in_a_second_one(gateway: Gateway) -> None:
-    """Both batches are sent in the same turn, in order."""
     for call_id in range(COMMANDS_PER_BATCH_MAX + 5):
         ask(gateway, call_id, "Put", put(b"%d" % call_id))
     first, second = turn(gateway)
@@ -53,7 +52,6 @@ def test_commands_over_the_limit_of_a_batch_follow_in_a_second_one(gateway: Gate
 
 
 def test_batch_stays_below_size_limit_except_for_a_single_large_command(gateway: Gateway) -> None:
-    """The order of the commands stays the same."""
     large = put(b"large", b"x" * (BATCH_BYTES_MAX + 1))
     half = put(b"half", b"x" * (BATCH_BYTES_MAX // 2))
     for call_id, body in enumerate((half, large, half, half)):
@@ -68,7 +66,6 @@ def test_batch_stays_below_size_limit_except_for_a_single_large_command(gateway:
 
 
 def test_reads_queue_up_while_two_batches_are_unanswered(gateway: Gateway) -> None:
-    """The next batch has all of them."""
     for call_id in (1, 2):
         ask(gateway, call_id, "Range", get())
         only_turn(gateway)
@@ -142,7 +139,6 @@ def test_reads_to_a_stalled_applier_are_limited(gateway: Gateway, *, serializabl
 
 
 def test_expired_proposals_free_the_batcher(gateway: Gateway) -> None:
-    """The gauge of pending proposals no longer counts them."""
     lead(gateway, 2, OTHER)
     calls = fill_batcher(gateway, until=200)
     assert turn(gateway, 300) == []
@@ -164,7 +160,6 @@ def test_cancelled_proposals_free_the_batcher(gateway: Gateway) -> None:
 
 
 def test_cancelled_call_is_not_sent(gateway: Gateway) -> None:
-    """The other calls of the turn are."""
     ask(gateway, 1, "Put", put(b"gone"))
     ask(gateway, 2, "Put", put(b"stays"))
     gateway.cancel(1)
@@ -172,7 +167,6 @@ def test_cancelled_call_is_not_sent(gateway: Gateway) -> None:
 
 
 def test_refused_reads_pause_only_linearizable_reads(gateway: Gateway) -> None:
-    """Proposals and serializable reads continue."""
     ask(gateway, 1, "Range", get())
     read = only_turn(gateway)
     tell(gateway, "raft", gateway_raft.ReadsRefused(batch_number=read.batch_number, code=ErrorCode.NO_LEADER), 1)
@@ -183,7 +177,6 @@ def test_refused_reads_pause_only_linearizable_reads(gateway: Gateway) -> None:
 
 
 def test_refused_reads_are_sent_again_before_later_ones(gateway: Gateway) -> None:
-    """The answer to the refused batch is ignored."""
     for call_id in (1, 2):
         ask(gateway, call_id, "Range", get(b"%d" % call_id))
     first = only_turn(gateway)
@@ -199,7 +192,6 @@ def test_refused_reads_are_sent_again_before_later_ones(gateway: Gateway) -> Non
 
 @pytest.mark.parametrize("kind", ["Put", "Range"])
 def test_call_fails_if_raft_has_too_many_requests(gateway: Gateway, kind: str) -> None:
-    """The request is not sent again."""
     ask(gateway, 1, kind, put() if kind == "Put" else get())
     batch_number = only_turn(gateway).batch_number
     form = gateway_raft.ProposalRefused if kind == "Put" else gateway_raft.ReadsRefused
@@ -209,7 +201,6 @@ def test_call_fails_if_raft_has_too_many_requests(gateway: Gateway, kind: str) -
 
 
 def test_refusal_of_a_failed_batch_is_ignored(gateway: Gateway) -> None:
-    """It does not pause later proposals."""
     ask(gateway, 1, "Put", put())
     batch_number = only_turn(gateway).batch_number
     lead(gateway, 2, OTHER)
@@ -253,7 +244,6 @@ def test_refused_batch_is_proposed_to_the_next_leader(gateway: Gateway) -> None:
 
 
 def test_refused_batch_without_open_calls_is_not_proposed_again(gateway: Gateway) -> None:
-    """Its only call is cancelled."""
     ask(gateway, 1, "Put", put())
     first = only_turn(gateway)
     tell(gateway, "raft", gateway_raft.ProposalRefused(batch_number=first.batch_number, code=ErrorCode.NO_LEADER))
@@ -274,7 +264,6 @@ def test_answers_to_an_earlier_gateway_process_are_ignored(gateway: Gateway) -> 
 
 
 def test_read_over_half_a_second_counts_as_slow(gateway: Gateway) -> None:
-    """In `etcd_server_slow_read_indexes_total`."""
     ask(gateway, 1, "Range", get())
     batch_number = only_turn(gateway).batch_number
     tell(gateway, "applier", served(batch_number, (0, b"late")), 700)
@@ -323,7 +312,6 @@ def test_status_has_current_leader_and_term(gateway: Gateway) -> None:
 
 
 def test_failed_status_is_returned_unchanged(gateway: Gateway) -> None:
-    """Leader and term are added to successful ones only."""
     gateway.submit(1, method("Status", "Maintenance"), b"", Millis(0), None)
     tell(gateway, "applier", served(only_turn(gateway).batch_number, (ErrorCode.UNHEALTHY, b"")))
     assert gateway.answers == [(1, ErrorCode.UNHEALTHY, b"")]

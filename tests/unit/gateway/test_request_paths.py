@@ -46,7 +46,6 @@ def test_other_path_is_redirected_to_clean_path(target: str, location: bytes) ->
 
 @pytest.mark.parametrize("target", ["/", "/version", "/v3/kv/range", "/readyz/", "/a%2F%2Fb", "*", "h:1"])
 def test_clean_path_is_served(target: str) -> None:
-    """So is a target that is not a path."""
     assert request(target) == (200, {b"path": target.encode(), b"got-host": b"x"})
 
 

@@ -20,18 +20,15 @@ pytestmark = pytest.mark.sources
 
 
 def wants(lease: int = 0, name: bytes = b"x") -> lock.LockRequest:
-    """Return a request for the lock "x"."""
     return lock.LockRequest(name=name, lease=lease)
 
 
 def campaign(lease: int = 0, value: bytes = b"v") -> election.CampaignRequest:
-    """Return a Campaign in the election "e"."""
     return election.CampaignRequest(name=b"e", lease=lease, value=value)
 
 
 @pytest.fixture
 def world() -> ServiceWorld:
-    """Return a new node."""
     return ServiceWorld()
 
 
@@ -39,7 +36,6 @@ def world() -> ServiceWorld:
 
 
 def test_lock_is_granted_in_the_order_of_requests(world: ServiceWorld) -> None:
-    """Each unlock answers one call and wakes no other."""
     leases = [world.grant() for _ in range(20)]
     calls = [world.start(wants(lease)) for lease in leases]
     for place, (call, lease) in enumerate(zip(calls, leases, strict=True)):
@@ -59,7 +55,6 @@ def test_lock_with_the_same_lease_returns_the_same_key(world: ServiceWorld) -> N
 
 
 def test_lock_without_lease_gets_a_lease_of_the_node(world: ServiceWorld) -> None:
-    """It is revoked if the client cancels."""
     held = world.do(wants())
     assert held.key == b"x/%x" % world.do(rpc.LeaseLeasesRequest()).leases[0].ID
     waiting = world.start(wants())
@@ -69,12 +64,10 @@ def test_lock_without_lease_gets_a_lease_of_the_node(world: ServiceWorld) -> Non
 
 
 def test_lock_with_unknown_lease_is_refused(world: ServiceWorld) -> None:
-    """The error is that of a put."""
     assert world.call(wants(99)) == (ErrorCode.LEASE_NOT_FOUND, None)
 
 
 def test_cancelled_and_expired_locks_delete_their_keys(world: ServiceWorld) -> None:
-    """The next waiter gets the lock."""
     leases = [world.grant() for _ in range(4)]
     held = world.do(wants(leases[0]))
     gone, late = world.start(wants(leases[1])), world.start(wants(leases[2]), timeout_ms=300)
@@ -104,7 +97,6 @@ def test_lock_cancelled_during_a_request_deletes_its_key(world: ServiceWorld) ->
 
 
 def test_waiter_with_expired_lease_gets_an_error(world: ServiceWorld) -> None:
-    """The next waiter gets the lock."""
     leases = [world.grant() for _ in range(3)]
     calls = [world.start(wants(lease)) for lease in leases]
     world.revoke(leases[1])
@@ -171,7 +163,6 @@ def test_waiter_survives_compaction_of_the_unlock(world: ServiceWorld) -> None:
 
 
 def test_waiting_locks_are_limited_by_watchers_and_streams() -> None:
-    """A refused call leaves no key."""
     for world in (ServiceWorld(max_watchers=2), ServiceWorld(max_open_streams=2)):
         held = world.do(wants(world.grant()))
         leases = [world.grant() for _ in range(3)]
@@ -221,7 +212,6 @@ def test_only_the_oldest_key_holds_the_lock(seed: int) -> None:
 
 
 def test_observer_gets_each_leader_and_value_in_order(world: ServiceWorld) -> None:
-    """A former leader cannot proclaim."""
     observer = world.observe(b"e")
     first, second = world.grant(), world.grant()
     leader = world.do(campaign(first, b"one")).leader
@@ -285,7 +275,6 @@ def test_waiting_observers_keep_no_parsed_value(world: ServiceWorld) -> None:
 
 
 def test_second_campaign_changes_the_value(world: ServiceWorld) -> None:
-    """The key stays the same."""
     lease = world.grant()
     first = world.do(campaign(lease, b"one"))
     again = world.do(campaign(lease, b"two"))
@@ -294,7 +283,6 @@ def test_second_campaign_changes_the_value(world: ServiceWorld) -> None:
 
 
 def test_candidate_with_expired_lease_gets_an_error(world: ServiceWorld) -> None:
-    """Its key is deleted before its turn."""
     first, second = world.grant(), world.grant()
     world.do(campaign(first))
     waiting = world.start(campaign(second))
@@ -304,7 +292,6 @@ def test_candidate_with_expired_lease_gets_an_error(world: ServiceWorld) -> None
 
 
 def test_cancelled_candidate_is_not_elected(world: ServiceWorld) -> None:
-    """The next one is."""
     first, second, third = (world.grant() for _ in range(3))
     leader = world.do(campaign(first)).leader
     gone, waiting = world.start(campaign(second)), world.start(campaign(third))

@@ -76,7 +76,6 @@ def test_limit_holds_and_refuses_nothing_below_it(
 
 
 def test_branches_of_a_queue_take_turns_at_each_level() -> None:
-    """Items of one path keep their order."""
     queue: FairQueue[str] = FairQueue()
     for item in ("ax1", "ax2", "ax3", "ay1", "ay2", "bx1", "bx2", "cx1"):
         queue.append(tuple(item[:2]), item)
@@ -93,7 +92,6 @@ def submit(core: Gateway, who: Holder, call_ids: range, name: str, body: bytes) 
 
 
 def test_small_put_passes_the_large_ones_of_another_client() -> None:
-    """It is in the first batch, although it came last."""
     core = make_core()
     lead(core, 1)
     submit(core, holder(), range(1, 50), "Put", put(value=bytes(600_000)))

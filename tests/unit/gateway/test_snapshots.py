@@ -79,14 +79,12 @@ class Saver:
                 streams.held(self.call_id, self.held, NOW)
 
     def catch_up(self) -> None:
-        """Read everything."""
         self.held = 0
         self.gateway.streams.held(self.call_id, 0, NOW)
 
 
 @pytest.fixture
 def gateway() -> Gateway:
-    """Return a gateway."""
     return make_core()
 
 
@@ -105,7 +103,6 @@ def test_snapshot_is_the_file_followed_by_its_sha256(gateway: Gateway, size: int
 
 
 def test_slow_client_delays_the_next_piece(gateway: Gateway) -> None:
-    """The gateway reads it when the client has read the previous ones."""
     file = bytes(4 * HIGH_WATER_BYTES)
     saver = Saver(gateway, 1, file, slow=True).run()
     assert saver.outcome is None
@@ -127,7 +124,6 @@ def test_cancelled_snapshot_deletes_the_file(gateway: Gateway) -> None:
 
 
 def test_snapshot_over_the_limit_is_refused(gateway: Gateway) -> None:
-    """The end of another one makes room."""
     savers = [Saver(gateway, call_id, bytes(4 * HIGH_WATER_BYTES), slow=True).run() for call_id in range(STREAMS_MAX)]
     assert Saver(gateway, 99, b"").run().outcome == ErrorCode.TOO_MANY_REQUESTS
     gateway.streams.cancel(0)

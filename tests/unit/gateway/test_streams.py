@@ -24,7 +24,6 @@ def taken(table: StreamTable) -> dict[int, tuple[list[bytes], ErrorCode | None]]
 
 
 def test_stream_returns_responses_in_order_and_then_its_status() -> None:
-    """Messages after the end are ignored."""
     table, (echoes) = echo_table()
     table.open(1, ECHO, PLAIN, NOW)
     table.message(1, b"ab", NOW)
@@ -37,7 +36,6 @@ def test_stream_returns_responses_in_order_and_then_its_status() -> None:
 
 
 def test_service_can_respond_after_half_close() -> None:
-    """It ends the stream itself."""
     table, echoes = echo_table()
     table.open(1, ECHO, PLAIN, NOW)
     table.half_close(1, NOW)
@@ -47,7 +45,6 @@ def test_service_can_respond_after_half_close() -> None:
 
 
 def test_cancelled_stream_sends_nothing() -> None:
-    """The service gets one `on_cancel`."""
     table, echoes = echo_table()
     table.open(1, ECHO, PLAIN, NOW)
     table.message(1, b"x", NOW)
@@ -62,7 +59,6 @@ def test_cancelled_stream_sends_nothing() -> None:
 
 
 def test_streams_over_the_limit_and_unknown_methods_are_refused() -> None:
-    """Each ends with a status."""
     table, _ = echo_table(streams_max=1)
     table.open(1, ECHO, PLAIN, NOW)
     table.open(2, ECHO, PLAIN, NOW)
@@ -75,7 +71,6 @@ def test_streams_over_the_limit_and_unknown_methods_are_refused() -> None:
 
 
 def test_deadline_ends_the_stream() -> None:
-    """Streams without a deadline continue."""
     table, echoes = echo_table()
     table.open(1, ECHO, StreamHead(deadline=Millis(50)), NOW)
     table.open(2, ECHO, PLAIN, NOW)
@@ -133,7 +128,6 @@ def test_stream_that_requires_a_leader_survives_an_election() -> None:
 
 
 def test_service_pauses_while_the_client_does_not_read() -> None:
-    """`on_writable` continues it."""
     table, _ = echo_table()
     floods: list[Flood] = []
 
@@ -177,7 +171,6 @@ def test_stream_of_a_client_that_sends_without_reading_is_aborted() -> None:
 
 
 def test_end_all_sends_queued_messages_first() -> None:
-    """The status follows them."""
     table, _ = echo_table()
     for call_id in (1, 2):
         table.open(call_id, ECHO, PLAIN, NOW)

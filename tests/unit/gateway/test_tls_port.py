@@ -37,12 +37,10 @@ WAIT_S = 60
 
 @pytest.fixture(name="files")
 def certificate_files(tmp_path: Path) -> CertificateFiles:
-    """A CA and a server certificate."""
     return CertificateFiles(tmp_path)
 
 
 def put(channel: grpc.Channel, value: bytes = b"v") -> bytes:
-    """Put a value; return the value in the response."""
     request = rpc.PutRequest(key=b"k", value=value).SerializeToString()
     return rpc.PutResponse.FromString(channel.unary_unary(PUT)(request, timeout=WAIT_S)).prev_kv.value
 
@@ -80,7 +78,6 @@ def refusal(gateway: EchoGateway, context: ssl.SSLContext) -> str:
 
 
 def test_grpc_and_pages_share_the_tls_port(files: CertificateFiles) -> None:
-    """Calls use HTTP/2, the pages HTTP/1.1."""
     with echo_gateway(tls=files.config()) as gateway, files.channel(gateway.address) as channel:
         assert put(channel, bytes(range(256)) * 4000) == bytes(range(256)) * 4000
         assert page(gateway, files.context()) == 200
@@ -132,25 +129,21 @@ def test_common_name_is_set_only_with_client_cert_auth(files: CertificateFiles, 
 
 
 def expired(files: CertificateFiles) -> dict[str, object]:
-    """An expired certificate."""
     files.client("mallory", days=-1)
     return {}
 
 
 def foreign(files: CertificateFiles) -> dict[str, object]:
-    """A certificate of an unknown CA."""
     files.client("mallory", ca=make_ca("another CA", 10))
     return {}
 
 
 def for_servers(files: CertificateFiles) -> dict[str, object]:
-    """A certificate for servers only."""
     files.write("mallory", issue(files.ca, "mallory", (), 10, server=True))
     return {}
 
 
 def revoked(files: CertificateFiles) -> dict[str, object]:
-    """A revoked certificate."""
     return {"crl_file": str(files.revoke(files.client("mallory")))}
 
 
@@ -220,7 +213,6 @@ def test_client_that_does_not_trust_the_server_is_counted(files: CertificateFile
 
 
 def test_plain_http_request_gets_400_with_reason(files: CertificateFiles) -> None:
-    """The response is in plain text."""
     with echo_gateway(tls=files.config()) as gateway:
         connection = http.client.HTTPConnection("127.0.0.1", gateway.client_port.port, timeout=WAIT_S)
         with closing(connection):
@@ -245,7 +237,6 @@ def test_plain_grpc_client_fails_and_reconnects_with_a_pause(files: CertificateF
 
 @pytest.mark.parametrize("data", [b"\x00\x01\x02", b"\x16\x03\x01\x00\x05hello", b"\x16" * 2000])
 def test_invalid_handshake_closes_only_its_own_connection(files: CertificateFiles, data: bytes) -> None:
-    """Other clients are served afterwards."""
     with echo_gateway(tls=files.config()) as gateway:
         with socket.create_connection(("127.0.0.1", gateway.client_port.port), WAIT_S) as plain:
             plain.sendall(data)
@@ -256,7 +247,6 @@ def test_invalid_handshake_closes_only_its_own_connection(files: CertificateFile
 
 
 def test_new_server_certificate_is_used_without_restart(files: CertificateFiles) -> None:
-    """New connections get the new certificate, and existing ones stay open."""
     with echo_gateway(tls=files.config()) as gateway, files.channel(gateway.address) as channel:
         assert put(channel) == b"v"
         renewed = issue(files.ca, "server", ("127.0.0.1", "localhost", "renewed"), 10, server=True)
@@ -330,7 +320,6 @@ def test_revocation_list_past_its_date_stays_in_use(files: CertificateFiles) -> 
 
 
 def test_client_with_old_tls_version_is_refused(files: CertificateFiles) -> None:
-    """The client's version is below tls_min_version."""
     context = files.context()
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with echo_gateway(tls=files.config(tls_min_version="TLS1.3")) as gateway:
@@ -366,7 +355,6 @@ def test_unfinished_handshakes_do_not_block_new_clients(files: CertificateFiles)
 
 
 def test_concurrent_handshakes_all_succeed(files: CertificateFiles) -> None:
-    """60 clients connect at the same time."""
     context = files.context()
     with echo_gateway(tls=files.config()) as gateway:
         statuses: list[int] = []
@@ -416,7 +404,6 @@ class StoppedLoop:
         self.now_s = 100.0
 
     def time(self) -> float:
-        """Return the time."""
         return self.now_s
 
     def call_soon(self, function: Callable[[], None]) -> None:
@@ -429,11 +416,9 @@ class OpenSocket(asyncio.Transport):
     aborted = False
 
     def is_closing(self) -> bool:
-        """Return whether `abort` has been called."""
         return self.aborted
 
     def abort(self) -> None:
-        """Record the call."""
         self.aborted = True
 
     def pause_reading(self) -> None:
@@ -460,7 +445,6 @@ class AcceptingListener:
 
 @pytest.mark.parametrize("begun", [True, False])
 def test_handshake_over_time_limit_is_aborted(files: CertificateFiles, begun: bool) -> None:
-    """The limit also holds for clients that have not begun the handshake."""
     metrics, loop, transport = ActorMetrics(), StoppedLoop(), OpenSocket()
     tls = ServerTls(files.config(), files.cert_file, files.key_file, metrics)
     connection = TlsConnection(AcceptingListener(), Handshakes(cast("asyncio.AbstractEventLoop", loop), tls, metrics))

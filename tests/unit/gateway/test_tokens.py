@@ -18,7 +18,6 @@ NOON_S = 1_800_000_000.0
 
 
 def at(now: int) -> Millis:
-    """Return a time in milliseconds."""
     return Millis(now)
 
 
@@ -46,7 +45,6 @@ def test_token_changes_apply_in_order() -> None:
 
 
 def test_least_recently_used_token_is_removed_over_the_limit() -> None:
-    """Expired tokens are removed, too."""
     tokens = SimpleTokens(ttl_ms=1000)
     tokens.on_token_changes([("u", f"t.{number}") for number in range(TOKENS_MAX)], at(0))
     assert tokens.identity("t.0", 1, at(1))
@@ -91,7 +89,6 @@ class Keys:
         return jwt.encode(claims, self.private.read_bytes(), algorithm=self.method)
 
     def tokens(self, *, private: bool = True, public: bool = True, wall_s: float = NOON_S) -> SignedTokens:
-        """Return `SignedTokens` with some of the keys."""
         parts = [f"jwt,sign-method={self.method},ttl=10m"]
         parts += [f"priv-key={self.private}"] * private + [f"pub-key={self.public}"] * public
         return SignedTokens(parse_token_options(",".join(parts)), lambda: wall_s)
@@ -159,7 +156,6 @@ def test_invalid_signed_tokens_have_no_identity(tmp_path: Path) -> None:
 
 
 def test_hs256_uses_the_private_key_file_as_secret(tmp_path: Path) -> None:
-    """The same file signs and verifies."""
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 32)
     tokens = SignedTokens(parse_token_options(f"jwt,sign-method=HS256,priv-key={secret}"), lambda: NOON_S)

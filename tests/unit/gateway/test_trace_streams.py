@@ -51,7 +51,6 @@ def gateway() -> Gateway:
 
 
 def test_raft_reports_only_while_there_is_a_stream(gateway: Gateway) -> None:
-    """Each stream gets every report."""
     gateway.streams.open(2, RAFT_TRACE, StreamHead(), NOW)
     assert requests(gateway) == [True], "the new client needs the recent events"
     tell(gateway, "raft", RaftTraced(report=b"{}"))
@@ -77,7 +76,6 @@ def test_slow_client_misses_reports(gateway: Gateway) -> None:
 
 
 def test_number_of_streams_is_limited(gateway: Gateway) -> None:
-    """The refused one does not end the others."""
     for call_id in range(2, STREAMS_MAX + 2):
         gateway.streams.open(call_id, RAFT_TRACE, StreamHead(), NOW)
     assert received(gateway) == {STREAMS_MAX + 1: ([], ErrorCode.TOO_MANY_REQUESTS)}

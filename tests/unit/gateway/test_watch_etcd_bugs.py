@@ -20,7 +20,6 @@ def make_world() -> WatchWorld:
 
 
 def mains(client: WatchClient, watch_id: int = 0) -> list[int]:
-    """Return the revisions of a watcher's events."""
     return [change.main for change in client.received[watch_id]]
 
 
@@ -210,7 +209,6 @@ def test_job_for_resumed_watchers_does_not_look_at_the_whole_queue(
 
 
 def test_event_of_many_watchers_is_encoded_once(world: WatchWorld) -> None:
-    """All streams share the bytes of a large event."""
     clients = [world.connect() for _ in range(50)]
     for client in clients:
         world.watch(client, b"k")

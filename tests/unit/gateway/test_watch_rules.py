@@ -29,7 +29,6 @@ def received(client: WatchClient, watch_id: int = 0) -> list[tuple[int, str, byt
 
 
 def watching(world: WatchWorld, key: bytes, range_end: bytes = b"", **fields: object) -> WatchClient:
-    """Return a client with one created watcher."""
     client = world.connect()
     world.watch(client, key, range_end, **fields)
     world.settle()
@@ -40,7 +39,6 @@ def watching(world: WatchWorld, key: bytes, range_end: bytes = b"", **fields: ob
 
 
 def test_watch_ids_count_from_zero_unless_given(world: WatchWorld) -> None:
-    """Ids in use are skipped."""
     client = world.connect()
     for watch_id in (0, 1, 0, 7, 0):
         world.watch(client, b"k", watch_id=watch_id)
@@ -65,7 +63,6 @@ def test_watch_id_in_use_is_refused(world: WatchWorld) -> None:
 
 
 def test_two_streams_can_use_the_same_watch_id(world: WatchWorld) -> None:
-    """Each gets its own events."""
     first, second = world.connect(), world.connect()
     world.watch(first, b"a")
     world.watch(second, b"b")
@@ -79,7 +76,6 @@ def test_two_streams_can_use_the_same_watch_id(world: WatchWorld) -> None:
 
 
 def test_event_is_sent_to_each_matching_watcher_of_a_stream(world: WatchWorld) -> None:
-    """Each response has the watcher's id."""
     client = world.connect()
     world.watch(client, b"a")
     world.watch(client, b"a", b"c")
@@ -98,7 +94,6 @@ def test_event_is_sent_to_each_matching_watcher_of_a_stream(world: WatchWorld) -
 
 
 def test_first_response_has_created_and_the_current_revision(world: WatchWorld) -> None:
-    """Events begin with the next revision."""
     world.put(b"k")
     client = watching(world, b"k")
     world.put(b"k")
@@ -110,7 +105,6 @@ def test_first_response_has_created_and_the_current_revision(world: WatchWorld) 
 
 
 def test_watch_from_an_old_revision_replays_history(world: WatchWorld) -> None:
-    """It includes the start revision."""
     for _ in range(3):
         world.put(b"k")
     client = watching(world, b"k", start_revision=3)
@@ -119,7 +113,6 @@ def test_watch_from_an_old_revision_replays_history(world: WatchWorld) -> None:
 
 
 def test_watch_from_a_future_revision_gets_no_earlier_events(world: WatchWorld) -> None:
-    """It waits for its start revision."""
     client = watching(world, b"k", start_revision=4)
     for _ in range(4):
         world.put(b"k")
@@ -129,7 +122,6 @@ def test_watch_from_a_future_revision_gets_no_earlier_events(world: WatchWorld) 
 
 
 def test_start_below_the_compacted_revision_is_cancelled(world: WatchWorld) -> None:
-    """`created` comes first, then `canceled` with the compacted revision."""
     for _ in range(5):
         world.put(b"k")
     world.compact(4)
@@ -186,7 +178,6 @@ def test_range_whose_end_is_not_behind_its_key_is_refused(world: WatchWorld, end
 
 
 def test_events_of_a_txn_share_a_response_in_order(world: WatchWorld) -> None:
-    """The order is that of the operations."""
     world.put(b"gone")
     client = watching(world, b"", ALL)
     operations = [rpc.RequestOp(request_put=rpc.PutRequest(key=key)) for key in (b"z", b"a", b"m")]
@@ -199,7 +190,6 @@ def test_events_of_a_txn_share_a_response_in_order(world: WatchWorld) -> None:
 
 
 def test_event_of_a_deletion_has_key_and_revision_only(world: WatchWorld) -> None:
-    """It has no value, create revision or version."""
     world.put(b"k", b"value")
     client = watching(world, b"k")
     world.do(rpc.DeleteRangeRequest(key=b"k"))
@@ -238,7 +228,6 @@ def test_replaced_pair_below_the_compacted_revision_is_left_out(world: WatchWorl
 
 
 def test_watchers_with_and_without_prev_kv_get_different_responses(world: WatchWorld) -> None:
-    """Both get the same event."""
     world.put(b"k", b"1")
     client = world.connect()
     world.watch(client, b"k")
@@ -294,7 +283,6 @@ def test_idle_watcher_gets_progress_notifications() -> None:
 
 
 def test_event_replaces_the_next_progress_notification() -> None:
-    """The notification after that is sent."""
     world = WatchWorld(progress_interval_ms=1000)
     client = watching(world, b"k", progress_notify=True)
     world.put(b"k")
@@ -327,7 +315,6 @@ def test_watcher_that_is_behind_gets_no_progress_notification() -> None:
 
 
 def test_progress_request_is_answered_once_for_the_stream(world: WatchWorld) -> None:
-    """The response has id -1 and the revision."""
     client = world.connect()
     world.watch(client, b"k")
     world.watch(client, b"other")
@@ -341,7 +328,6 @@ def test_progress_request_is_answered_once_for_the_stream(world: WatchWorld) -> 
 
 
 def test_progress_request_without_watchers_is_answered(world: WatchWorld) -> None:
-    """The response has the current revision."""
     world.put(b"k")
     client = world.connect()
     world.ask_progress(client)
@@ -351,7 +337,6 @@ def test_progress_request_without_watchers_is_answered(world: WatchWorld) -> Non
 
 
 def test_progress_response_waits_for_watchers_that_are_behind(world: WatchWorld) -> None:
-    """It follows all events up to its revision."""
     for _ in range(3):
         world.put(b"k")
     client = world.connect()
@@ -381,7 +366,6 @@ def test_progress_response_waits_for_a_future_start(world: WatchWorld) -> None:
 
 
 def test_progress_response_follows_the_cancellation_of_a_watcher_that_is_behind(world: WatchWorld) -> None:
-    """A cancelled watcher no longer delays it."""
     client = watching(world, b"k")
     world.put(b"k")
     world.begin_restart()
@@ -399,7 +383,6 @@ def test_progress_response_follows_the_cancellation_of_a_watcher_that_is_behind(
 
 @pytest.mark.parametrize("fragment", [True, False])
 def test_large_revision_is_fragmented_only_on_request(fragment: bool) -> None:
-    """All parts but the last have the flag `fragment`."""
     world = WatchWorld(max_response_bytes=1000)
     client = watching(world, b"", ALL, fragment=fragment)
     operations = [
@@ -420,7 +403,6 @@ def test_large_revision_is_fragmented_only_on_request(fragment: bool) -> None:
 
 @pytest.mark.sources
 def test_long_history_is_split_between_revisions(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The size of each response is limited."""
     monkeypatch.setattr(responses, "CHUNK_BYTES", 1000)
     for _ in range(20):
         world.put(b"k", bytes(200))
@@ -511,7 +493,6 @@ def test_end_of_the_last_stream_stops_publishing(world: WatchWorld) -> None:
 
 
 def test_malformed_request_ends_the_stream(world: WatchWorld) -> None:
-    """Its watchers are removed."""
     client = watching(world, b"k")
     world.table.message(client.call_id, b"\xff\xff", world.now)
     world.settle()
@@ -521,7 +502,6 @@ def test_malformed_request_ends_the_stream(world: WatchWorld) -> None:
 
 
 def test_watchers_over_the_limit_are_refused(world: WatchWorld) -> None:
-    """The reason is etcd's text for too many requests."""
     world.hub.limit.limit = 1
     client = watching(world, b"k")
     world.watch(client, b"k")
@@ -536,7 +516,6 @@ def test_watchers_over_the_limit_are_refused(world: WatchWorld) -> None:
 
 @pytest.mark.sources
 def test_slow_client_does_not_delay_others(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its buffer is limited, and it gets all events later."""
     monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 2000)
     slow, quick = watching(world, b"k"), watching(world, b"k")
     for _ in range(50):
@@ -556,7 +535,6 @@ def test_slow_client_does_not_delay_others(world: WatchWorld, monkeypatch: pytes
 def test_slow_watcher_is_cancelled_if_its_events_are_compacted(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The response has the compacted revision."""
     monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 1000)
     slow, quick = watching(world, b"k"), watching(world, b"k")
     for _ in range(30):

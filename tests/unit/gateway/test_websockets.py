@@ -26,7 +26,6 @@ PUT = {"key": "Zm9v", "value": "YmFy"}
 
 @pytest.fixture(name="gateway")
 def running_gateway() -> Iterator[EchoGateway]:
-    """A gateway with a healthy core."""
     with echo_gateway() as gateway:
         yield gateway
 
@@ -70,7 +69,6 @@ def test_handshake_on_unknown_path_gets_404(connect: Connect) -> None:
 
 
 def test_call_of_closed_websocket_is_cancelled(gateway: EchoGateway, connect: Connect) -> None:
-    """The core forgets the call."""
     websocket = connect("/v3/kv/put")
     websocket.send({"key": b64encode(HOLD).decode()})
     wait_until(lambda: bool(gateway.core.held), TIMEOUT_S, "the call is held")
@@ -80,7 +78,6 @@ def test_call_of_closed_websocket_is_cancelled(gateway: EchoGateway, connect: Co
 
 
 def test_message_over_the_limit_closes_the_websocket(gateway: EchoGateway, connect: Connect) -> None:
-    """Its bytes do not stay in memory."""
     websocket = connect("/v3/kv/put")
     websocket.send("x" * (BODY_FACTOR * gateway.shared.message_bytes_max + 1))
     answer = websocket.receive()
@@ -92,7 +89,6 @@ class KeepAlives(Echo):
     """Responds to each keep-alive request with a TTL of 9 seconds."""
 
     def on_message(self, body: bytes, now: Millis) -> None:
-        """Send the response."""
         lease = rpc.LeaseKeepAliveRequest.FromString(body).ID
         self.stream.send(rpc.LeaseKeepAliveResponse(ID=lease, TTL=9).SerializeToString())
 
@@ -118,7 +114,6 @@ def test_token_is_sent_as_subprotocol(connect: Connect) -> None:
 
 
 def scope(**fields: str) -> dict[str, Any]:
-    """Return the ASGI scope of a handshake."""
     headers = [(name.encode(), value.encode()) for name, value in fields.items()]
     offered = ["Bearer", "t"]
     return {"type": "websocket", "path": "/v3/watch", "scheme": "ws", "headers": headers, "subprotocols": offered}

@@ -38,7 +38,6 @@ MakePeer = Callable[..., RawZmqClient]
 
 @pytest.fixture
 def node() -> Iterator[SingleNode]:
-    """A running node."""
     made = SingleNode().start()
     yield made
     made.close()
@@ -46,7 +45,6 @@ def node() -> Iterator[SingleNode]:
 
 @pytest.fixture
 def make_peer(node: SingleNode) -> Iterator[MakePeer]:
-    """Creates sockets that are connected to the node."""
     made: list[RawZmqClient] = []
 
     def make(identity: bytes = b"") -> RawZmqClient:
@@ -60,24 +58,20 @@ def make_peer(node: SingleNode) -> Iterator[MakePeer]:
 
 @pytest.fixture
 def peer(make_peer: MakePeer) -> RawZmqClient:
-    """A client that has sent its hello."""
     made = make_peer()
     made.greet()
     return made
 
 
 def put(key: bytes, value: bytes = b"v") -> bytes:
-    """Return an encoded PutRequest."""
     return rpc.PutRequest(key=key, value=value).SerializeToString()
 
 
 def get(key: bytes) -> bytes:
-    """Return an encoded RangeRequest."""
     return rpc.RangeRequest(key=key).SerializeToString()
 
 
 def batch(*calls: tuple[int, int, bytes]) -> CallBatch:
-    """Return a batch of calls without deadlines."""
     return CallBatch(calls=tuple((call_id, method, 0, body) for call_id, method, body in calls))
 
 
@@ -141,7 +135,6 @@ def test_each_client_has_a_new_session_after_restart(node: SingleNode, make_peer
 def test_hello_with_wrong_version_or_cluster_is_refused(
     make_peer: MakePeer, hello: ClientHello, code: str, words: str
 ) -> None:
-    """The refusal has a reason, and the client's next call is refused as well."""
     client = make_peer()
     client.send(hello, batch((1, PUT, put(b"k"))))
     first, second = refused(client), refused(client)
@@ -179,7 +172,6 @@ def test_client_over_the_limit_is_refused(
 def test_client_without_calls_is_removed_for_a_new_one(
     node: SingleNode, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its next call is refused with `hello_first`."""
     monkeypatch.setattr(node.client_port._limit, "limit", 2)
     idle = make_peer()
     idle.greet()
@@ -228,7 +220,6 @@ def test_call_ends_at_its_deadline(node: SingleNode, peer: RawZmqClient) -> None
 
 
 def test_cancelled_call_gets_no_reply(node: SingleNode, peer: RawZmqClient) -> None:
-    """The client can use its id again."""
     node.hold()
     peer.send(batch((1, PUT, put(b"k")), (2, PUT, put(b"l"))))
     node.await_calls(2)
@@ -244,7 +235,6 @@ def test_cancelled_call_gets_no_reply(node: SingleNode, peer: RawZmqClient) -> N
 def test_number_of_open_calls_is_limited_per_client(
     node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Calls over the limit fail immediately; other clients are not affected."""
     monkeypatch.setattr(zmq_client, "CALLS_OPEN_MAX", 2)
     node.hold()
     peer.send(batch(*((call_id, PUT, put(b"k")) for call_id in range(3))))
@@ -264,7 +254,6 @@ def test_number_of_open_calls_is_limited_per_client(
 def test_size_of_open_calls_is_limited_per_client(
     node: SingleNode, peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Finished and cancelled calls no longer count."""
     monkeypatch.setattr(zmq_client, "CALL_BYTES_OPEN_MAX", 1000)
     node.hold()
     large = put(b"k", b"x" * 600)
@@ -279,7 +268,6 @@ def test_size_of_open_calls_is_limited_per_client(
 
 
 def test_second_call_with_same_id_is_refused(node: SingleNode, peer: RawZmqClient) -> None:
-    """The first call still gets its reply."""
     node.hold()
     peer.send(batch((1, PUT, put(b"k")), (1, PUT, put(b"l"))))
     assert replies(peer, 1)[0][:2] == (1, ErrorCode.TOO_MANY_REQUESTS)
@@ -291,7 +279,6 @@ def test_second_call_with_same_id_is_refused(node: SingleNode, peer: RawZmqClien
 
 
 def test_replies_are_split_into_frames_by_number(node: SingleNode, peer: RawZmqClient) -> None:
-    """A frame has at most `CALLS_PER_BATCH_MAX` replies."""
     node.hold()
     for start in range(0, 2500, 500):
         peer.send(batch(*((call_id, PUT, put(b"k")) for call_id in range(start, start + 500))))
@@ -307,7 +294,6 @@ def test_replies_are_split_into_frames_by_number(node: SingleNode, peer: RawZmqC
 
 
 def test_replies_are_split_into_frames_by_size(peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A frame has at most `REPLY_FRAME_BYTES_MAX`, unless it has only one reply."""
     monkeypatch.setattr(zmq_client, "REPLY_FRAME_BYTES_MAX", 1000)
     peer.send(batch((1, PUT, put(b"a", b"x" * 800))))
     replies(peer, 1)
@@ -354,7 +340,6 @@ class AcknowledgingClient:
         return message
 
     def acknowledge(self) -> None:
-        """Acknowledge all received bytes."""
         self.peer.send(RepliesTaken(bytes_taken=self.bytes_taken))
 
 
@@ -387,7 +372,6 @@ def test_large_reply_is_sent_in_pieces_as_client_acknowledges(node: SingleNode, 
 def test_client_that_acknowledges_no_pieces_is_removed(
     node: SingleNode, peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The limit is `STALLED_CLIENT_S`."""
     peer.send(batch((1, PUT, put(b"a", b"x" * 50_000))))
     replies(peer, 1)
     peer.send(batch((2, RANGE, get(b"a"))))
@@ -404,7 +388,6 @@ def test_client_that_acknowledges_no_pieces_is_removed(
 def test_client_that_acknowledges_no_replies_is_removed(
     node: SingleNode, peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a new hello the client has a new session."""
     monkeypatch.setattr(zmq_client, "UNREAD_BYTES_MAX", 5000)
     session = peer.greet().session
     peer.send(batch((1, PUT, put(b"a", b"x" * 3000))))
@@ -488,7 +471,6 @@ def invalid_frames() -> dict[str, bytes]:
 
 @pytest.mark.parametrize("name", list(invalid_frames()))
 def test_invalid_frame_is_refused_and_counted(node: SingleNode, peer: RawZmqClient, name: str) -> None:
-    """The client's next call is served."""
     peer.socket.send(invalid_frames()[name])
     assert refused(peer).code == "malformed"
     assert node.core.metrics.counters["actd_client_protocol_errors_total"] == 1
@@ -503,7 +485,6 @@ def test_message_with_two_frames_is_refused(peer: RawZmqClient) -> None:
 
 
 def test_frame_over_the_limit_closes_only_its_own_connection(node: SingleNode, make_peer: MakePeer) -> None:
-    """The frame is not read, and its client can connect again."""
     other, faulty = make_peer(), make_peer()
     other.greet()
     first = faulty.greet()
@@ -544,7 +525,6 @@ def test_calls_of_disconnected_client_are_cancelled(node: SingleNode, make_peer:
 def test_idle_client_is_removed(
     node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client with open calls is not idle."""
     waiting = make_peer()
     waiting.greet()
     node.hold()
@@ -561,7 +541,6 @@ def test_idle_client_is_removed(
 
 
 def test_draining_endpoint_finishes_open_calls_and_refuses_new_ones(node: SingleNode, peer: RawZmqClient) -> None:
-    """New clients are refused as well."""
     node.hold()
     peer.send(batch((1, PUT, put(b"k"))))
     node.await_calls(1)
@@ -579,7 +558,6 @@ def test_draining_endpoint_finishes_open_calls_and_refuses_new_ones(node: Single
 
 
 def test_start_on_used_address_fails_and_names_it(node: SingleNode) -> None:
-    """The loop halts with a reason."""
     second = SingleNode()
     second.address = node.address
     second.start()

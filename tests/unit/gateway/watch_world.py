@@ -43,7 +43,6 @@ class Change(NamedTuple):
 
 
 def state_of(driver: StoreDriver) -> dict[bytes, mvcc.KeyValue]:
-    """Return all current pairs."""
     return {pair.key: pair for pair in driver.range(ALL, ALL).response.kvs}
 
 
@@ -57,7 +56,6 @@ class RequestedWatcher(NamedTuple):
     request: rpc.WatchCreateRequest
 
     def wants(self, change: Change) -> bool:
-        """Return whether the watcher must receive a change."""
         key = self.key or b"\x00"
         if change.main < self.start or change.key < key:
             return False
@@ -216,7 +214,6 @@ class WatchWorld:
         return answers
 
     def put(self, key: bytes, value: bytes = b"v") -> None:
-        """Put a pair."""
         self.do(rpc.PutRequest(key=key, value=value))
 
     def _note(self, before: dict[bytes, mvcc.KeyValue], after: dict[bytes, mvcc.KeyValue]) -> None:
@@ -326,28 +323,23 @@ class WatchWorld:
     # --- clients -----------------------------------------------------------------------------------
 
     def connect(self, holder: Holder = NODE) -> WatchClient:
-        """Open a watch stream."""
         self._calls += 1
         client = self.clients[self._calls] = WatchClient(self, self._calls)
         self.table.open(self._calls, WATCH, StreamHead(credentials=Credentials(holder=holder)), self.now)
         return client
 
     def say(self, client: WatchClient, **fields: Any) -> None:
-        """Send a request on a stream."""
         request = rpc.WatchRequest(**fields)
         if request.HasField("create_request"):
             client.asking.append(request.create_request)
         self.table.message(client.call_id, request.SerializeToString(), self.now)
 
     def watch(self, client: WatchClient, key: bytes, range_end: bytes = b"", **fields: Any) -> None:
-        """Request a watcher."""
         request = rpc.WatchCreateRequest(key=key, range_end=range_end, **fields)
         self.say(client, create_request=request)
 
     def cancel(self, client: WatchClient, watch_id: int) -> None:
-        """Cancel a watcher."""
         self.say(client, cancel_request=rpc.WatchCancelRequest(watch_id=watch_id))
 
     def ask_progress(self, client: WatchClient) -> None:
-        """Request the progress of a stream."""
         self.say(client, progress_request=rpc.WatchProgressRequest())

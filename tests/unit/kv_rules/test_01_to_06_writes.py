@@ -17,7 +17,6 @@ from testing.simulator.storage.store_driver import CLUSTER, MEMBER, StoreDriver
 
 
 def put_op(key: bytes, value: bytes = b"v") -> RequestOp:
-    """Return a put for a txn."""
     return RequestOp(request_put=PutRequest(key=key, value=value))
 
 
@@ -68,7 +67,6 @@ def test_rule_02_request_without_effect_makes_no_revision(
 
 
 def test_rule_03_response_header_is_complete(store: StoreDriver) -> None:
-    """Every response has cluster, member, revision and term."""
     answers = [
         store.put(b"a"),
         store.delete(b"x"),
@@ -110,7 +108,6 @@ def test_rule_04_revisions_and_version_after_put_and_delete(store: StoreDriver) 
 
 
 def test_rule_04_put_without_lease_detaches_key(store: StoreDriver) -> None:
-    """A deletion detaches the key too."""
     store.store.engine.write([(b"l" + (7).to_bytes(8, "big"), b"lease")])
     attached = b"a" + (7).to_bytes(8, "big") + b"k"
     assert store.put(b"k", lease=7).code == ErrorCode.OK

@@ -29,13 +29,11 @@ def five(store: StoreDriver) -> StoreDriver:
 
 
 def keys_of(store: StoreDriver, **options: Any) -> list[bytes]:
-    """Return the keys found in the range of all keys."""
     return [pair.key for pair in store.range(*ALL, **options).response.kvs]
 
 
 @pytest.mark.parametrize("revision", [0, 6])
 def test_rule_07_count_ignores_limit_and_filters(five: StoreDriver, revision: int) -> None:
-    """`more` says whether the limit omitted pairs."""
     answer = five.range(*ALL, limit=2, revision=revision).response
     assert ([pair.key for pair in answer.kvs], answer.more, answer.count) == ([b"a", b"b"], True, 5)
     answer = five.range(*ALL, limit=5, revision=revision).response
@@ -45,7 +43,6 @@ def test_rule_07_count_ignores_limit_and_filters(five: StoreDriver, revision: in
 
 
 def test_rule_08_filters_and_order_apply_before_limit(five: StoreDriver) -> None:
-    """The limit applies to the filtered and sorted pairs."""
     assert keys_of(five, sort_order=RangeRequest.DESCEND, sort_target=RangeRequest.MOD, limit=2) == [b"c", b"e"]
     assert keys_of(five, min_mod_revision=6, limit=1) == [b"c"]
     answer = five.range(*ALL, min_mod_revision=6, limit=2).response
@@ -88,13 +85,11 @@ def test_rule_09_unknown_order_is_refused(five: StoreDriver, options: dict[str, 
 
 
 def test_rule_09_descending_page_at_old_revision(five: StoreDriver) -> None:
-    """The result equals that at the current revision."""
     for revision in (0, 6):
         assert keys_of(five, sort_order=RangeRequest.DESCEND, limit=2, revision=revision) == [b"e", b"d"]
 
 
 def test_rule_10_keys_only_and_count_only(five: StoreDriver) -> None:
-    """`keys_only` omits only values; `count_only` omits everything except the count."""
     answer = five.range(*ALL, keys_only=True).response
     assert {pair.value for pair in answer.kvs} == {b""}
     assert [(pair.key, pair.mod_revision, pair.version) for pair in answer.kvs][2] == (b"c", 7, 2)
@@ -106,7 +101,6 @@ def test_rule_10_keys_only_and_count_only(five: StoreDriver) -> None:
 
 
 def test_rule_11_revision_bounds_are_inclusive(five: StoreDriver) -> None:
-    """0 means no bound."""
     assert keys_of(five, min_mod_revision=3, max_mod_revision=5) == [b"b", b"d"]
     assert keys_of(five, min_create_revision=3, max_create_revision=4) == [b"b", b"c"]
     assert keys_of(five, max_mod_revision=2) == [b"a"]
@@ -188,14 +182,12 @@ def test_rule_14_put_options(store: StoreDriver) -> None:
     ],
 )
 def test_rule_14_refused_put_changes_nothing(store: StoreDriver, put: PutRequest, code: ErrorCode) -> None:
-    """Each invalid combination has its own error."""
     store.put(b"a", b"1")
     assert store.one(put).code == code
     assert store.store.revision == 2
 
 
 def test_rule_15_delete_range_returns_count_and_previous_pairs(five: StoreDriver) -> None:
-    """The previous pairs are in key order, and only returned if requested."""
     answer = five.delete(b"b", b"e", prev_kv=True).response
     assert (answer.deleted, [pair.key for pair in answer.prev_kvs]) == (3, [b"b", b"c", b"d"])
     assert answer.prev_kvs[1].value == b"9"
@@ -203,8 +195,6 @@ def test_rule_15_delete_range_returns_count_and_previous_pairs(five: StoreDriver
 
 
 def test_rule_15_tombstone_has_only_key_and_mod_revision(store: StoreDriver) -> None:
-    """The trailer of its record names the previous version."""
-
     store.put(b"a", b"1")
     store.delete(b"a")
     record = store.store.engine.get(log_key(3, 0))

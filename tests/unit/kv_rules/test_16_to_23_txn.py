@@ -10,22 +10,18 @@ from testing.simulator.storage.store_driver import StoreDriver
 
 
 def put_op(key: bytes, value: bytes = b"v", **options: Any) -> RequestOp:
-    """Return a put for a txn."""
     return RequestOp(request_put=PutRequest(key=key, value=value, **options))
 
 
 def range_op(key: bytes, range_end: bytes = b"", **options: Any) -> RequestOp:
-    """Return a range for a txn."""
     return RequestOp(request_range=RangeRequest(key=key, range_end=range_end, **options))
 
 
 def delete_op(key: bytes, range_end: bytes = b"", **options: Any) -> RequestOp:
-    """Return a deletion for a txn."""
     return RequestOp(request_delete_range=DeleteRangeRequest(key=key, range_end=range_end, **options))
 
 
 def txn_op(txn: TxnRequest) -> RequestOp:
-    """Return a nested txn."""
     return RequestOp(request_txn=txn)
 
 
@@ -38,7 +34,6 @@ def holds(store: StoreDriver, *compares: Compare) -> bool:
 
 
 def test_rule_16_txn_succeeds_if_all_compares_hold(store: StoreDriver) -> None:
-    """A txn without compares succeeds."""
     store.put(b"a", b"1")
     good, bad = Compare(key=b"a", version=1), Compare(key=b"a", version=2)
     assert holds(store)
@@ -56,7 +51,6 @@ def test_rule_16_txn_succeeds_if_all_compares_hold(store: StoreDriver) -> None:
     ],
 )
 def test_rule_16_numbers_of_missing_key_compare_as_zero(store: StoreDriver, target: Any, field: str) -> None:
-    """This applies to version, revisions and lease."""
     zero: dict[str, Any] = {"key": b"x", "target": target, field: 0}
     assert holds(store, Compare(result=Compare.EQUAL, **zero))
     assert holds(store, Compare(result=Compare.LESS, **{**zero, field: 1}))
@@ -65,7 +59,6 @@ def test_rule_16_numbers_of_missing_key_compare_as_zero(store: StoreDriver, targ
 
 @pytest.mark.parametrize("result", [Compare.EQUAL, Compare.NOT_EQUAL, Compare.GREATER, Compare.LESS])
 def test_rule_16_value_compare_of_missing_key_never_holds(store: StoreDriver, result: Any) -> None:
-    """Not even NOT_EQUAL."""
     assert not holds(store, Compare(key=b"x", target=Compare.VALUE, result=result, value=b"1"))
     assert not holds(store, Compare(key=b"x", target=Compare.VALUE, result=result))
 
@@ -104,13 +97,11 @@ def test_rule_17_missing_operand_is_zero_or_empty(store: StoreDriver) -> None:
     ],
 )
 def test_rule_18_values_compare_bytewise(store: StoreDriver, result: Any, value: bytes, outcome: bool) -> None:
-    """For all four comparisons."""
     store.put(b"a", b"m")
     assert holds(store, Compare(key=b"a", target=Compare.VALUE, result=result, value=value)) is outcome
 
 
 def test_rule_18_lease_compare_uses_lease_id(store: StoreDriver) -> None:
-    """The id is that of the lease to which the key is attached."""
     store.store.engine.write([(b"l" + (7).to_bytes(8, "big"), b"lease")])
     store.put(b"a", lease=7)
     assert holds(store, Compare(key=b"a", target=Compare.LEASE, lease=7))
@@ -118,7 +109,6 @@ def test_rule_18_lease_compare_uses_lease_id(store: StoreDriver) -> None:
 
 
 def test_rule_19_operations_see_earlier_operations(store: StoreDriver) -> None:
-    """Ranges in a txn see its puts and deletions, with the revision of the txn."""
     store.put(b"a", b"1")
     store.put(b"z", b"1")
     every = range_op(b"\x00", b"\x00")
@@ -134,7 +124,6 @@ def test_rule_19_operations_see_earlier_operations(store: StoreDriver) -> None:
 
 
 def test_rule_19_range_at_old_revision_ignores_changes_of_txn(store: StoreDriver) -> None:
-    """It returns the same pairs before and after them."""
     store.put(b"a", b"1")
     store.put(b"a", b"2")
     old = range_op(b"\x00", b"\x00", revision=2)
@@ -145,7 +134,6 @@ def test_rule_19_range_at_old_revision_ignores_changes_of_txn(store: StoreDriver
 
 
 def test_rule_19_nested_compares_see_state_before_txn(store: StoreDriver) -> None:
-    """The compare of a nested txn does not see an earlier put."""
     nested = TxnRequest(compare=[Compare(key=b"a", version=0)], success=[put_op(b"absent")], failure=[put_op(b"there")])
     answer = store.one(TxnRequest(success=[put_op(b"a"), txn_op(nested)])).response
     assert answer.responses[1].response_txn.succeeded
@@ -232,7 +220,6 @@ def test_rule_23_invalid_operation_fails_whole_txn(store: StoreDriver, operation
 
 
 def test_rule_23_puts_are_checked_before_ranges(store: StoreDriver) -> None:
-    """If a put and a range are invalid, the error is that of the put, regardless of their order."""
     refused = txn_op(TxnRequest(success=[put_op(b"absent", b"", ignore_value=True)]))
     answer = store.one(TxnRequest(success=[range_op(b"a", revision=99), refused]))
     assert answer.code == ErrorCode.KEY_NOT_FOUND
@@ -252,7 +239,6 @@ def test_rule_23_negative_revision_in_txn_is_compacted(store: StoreDriver, write
 
 
 def test_rule_23_other_branch_is_not_checked(store: StoreDriver) -> None:
-    """An invalid operation there has no effect."""
     answer = store.one(TxnRequest(success=[put_op(b"a")], failure=[put_op(b"b", lease=9)]))
     assert answer.code == ErrorCode.OK
 

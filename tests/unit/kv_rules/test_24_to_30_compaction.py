@@ -32,7 +32,6 @@ def revisions(store: StoreDriver) -> list[int]:
 
 
 def old_versions(store: StoreDriver) -> int:
-    """Return the number of old versions in the index."""
     return len(list(store.store.engine.scan_keys(b"v", b"w")))
 
 
@@ -48,7 +47,6 @@ def make_history(store: StoreDriver) -> None:
 
 @pytest.mark.parametrize("revision", [-1, 0, 5, 9])
 def test_rule_24_compaction_needs_higher_revision(store: StoreDriver, revision: int) -> None:
-    """A revision up to the last compaction is compacted, a revision above the current one is a future revision."""
     make_history(store)
     first = store.compact(revision)
     assert first.code == (ErrorCode.COMPACTED if revision < 0 else ErrorCode.OK)
@@ -104,7 +102,6 @@ def test_rule_24_successive_compactions_equal_a_single_one(store: StoreDriver) -
 
 
 def test_rule_24_new_compaction_extends_running_one(store: StoreDriver) -> None:
-    """The scan continues from its position to the new revision."""
     make_history(store)
     store.compact(6)
     store.store.compact_step(2)
@@ -114,7 +111,6 @@ def test_rule_24_new_compaction_extends_running_one(store: StoreDriver) -> None:
 
 
 def test_rule_24_slice_contains_whole_txn(store: StoreDriver) -> None:
-    """All changes of a revision are in the same slice."""
     keys = [b"%03d" % number for number in range(50)]
     for _ in range(3):
         puts = [RequestOp(request_put=PutRequest(key=key)) for key in keys]
@@ -135,7 +131,6 @@ def test_rule_25_physical_compaction_is_answered_when_finished(store: StoreDrive
 
 
 def test_rule_25_compaction_continues_after_restart(store: StoreDriver) -> None:
-    """It continues at its cursor; compacted and current revision are unchanged."""
     make_history(store)
     store.compact(8)
     store.store.compact_step(3)
@@ -149,7 +144,6 @@ def test_rule_25_compaction_continues_after_restart(store: StoreDriver) -> None:
 
 
 def test_rule_25_revision_is_kept_if_whole_history_is_compacted(store: StoreDriver) -> None:
-    """A restarted store without history continues with the next revision."""
     store.put(b"a")
     store.delete(b"a")
     store.put(b"b")
@@ -162,7 +156,6 @@ def test_rule_25_revision_is_kept_if_whole_history_is_compacted(store: StoreDriv
 
 
 def test_rule_27_hash_depends_only_on_revision_and_compacted_revision(store: StoreDriver, tmp_path: Path) -> None:
-    """Two members have equal hashes, regardless of the progress of their compactions."""
     other = StoreDriver(lambda: RocksEngine(tmp_path, "other", StorageConfig()))
     make_history(store)
     make_history(other)
@@ -233,14 +226,12 @@ def test_rule_27_compaction_does_not_read_unchanged_keys(store: StoreDriver) -> 
 
 
 def test_rule_27_every_change_changes_the_hash(store: StoreDriver) -> None:
-    """All revisions of the history have different hashes."""
     make_history(store)
     hashes = [store.hash_kv(revision).response.hash for revision in range(1, 10)]
     assert len(set(hashes)) == len(hashes)
 
 
 def test_rule_30_status_before_and_after_compaction(store: StoreDriver) -> None:
-    """Compaction reduces `dbSizeInUse`, but not `dbSize`."""
     make_history(store)
     before = store.status(commit=30, quota_bytes=1000)
     assert (before.version, before.raftIndex, before.raftAppliedIndex, before.raftTerm) == ("3.7.1", 30, 8, 1)

@@ -28,7 +28,6 @@ int64 = st.integers(-(1 << 63), (1 << 63) - 1)
 
 
 def keys_of(store: StoreDriver) -> list[bytes]:
-    """Return all live keys."""
     return [pair.key for pair in store.range(*WHOLE).response.kvs]
 
 
@@ -40,13 +39,11 @@ def granted_lease(store: StoreDriver, lease: int) -> GrantedLease:
 
 
 def test_rule_45_grant_returns_id_and_ttl_and_makes_no_revision(store: StoreDriver) -> None:
-    """The header has the unchanged revision."""
     granted = store.grant(7, 60).response
     assert (granted.ID, granted.TTL, granted.error, granted.header.revision) == (7, 60, "", 1)
 
 
 def test_rule_45_used_id_and_too_long_ttl_are_refused(store: StoreDriver) -> None:
-    """The existing lease is unchanged."""
     store.grant(7, 60)
     assert store.grant(7, 90).code == ErrorCode.LEASE_EXISTS
     assert store.grant(8, LEASE_TTL_S_MAX + 1).code == ErrorCode.LEASE_TTL_TOO_LARGE
@@ -71,7 +68,6 @@ def test_rule_14_put_requires_existing_lease(store: StoreDriver) -> None:
 
 
 def test_rule_48_revoke_deletes_attached_keys_in_one_revision(store: StoreDriver) -> None:
-    """Other keys remain. A lease without keys makes no revision."""
     store.grant(7)
     store.grant(8)
     for key in (b"c", b"a", b"b\x00"):
@@ -88,7 +84,6 @@ def test_rule_48_revoke_deletes_attached_keys_in_one_revision(store: StoreDriver
 
 
 def test_rule_48_history_before_revoke_is_readable(store: StoreDriver) -> None:
-    """A revoke deletes keys like a DeleteRange."""
     store.grant(7)
     store.put(b"a", b"1", lease=7)
     at = store.store.revision
@@ -115,7 +110,6 @@ def test_rule_50_last_put_decides_lease_of_key(store: StoreDriver) -> None:
 
 
 def test_leases_with_adjacent_ids_have_separate_keys(store: StoreDriver) -> None:
-    """Also for the highest and lowest ids."""
     for lease in (-1, -2, 1, (1 << 63) - 1, -(1 << 63)):
         store.grant(lease)
         store.put(b"%d" % lease, lease=lease)
@@ -198,7 +192,6 @@ def test_ended_lease_frees_its_size(store: StoreDriver) -> None:
 
 
 def test_lease_changes_are_recorded_only_if_followed(store: StoreDriver) -> None:
-    """`take_changes` returns each change once, in order."""
     store.grant(7)
     assert store.store.leases.take_changes() == []
     store.store.leases.followed = True
@@ -239,7 +232,6 @@ def test_list_of_leases_in_several_slices_is_of_one_moment(store: StoreDriver) -
 def test_decoded_upkeep_equals_encoded_upkeep(
     term: int, expired: list[tuple[int, int]], recorded: list[tuple[int, int, int]]
 ) -> None:
-    """For any ids and times."""
     upkeep = LeaseUpkeep(
         Term(term),
         tuple(GrantedLease(LeaseId(lease), Index(granted)) for lease, granted in expired),

@@ -37,7 +37,6 @@ READ_TXN = TxnRequest(success=[RequestOp(request_range=RangeRequest(key=b"a"))])
 
 
 def listed(store: StoreDriver, kind: int = NONE) -> list[tuple[int, int]]:
-    """Return the alarms from an AlarmRequest with GET."""
     answer = store.read(ReadKind.ALARMS, AlarmRequest(alarm=kind), AlarmResponse)  # type: ignore[arg-type]
     return [(each.memberID, each.alarm) for each in answer.response.alarms]
 

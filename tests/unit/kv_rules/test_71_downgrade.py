@@ -11,7 +11,6 @@ VALIDATE, ENABLE, CANCEL = DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE, D
 
 
 def validate(store: StoreDriver, version: str) -> tuple[ErrorCode, str]:
-    """Return the error code and version from VALIDATE."""
     answer = store.read(ReadKind.DOWNGRADE_VALIDATE, DowngradeRequest(version=version), DowngradeResponse)
     return answer.code, answer.response.version if answer.response else ""
 
@@ -52,7 +51,6 @@ def test_rule_71_second_downgrade_is_refused_until_cancel(store: StoreDriver) ->
 
 
 def whole_hash(store: StoreDriver) -> int:
-    """Return the response to Hash."""
     return int(store.read(ReadKind.HASH, HashRequest(), HashResponse).response.hash)
 
 

@@ -42,7 +42,6 @@ def test_valid_url_is_parsed(text: str, scheme: str, host: str, port: int) -> No
     ],
 )
 def test_invalid_url_is_refused_with_etcds_text(text: str, expected: str) -> None:
-    """The error contains the URL."""
     with pytest.raises(ValueError) as refused:
         parse_url(text)
     assert expected in str(refused.value)
@@ -80,7 +79,6 @@ def test_ids_are_derived_from_advertised_peer_urls() -> None:
     ],
 )
 def test_unusable_address_in_configuration_is_refused(key: str, url: str, expected: str) -> None:
-    """The error says why."""
     with pytest.raises(ValueError) as refused:
         ClusterConfig.model_validate({"nodes": [{**NODE, key: [url]}]})
     assert expected in str(refused.value)

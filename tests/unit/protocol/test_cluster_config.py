@@ -24,14 +24,12 @@ zmq = "127.0.0.1:2381"
 
 
 def load(tmp_path: Path, text: str) -> ClusterConfig:
-    """Return the configuration from a file with this text."""
     path = tmp_path / "cluster.toml"
     path.write_text(text)
     return load_config(path)
 
 
 def node(name: str, port: int) -> str:
-    """Return the section of one more node."""
     return (
         f'[[nodes]]\nname = "{name}"\nclient = "127.0.0.1:{port}"\n'
         f'peer = "127.0.0.1:{port + 1}"\nzmq = "127.0.0.1:{port + 2}"\n'
@@ -94,7 +92,6 @@ def test_member_and_cluster_ids_equal_etcds() -> None:
     ],
 )
 def test_invalid_setting_is_refused_with_file_and_key(tmp_path: Path, text: str, expected: str) -> None:
-    """The error also says what to change."""
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, text)
     assert expected in str(caught.value)
@@ -125,7 +122,6 @@ def refusal(tmp_path: Path, text: str) -> str:
 
 @pytest.mark.parametrize("section", SECTIONS)
 def test_error_for_bad_value_has_one_reason(tmp_path: Path, section: str) -> None:
-    """The error names the setting, and has no sentence of pydantic."""
     refused = 0
     for key in SECTIONS[section].model_fields:
         for value in BAD_VALUES:
@@ -141,7 +137,6 @@ def test_error_for_bad_value_has_one_reason(tmp_path: Path, section: str) -> Non
 
 
 def test_error_lists_all_invalid_settings(tmp_path: Path) -> None:
-    """Each is on its own line, with the name of the file."""
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, GOOD + "[raft]\nsnapshot_count = 0\ncolour = 1\n")
     lines = str(caught.value).splitlines()
@@ -150,7 +145,6 @@ def test_error_lists_all_invalid_settings(tmp_path: Path) -> None:
 
 
 def test_data_directory_defaults_to_name_of_node(tmp_path: Path) -> None:
-    """`data_dir` replaces the default."""
     config = load(tmp_path, GOOD + node("n2", 3000) + 'data_dir = "/srv/two"\n' + node("n3", 4000))
     assert [str(config.data_dir_of(one)) for one in config.nodes] == ["data/n1", "/srv/two", "data/n3"]
 
@@ -162,7 +156,6 @@ def test_ipv6_loopback_and_localhost_are_accepted(tmp_path: Path) -> None:
 
 
 def test_missing_file_is_refused_with_its_name(tmp_path: Path) -> None:
-    """The error says that the file cannot be read."""
     with pytest.raises(ConfigError, match=r"absent\.toml: cannot be read"):
         load_config(tmp_path / "absent.toml")
 

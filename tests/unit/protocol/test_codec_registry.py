@@ -57,14 +57,12 @@ def sample(annotation: Any, rng: random.Random) -> Any:
 
 
 def make(kind: type[Message], rng: random.Random) -> Message:
-    """Return a message of this kind with random fields."""
     hints = typing.get_type_hints(kind, include_extras=True)
     return kind(**{name: sample(hints[name], rng) for name in kind.model_fields})
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_decoded_message_equals_encoded_message(kind: str) -> None:
-    """For every registered kind, with random fields."""
     rng = random.Random(kind)
     for _ in range(20):
         message = make(REGISTRY[kind], rng)
@@ -75,7 +73,6 @@ def test_decoded_message_equals_encoded_message(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_unknown_field_is_refused(kind: str) -> None:
-    """Every kind accepts only its own fields."""
     message = make(REGISTRY[kind], random.Random(1))
     with pytest.raises(PeerFault):
         codec.decode(msgpack.packb((kind, {**message.__dict__, "surprise": 1}), default=lambda value: value.__dict__))
@@ -93,7 +90,6 @@ def test_invalid_data_raises_peer_fault() -> None:
 
 
 def test_truncated_message_is_refused() -> None:
-    """No prefix of a message is a valid message."""
     data = codec.encode(make(REGISTRY["PersistEntries"], random.Random(2)))
     for end in range(len(data)):
         with pytest.raises(PeerFault):
@@ -101,14 +97,12 @@ def test_truncated_message_is_refused() -> None:
 
 
 def test_kind_that_is_not_allowed_is_refused() -> None:
-    """`allowed` limits the accepted kinds."""
     data = codec.encode(make(REGISTRY["StopActor"], random.Random(2)))
     with pytest.raises(PeerFault, match="is not accepted here"):
         codec.decode(data, {"RecoverLog"})
 
 
 def test_every_error_code_has_a_text() -> None:
-    """`WIRE_ERRORS` has every code that a client can get, each with its own text."""
     internal = {ErrorCode.OK, ErrorCode.PENDING, ErrorCode.QUEUED}
     assert set(WIRE_ERRORS) == set(ErrorCode) - internal
     texts = [error.text for code, error in WIRE_ERRORS.items() if code is not ErrorCode.DUPLICATE_BATCH]

@@ -25,7 +25,6 @@ COMMANDS = st.lists(st.tuples(st.integers(1, 200), st.binary(max_size=40)), max_
 
 @given(ORIGINS, COMMANDS)
 def test_decoded_batch_equals_encoded_batch(origin: Origin, commands: list[tuple[int, bytes]]) -> None:
-    """Both decoding functions return the same origin and commands."""
     kinds_and_bodies = [part for command in commands for part in command]
     data = encode_batch(origin, kinds_and_bodies)
     assert decode_kinds_and_bodies(data) == (origin, kinds_and_bodies)
@@ -47,7 +46,6 @@ def test_format_and_numbers_of_kinds_are_unchanged() -> None:
 
 
 def test_read_kinds_and_command_kinds_differ() -> None:
-    """No number is both a command and a read."""
     assert not {int(kind) for kind in CommandKind} & {int(kind) for kind in ReadKind}
 
 
@@ -70,7 +68,6 @@ def test_invalid_batch_raises_corruption(data: bytes) -> None:
 
 
 def test_truncated_batch_raises_corruption() -> None:
-    """For every shorter length."""
     data = encode_batch(Origin(MemberId(1), Incarnation(2), 3), [CommandKind.PUT, b"key and value"])
     for end in range(len(data)):
         with pytest.raises(Corruption):

@@ -10,13 +10,11 @@ from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
 @pytest.mark.parametrize("actor", sorted(ROLES))
 def test_header_for_every_actor_is_decoded(actor: str) -> None:
-    """The names of all actors fit into the header."""
     header = PeerHeader(1, ClusterId(2**63), MemberId(3), MemberId(4), StoreId(5), Incarnation(6), actor)
     assert PeerHeader.unpack(header.pack()) == header
 
 
 def test_invalid_header_raises_peer_fault() -> None:
-    """For example, the start of an HTTP request."""
     for data in (b"", b"GET / HTTP/1.1\r\n", b"\0" * 70, b"x" * 70):
         with pytest.raises(PeerFault):
             PeerHeader.unpack(data)

@@ -28,12 +28,10 @@ def test_urls_are_trimmed_and_sorted() -> None:
 
 
 def test_connect_urls_returns_all_valid_urls_with_socket_files_last() -> None:
-    """The others keep their order."""
     given = ["unix://x", "nonsense", "https://a:1", "http://b:2"]
     assert connect_urls(given) == ("https://a:1", "http://b:2", "unix://x")
     assert connect_urls(["nonsense"]) == ()
 
 
 def test_repeated_url_is_stored_once() -> None:
-    """`parse_peer_urls` removes duplicates."""
     assert parse_peer_urls(["http://b:2", "http://a:1", "http://b:2"]) == ("http://a:1", "http://b:2")

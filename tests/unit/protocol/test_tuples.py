@@ -15,13 +15,11 @@ ENTRY = (3, 8, int(EntryKind.COMMANDS), b"data")
 
 
 def append(entries: list[Any], previous: Any = (3, 7)) -> bytes:
-    """Return an encoded `AppendEntries` with these entries."""
     fields = {"term": 3, "previous": previous, "entries": entries, "commit": 7, "commit_only": False}
     return pack(("AppendEntries", fields))
 
 
 def test_tuples_are_decoded_as_named_tuples() -> None:
-    """They have the methods of their class."""
     message = codec.decode(append([ENTRY]))
     assert isinstance(message, peer.AppendEntries)
     assert message.previous == LogPosition(Term(3), Index(7))
@@ -31,6 +29,5 @@ def test_tuples_are_decoded_as_named_tuples() -> None:
 
 @pytest.mark.parametrize("entry", [ENTRY[:3], (*ENTRY, 0), ("x", *ENTRY[1:]), (*ENTRY[:3], 5), {"term": 3}, None])
 def test_tuple_with_wrong_items_is_refused(entry: Any) -> None:
-    """A wrong number or type of items raises `PeerFault`."""
     with pytest.raises(PeerFault, match="invalid AppendEntries"):
         codec.decode(append([entry]))

@@ -24,7 +24,6 @@ def new_cluster(size: int = 3, *, config: RaftConfig = CONFIG, learners: tuple[i
 
 
 def lazy_members(cluster: CoreCluster) -> list[int]:
-    """Return the lazy followers of member 1."""
     leading = cluster.core(1).leading
     assert leading is not None
     return [int(member) for member, progress in sorted(leading.progress.items()) if progress.lazy]
@@ -47,7 +46,6 @@ def propose_now(cluster: CoreCluster, data: bytes = b"x") -> list[int]:
 
 @pytest.mark.parametrize(("size", "quorum_followers"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2), (7, 3)])
 def test_entry_reaches_quorum_without_delay(size: int, quorum_followers: int) -> None:
-    """A write is committed without delay; the lazy followers have it after `lazy_replication_delay_ms`."""
     cluster = new_cluster(size)
     reached = propose_now(cluster)
     assert len(reached) == quorum_followers
@@ -59,7 +57,6 @@ def test_entry_reaches_quorum_without_delay(size: int, quorum_followers: int) ->
 
 
 def test_lazy_follower_gets_delayed_entries_in_one_append() -> None:
-    """Ten proposals within the delay reach it in one append."""
     cluster = new_cluster()
     (lazy,) = lazy_members(cluster)
     for number in range(10):
@@ -73,7 +70,6 @@ def test_lazy_follower_gets_delayed_entries_in_one_append() -> None:
 
 
 def test_no_follower_is_lazy_without_delay() -> None:
-    """With `lazy_replication_delay_ms` 0 all followers get entries immediately."""
     cluster = new_cluster(5, config=RaftConfig(lazy_replication_delay_ms=0), learners=(5,))
     assert lazy_members(cluster) == []
     assert propose_now(cluster) == [2, 3, 4, 5]
@@ -127,7 +123,6 @@ def test_read_round_reaches_lazy_follower_late() -> None:
 
 
 def test_lazy_follower_with_clients_gets_entries_immediately() -> None:
-    """A lazy follower gets its own proposals immediately, and all entries while clients use it."""
     cluster = new_cluster()
     (lazy,) = lazy_members(cluster)
     cluster.propose(lazy, b"own")
@@ -156,7 +151,6 @@ def test_note_clients_lasts_for_an_election_timeout() -> None:
 
 
 def test_large_entries_are_not_delayed() -> None:
-    """Entries of half of `max_append_bytes` are sent immediately."""
     cluster = new_cluster(config=RaftConfig(lazy_replication_delay_ms=20, max_append_bytes=100))
     (lazy,) = lazy_members(cluster)
     assert lazy not in propose_now(cluster, b"small")
@@ -164,7 +158,6 @@ def test_large_entries_are_not_delayed() -> None:
 
 
 def test_transfer_to_lazy_follower_is_not_delayed() -> None:
-    """The target of a transfer gets its missing entries immediately."""
     cluster = new_cluster()
     (lazy,) = lazy_members(cluster)
     propose_now(cluster)

@@ -90,7 +90,6 @@ def test_idle_leader_wakes_once_per_heartbeat() -> None:
 
 
 def test_inactive_follower_gets_only_heartbeats() -> None:
-    """A follower that does not reply gets no appends."""
     cluster = CoreCluster()
     cluster.elect(1)
     cluster.crash(3)
@@ -106,7 +105,6 @@ def test_inactive_follower_gets_only_heartbeats() -> None:
 
 
 def test_heartbeat_reply_reports_round_trip_time() -> None:
-    """The leader reports the time between heartbeat and reply for each follower."""
     cluster = CoreCluster()
     leader = cluster.elect(1)
     cluster.advance(500)
@@ -121,7 +119,6 @@ def test_heartbeat_reply_reports_round_trip_time() -> None:
 
 
 def test_late_heartbeats_are_counted() -> None:
-    """A heartbeat that is late by more than an interval is counted."""
     cluster = CoreCluster()
     leader = cluster.elect(1)
     cluster.advance(500)
@@ -131,7 +128,6 @@ def test_late_heartbeats_are_counted() -> None:
 
 
 def test_member_that_avoids_leadership_skips_one_election() -> None:
-    """A member that avoids leadership skips one election timeout."""
     cluster = CoreCluster()
     member = cluster[2]
     member.core.elections.avoids_leadership = True
@@ -146,7 +142,6 @@ def test_member_that_avoids_leadership_skips_one_election() -> None:
 
 
 def test_log_keeps_entries_for_slow_follower() -> None:
-    """The log keeps the entries that an active follower still needs, up to a limit."""
     cluster = CoreCluster(config=RaftConfig(snapshot_count=5, snapshot_catchup_entries=0))
     leader = cluster.elect(1)
     cluster.advance(200)
@@ -204,7 +199,6 @@ def test_commit_updates_take_the_link_of_the_entries() -> None:
 
 
 def test_log_over_memory_limit_is_cut() -> None:
-    """Above `max_log_bytes` the log is cut, even with few entries."""
     cluster = CoreCluster(config=RaftConfig(max_log_bytes=1 << 20))
     leader = cluster.elect(1)
     for number in range(5):
@@ -217,7 +211,6 @@ def test_log_over_memory_limit_is_cut() -> None:
 
 
 def test_late_rejection_changes_nothing() -> None:
-    """A late rejection does not change the progress."""
     cluster = CoreCluster()
     leader = cluster.elect(1)
     for number in range(5):

@@ -56,7 +56,6 @@ class Members:
         return refused + [Answer(number, ErrorCode.OK, members) for number, members in changes.take_answered()]
 
     def configuration(self, at: int = 1) -> Configuration:
-        """Return the configuration in force at member `at`."""
         return self.cluster.core(at).configuration
 
     def name(self, number: int) -> ErrorCode:
@@ -74,17 +73,14 @@ class Members:
 
 
 def add(number: int, *, learner: bool = False, url: str = "") -> MemberChange:
-    """Return the request to add member `number`."""
     return MemberChange(ChangeKind.ADD, MemberId(number), (url or f"http://n{number}:2380",), learner)
 
 
 def remove(number: int) -> MemberChange:
-    """Return the request to remove member `number`."""
     return MemberChange(ChangeKind.REMOVE, MemberId(number))
 
 
 def promote(number: int) -> MemberChange:
-    """Return the request to promote member `number`."""
     return MemberChange(ChangeKind.PROMOTE, MemberId(number))
 
 
@@ -114,7 +110,6 @@ def test_added_voter_counts_for_quorum_after_it_has_caught_up(members: Members) 
 
 
 def test_follower_answers_change_after_commit(members: Members) -> None:
-    """The answer contains the members after the change."""
     members.request(add(4), at=3)
     members.cluster.advance(500)
     (answer,) = members.answers(3)
@@ -128,7 +123,6 @@ def test_follower_answers_change_after_commit(members: Members) -> None:
 
 
 def test_repeated_change_is_decided_once(members: Members) -> None:
-    """Copies and repeated requests get the first answer."""
     change = add(4)
     request = ForwardMemberChange(term=members.cluster.core(1).term, context=9, change=change)
     replies: list[ForwardMemberChangeReply] = []
@@ -200,7 +194,6 @@ def test_change_is_not_repeated_in_new_term_of_same_leader(members: Members) -> 
 
 
 def test_lost_change_is_sent_again(members: Members) -> None:
-    """The request reaches the leader as soon as the network works."""
     members.request(add(4), at=2)
     members.cluster.wire.clear()
     members.cluster.advance(1500)
@@ -225,7 +218,6 @@ def test_change_without_leader_is_refused(members: Members) -> None:
 
 
 def test_simultaneous_changes_are_made_in_order(members: Members) -> None:
-    """Two simultaneous requests are both carried out, in order."""
     members.request(add(4, learner=True), at=2)
     members.request(MemberChange(ChangeKind.UPDATE, MemberId(3), ("http://elsewhere:1",)), at=1)
     members.cluster.advance(1000)
@@ -235,7 +227,6 @@ def test_simultaneous_changes_are_made_in_order(members: Members) -> None:
 
 
 def test_existing_members_and_urls_are_refused(members: Members) -> None:
-    """Existing ids, used peer URLs and too many learners are refused."""
     assert members.ask(add(2, url="http://new:1")) is ErrorCode.MEMBER_EXISTS
     assert members.ask(add(4, url="http://n2:2380")) is ErrorCode.PEER_URL_EXISTS
     assert members.ask(add(4, learner=True)) is ErrorCode.OK
@@ -248,7 +239,6 @@ def test_existing_members_and_urls_are_refused(members: Members) -> None:
 
 
 def test_removed_member_cannot_be_added_again(members: Members) -> None:
-    """Its id gets MEMBER_NOT_FOUND."""
     assert members.ask(remove(3)) is ErrorCode.OK
     assert members.ask(remove(3)) is ErrorCode.MEMBER_NOT_FOUND
     assert members.ask(add(3)) is ErrorCode.MEMBER_NOT_FOUND
@@ -425,7 +415,6 @@ def test_cluster_grows_to_five_and_shrinks_by_removal_of_leaders() -> None:
 
 
 def test_repeated_publish_appends_no_entry(members: Members) -> None:
-    """A name that is already in the member table causes no entry."""
     assert members.ask(add(4, learner=True)) is ErrorCode.OK
     assert members.name(4) is ErrorCode.OK
     before = members.cluster.core(1).log.last.index

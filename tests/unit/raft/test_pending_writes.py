@@ -12,7 +12,6 @@ NOW = Millis(100)
 
 
 def entry(index: int, term: int = 1, size: int = 1) -> Entry:
-    """Return an entry with commands."""
     return Entry(Term(term), Index(index), EntryKind.COMMANDS, b"x" * size)
 
 
@@ -23,12 +22,10 @@ def acknowledgement(matched: int, to: MemberId = N1, *, rejected: bool = False) 
 
 
 def state(term: int = 1, vote: int = 0, commit: int = 0) -> HardState:
-    """Return a hard state."""
     return HardState(Term(term), MemberId(vote), Index(commit))
 
 
 def test_message_leaves_immediately_without_pending_writes() -> None:
-    """If everything is on disk, a message with `after_sync` leaves immediately."""
     pending_writes = PendingWrites(EMPTY, Index(0))
     ready = pending_writes.take_ready(EMPTY, Log(), [acknowledgement(0)], NOW)
     assert (ready.writes, len(ready.messages)) == ([], 1)
@@ -99,7 +96,6 @@ def test_acknowledgement_of_an_empty_probe_does_not_replace_a_further_one() -> N
 
 
 def test_replaced_entries_are_written() -> None:
-    """Entries that replace truncated ones are written, from the first one on."""
     pending_writes, log = PendingWrites(EMPTY, Index(0)), Log()
     log.append([entry(1), entry(2), entry(3)])
     pending_writes.take_ready(state(1), log, [], NOW)
@@ -141,7 +137,6 @@ def test_large_turn_makes_several_writes() -> None:
 
 
 def test_oldest_write_at_follows_acknowledgements() -> None:
-    """`oldest_write_at` is the time of the oldest write that is not on disk."""
     pending_writes, log = PendingWrites(EMPTY, Index(0)), Log()
     assert pending_writes.oldest_write_at() is None
     for at in (1, 2):

@@ -14,12 +14,10 @@ N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
 
 
 def forwards(cluster: CoreCluster) -> list[ForwardProposal]:
-    """Return the forwarded batches in flight."""
     return [wire.message for wire in cluster.wire if isinstance(wire.message, ForwardProposal)]
 
 
 def test_follower_forwards_batch_to_leader() -> None:
-    """A batch that is submitted at a follower gets into the log once."""
     cluster = CoreCluster()
     cluster.elect(1)
     cluster.propose(2, b"x", 7)
@@ -29,7 +27,6 @@ def test_follower_forwards_batch_to_leader() -> None:
 
 
 def test_batch_without_leader_is_refused() -> None:
-    """It gets NO_LEADER immediately."""
     cluster = CoreCluster()
     cluster.propose(2, b"x", 7)
     assert cluster[2].refused == [(7, ErrorCode.NO_LEADER)]
@@ -166,7 +163,6 @@ def test_restarted_leader_does_not_answer_old_batch() -> None:
 
 
 def test_refusal_for_previous_gateway_is_dropped() -> None:
-    """After a restart of the gateway, refusals of earlier batches are dropped."""
     cluster = CoreCluster()
     cluster.elect(1)
     cluster.propose(2, b"x", 7)

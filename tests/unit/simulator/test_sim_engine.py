@@ -11,12 +11,10 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 
 
 def rows(engine: SimEngine) -> list[tuple[bytes, bytes]]:
-    """Everything in the engine."""
     return list(engine.scan(b"", b"\xff"))
 
 
 def test_crash_loses_unflushed_writes() -> None:
-    """Writes are visible at once and durable only after a flush."""
     disk = SimDisk(random.Random(0))
     engine = SimEngine(disk, "store")
     engine.write([(b"a", b"1")])
@@ -30,7 +28,6 @@ def test_crash_loses_unflushed_writes() -> None:
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("operations", range(10))
 def test_power_cut_during_flush_leaves_old_or_new_image(operations: int, seed: int) -> None:
-    """The image is complete, at whichever operation the power fails."""
     disk = SimDisk(random.Random(seed))
     faulty = FaultyDisk(disk, lambda: 0)
     engine = SimEngine(faulty, "store")
@@ -50,7 +47,6 @@ def test_power_cut_during_flush_leaves_old_or_new_image(operations: int, seed: i
 
 
 def test_completed_checkpoint_survives_crash() -> None:
-    """Its files, its directory and its name are durable."""
     disk = SimDisk(random.Random(1))
     engine = SimEngine(disk, "store")
     engine.write([(b"a", b"1")])

@@ -17,7 +17,6 @@ READWRITE = auth.Permission.READWRITE
 
 
 def hashed(password: str = "right") -> str:
-    """Return a value for `hashedPassword`."""
     return b64encode(f"hash of {password}".encode()).decode()
 
 
@@ -33,7 +32,6 @@ class AuthStoreDriver(StoreDriver):
         assert [answer.code for answer in self.do(*requests)] == [ErrorCode.OK] * len(requests)
 
     def add_user(self, name: str, *roles: str, no_password: bool = False) -> None:
-        """Add a user with existing roles."""
         options = auth.UserAddOptions(no_password=no_password)
         password = "" if no_password else hashed()
         self.must(rpc.AuthUserAddRequest(name=name, hashedPassword=password, options=options))
@@ -51,7 +49,6 @@ class AuthStoreDriver(StoreDriver):
         self.identity = self.identity_of("root")
 
     def identity_of(self, name: str) -> Identity:
-        """Return the user's identity at the current auth revision."""
         return Identity(name, self.store.auth.revision)
 
     def code_as(self, name: str, request: Request) -> ErrorCode:
@@ -59,7 +56,6 @@ class AuthStoreDriver(StoreDriver):
         return self.do_as(self.identity_of(name), request)[0].code
 
     def range_as(self, name: str, key: bytes, range_end: bytes = b"") -> Answer:
-        """Read a range as this user."""
         before, self.identity = self.identity, self.identity_of(name)
         try:
             return self.range(key, range_end)
@@ -68,7 +64,6 @@ class AuthStoreDriver(StoreDriver):
 
 
 def grant(role: str, kind: int, key: bytes, range_end: bytes = b"") -> rpc.AuthRoleGrantPermissionRequest:
-    """Return a request that grants a permission to a role."""
     permission = auth.Permission(key=key, range_end=range_end)
     permission.permType = kind  # type: ignore[assignment]
     return rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)

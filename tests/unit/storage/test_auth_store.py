@@ -16,12 +16,10 @@ from testing.simulator.storage.store_driver import MEMBER, Request
 
 @pytest.fixture
 def world() -> AuthStoreDriver:
-    """An empty store."""
     return AuthStoreDriver()
 
 
 def revision(world: AuthStoreDriver) -> int:
-    """Return the auth revision from AuthStatus."""
     return int(world.read(ReadKind.AUTH_STATUS, rpc.AuthStatusRequest(), rpc.AuthStatusResponse).response.authRevision)
 
 
@@ -153,7 +151,6 @@ def test_root_cannot_be_removed_while_authentication_is_enabled(world: AuthStore
 
 
 def test_deleted_role_is_revoked_from_all_users(world: AuthStoreDriver) -> None:
-    """Users keep their other roles."""
     world.add_role("r")
     world.add_role("s")
     world.add_user("u", "r", "s")

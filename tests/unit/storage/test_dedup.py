@@ -45,7 +45,6 @@ def test_batch_below_window_is_treated_as_duplicate() -> None:
 
 
 def test_each_member_has_its_own_stored_window() -> None:
-    """The changes contain the stored form of each window."""
     windows = AppliedBatches()
     changes: dict[bytes, bytes | None] = {}
     assert windows.admit(Origin(HERE, Incarnation(1), 1), changes)

@@ -16,12 +16,10 @@ from testing.simulator.storage.store_driver import CLUSTER, MEMBER
 
 
 def put(key: bytes = b"k", value: bytes = b"v", **fields: Any) -> bytes:
-    """Return a PutRequest."""
     return rpc.PutRequest(key=key, value=value, **fields).SerializeToString()
 
 
 def commands(*bodies: bytes, kind: int = CommandKind.PUT) -> list[int | bytes]:
-    """Return commands as in a batch."""
     return [part for body in bodies for part in (int(kind), body)]
 
 
@@ -36,7 +34,6 @@ PAIRS = st.tuples(st.binary(min_size=1, max_size=127), st.binary(min_size=1, max
 def test_early_results_of_plain_puts_equal_applied_results(
     batches: list[list[tuple[bytes, bytes]]], term: int, revision: int
 ) -> None:
-    """For any pairs, term and revision."""
     driver = AuthStoreDriver()
     driver.term = Term(term)
     store = driver.store

@@ -23,12 +23,10 @@ from testing.simulator.storage.store_driver import CLUSTER, MEMBER, StoreDriver,
 
 
 def fresh_engine() -> SimEngine:
-    """Return an empty engine."""
     return SimEngine(SimDisk(random.Random(0)), "store")
 
 
 def write(buckets: dict[bytes, dict[bytes, bytes]]) -> bytearray:
-    """Return a bbolt file with these buckets."""
     data = bytearray()
 
     def write_at(at: int, piece: bytes) -> None:
@@ -46,7 +44,6 @@ def write(buckets: dict[bytes, dict[bytes, bytes]]) -> bytearray:
 
 
 def saved(engine: Engine) -> BoltFile:
-    """Return the snapshot of a store."""
     return BoltFile(memoryview(bytes(write({name: dict(pairs) for name, pairs in etcd_buckets(engine)}))))
 
 
@@ -98,7 +95,6 @@ def test_fnv_1a_returns_published_hashes() -> None:
 
 
 def restored(file: BoltFile, *, bump: int = 0, mark_compacted: bool = False) -> tuple[StoreDriver, RestoredStore]:
-    """Return a store built from a snapshot."""
     engine = fresh_engine()
     built = StoreBuilder(engine, Term(1), Index(1)).build(file, bump=bump, mark_compacted=mark_compacted)
     driver = StoreDriver(lambda: engine)
@@ -197,7 +193,6 @@ def test_restored_store_keeps_users_and_roles() -> None:
 
 
 def test_restore_with_bump_and_mark_compacted() -> None:
-    """The revision rises by `bump`, and earlier revisions are compacted. The pairs remain."""
     store = StoreDriver(fresh_engine)
     store.put(b"a", b"1")
     store.put(b"a", b"2")
@@ -213,7 +208,6 @@ def test_restore_with_bump_and_mark_compacted() -> None:
 
 
 def test_invalid_snapshot_is_refused() -> None:
-    """Other bbolt files and invalid records raise `Corruption`."""
     revision = (5).to_bytes(8, "big") + b"_" + bytes(8)
     for buckets, word in (
         ({b"other": {}}, "not a snapshot"),

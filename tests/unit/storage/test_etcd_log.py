@@ -23,12 +23,10 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 
 
 def read(*files: bytes) -> EtcdLog:
-    """Return the log in these files."""
     return EtcdLog([LogFile(f"file {number}", memoryview(data)) for number, data in enumerate(files, 1)])
 
 
 def written(*logs: list[LogEntry]) -> list[bytes]:
-    """Return a file for each list of entries."""
     wal = WalWriter(7)
     for number, entries in enumerate(logs):
         if number:
@@ -57,7 +55,6 @@ def test_partly_written_record_is_ignored_only_at_the_end() -> None:
 
 
 def test_wrong_byte_and_missing_file_are_corruption() -> None:
-    """The message names the file and the offset."""
     first, second, third = written([put(1, b"a")], [put(2, b"b")], [put(3, b"c")])
     at = second.index(b"b\x12")
     with pytest.raises(Corruption, match=r"file 2: the record at offset \d+ has a wrong checksum"):
@@ -98,7 +95,6 @@ def test_damaged_log_is_read_or_raises_corruption(data: st.DataObject) -> None:
 
 
 def members_after(*entries: LogEntry) -> EtcdMembers:
-    """Return the members after these entries."""
     members = EtcdMembers(None)
     for entry in entries:
         members.apply(entry)

@@ -35,7 +35,6 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("below", ["", "store"])
 def test_prints_state_keys_and_history_without_writing(data_dir: Path, below: str) -> None:
-    """It accepts the data directory and the store directory, and changes no file."""
     before = contents(data_dir)
     result = CliRunner().invoke(app, ["db", str(data_dir / below)], env={"COLUMNS": "160"})
     assert result.exit_code == 0, result.output
@@ -45,7 +44,6 @@ def test_prints_state_keys_and_history_without_writing(data_dir: Path, below: st
 
 
 def test_options_limit_keys_and_revisions(data_dir: Path) -> None:
-    """With `--keys 0 --start-revision 5` it prints only revisions from 5 on."""
     arguments = [str(data_dir), "--keys", "0", "--start-revision", "5"]
     output = CliRunner().invoke(app, ["db", *arguments], env={"COLUMNS": "160"}).output
     assert "5/0" in output
@@ -54,7 +52,6 @@ def test_options_limit_keys_and_revisions(data_dir: Path) -> None:
 
 
 def test_directory_without_store_is_refused(tmp_path: Path) -> None:
-    """The command prints an error and creates no file."""
     result = CliRunner().invoke(app, ["db", str(tmp_path)], env={"COLUMNS": "160"})
     assert result.exit_code == 1
     assert "no store here" in result.output
@@ -62,6 +59,5 @@ def test_directory_without_store_is_refused(tmp_path: Path) -> None:
 
 
 def test_shown_escapes_control_bytes_and_shortens_long_values() -> None:
-    """A shortened value ends with its size."""
     assert shown(b"a\x00\xff") == "a\\x00\\xff"
     assert shown(b"x" * 50).endswith("(50 bytes)")

@@ -19,14 +19,12 @@ from testing.simulator.storage.store_driver import StoreDriver
 
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[RocksEngine]:
-    """An open engine."""
     engine = RocksEngine(tmp_path, "store", StorageConfig())
     yield engine
     engine.close()
 
 
 def insert(engine: RocksEngine, counts: KeyCount, keys: list[bytes]) -> None:
-    """Insert keys as an entry does."""
     engine.write([(b"k" + key, b"") for key in keys])
     for key in keys:
         counts.add(key)
@@ -78,7 +76,6 @@ def test_count_scans_at_most_two_blocks(engine: RocksEngine) -> None:
             self._engine = engine
 
         def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
-            """Keys of the engine."""
             for key in self._engine.scan_keys(start, end):
                 self.walked += 1
                 yield key
@@ -178,7 +175,6 @@ def test_counts_in_sections_are_right_after_changes_saves_and_loads(engine: Rock
 
 
 def test_rebuild_counts_all_keys(engine: RocksEngine) -> None:
-    """It needs only the keys."""
     engine.write([(b"k%05d" % number, b"") for number in range(3000)])
     counts = KeyCount()
     counts.rebuild(engine)
@@ -187,7 +183,6 @@ def test_rebuild_counts_all_keys(engine: RocksEngine) -> None:
 
 
 def test_saved_counts_are_loaded_with_their_revision() -> None:
-    """Invalid bytes raise `Corruption`."""
     counts = KeyCount()
     counts.add(b"a")
     again = KeyCount()
@@ -199,7 +194,6 @@ def test_saved_counts_are_loaded_with_their_revision() -> None:
 
 @pytest.mark.parametrize("saved", ["never", "early", "before a compaction", "on close"])
 def test_open_updates_saved_counts_from_log(tmp_path: Path, saved: str) -> None:
-    """The counts are right regardless of when they were last saved."""
     driver = StoreDriver(lambda: RocksEngine(tmp_path, "store", StorageConfig()))
     rng = random.Random(2)
     for step in range(120):

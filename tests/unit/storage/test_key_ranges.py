@@ -13,7 +13,6 @@ changes = st.lists(st.tuples(keys, ends, st.booleans()), max_size=60)
 
 
 def contains(key: bytes, end: bytes | None, wanted: bytes) -> bool:
-    """Return whether a range contains a key."""
     if end is None:
         return wanted >= key
     return wanted == key if not end else key <= wanted < end
@@ -21,7 +20,6 @@ def contains(key: bytes, end: bytes | None, wanted: bytes) -> bool:
 
 @given(changes, st.lists(keys, min_size=1, max_size=20))
 def test_lookup_returns_same_ranges_as_list(made: list[tuple[bytes, bytes | None, bool]], wanted: list[bytes]) -> None:
-    """After any additions and removals."""
     index: KeyRanges[tuple[bytes, bytes | None]] = KeyRanges()
     plain: dict[tuple[bytes, bytes | None], None] = {}
     for key, end, add in made:
@@ -66,7 +64,6 @@ def test_lookup_among_ten_thousand_ranges() -> None:
 
 
 def test_removed_range_can_be_added_again() -> None:
-    """It is found once, with its new value."""
     index: KeyRanges[str] = KeyRanges()
     index.add(b"a", b"c", "old")
     index.remove(b"a", b"c")

@@ -28,7 +28,6 @@ class Endless:
             yield b"k%04d" % number, b"record"
 
     def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """Yield the keys of the pairs."""
         for key, _ in self.scan(start, end):
             yield key
 

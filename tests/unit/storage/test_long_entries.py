@@ -52,20 +52,16 @@ class WatchedEngine(SimEngine):
             yield row
 
     def get(self, key: bytes) -> bytes | None:
-        """Read one row."""
         self.unreported += 1
         return super().get(key)
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Read rows."""
         return self._count(super().scan(start, end, reverse=reverse))
 
     def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """Read keys."""
         return self._count(super().scan_keys(start, end))
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Write."""
         changes = list(changes)
         self.written_max = max(self.written_max, len(changes))
         self.written_bytes_max = max(self.written_bytes_max, sum(len(value or b"") for _, value in changes))
@@ -113,15 +109,12 @@ class Store:
         return int(rpc.DeleteRangeResponse.FromString(body).deleted)
 
     def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
-        """Apply a txn."""
         return rpc.TxnResponse.FromString(self._do(CommandKind.TXN, request))
 
     def revoke(self) -> None:
-        """Revoke the lease."""
         self._do(CommandKind.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=LEASE))
 
     def expire(self) -> None:
-        """Expire the lease."""
         upkeep = LeaseUpkeep(Term(1), (GrantedLease(LeaseId(LEASE), Index(1)),), ())
         index = Index(self.store.applied + 1)
         self.store.apply(Entry(Term(1), index, EntryKind.LEASE_UPKEEP, encode_upkeep(upkeep)))
@@ -131,7 +124,6 @@ class Store:
         self.store = self._open()
 
     def hash(self) -> None:
-        """Hash everything."""
         for _ in hash_slices(self.engine, self.store.revision, -1, 1 << 30):
             pass
 
@@ -172,7 +164,6 @@ LONG: dict[str, Callable[[Store], Any]] = {
 
 @pytest.mark.parametrize("name", LONG)
 def test_long_work_reports_progress_and_writes_in_parts(name: str) -> None:
-    """The number of rows between progress reports is limited, and so is the size of each write."""
     store = Store()
     LONG[name](store)
     store.engine.on_progress()

@@ -69,7 +69,6 @@ def test_request_without_user_or_with_old_auth_revision_is_refused(world: AuthSt
     ],
 )
 def test_command_requires_permission(world: AuthStoreDriver, request_: Request, allowed: str) -> None:
-    """Only the listed users and root can make the command."""
     for name in ("reader", "writer", "both", "alone", "nothing"):
         code = world.code_as(name, request_)
         assert code == (OK if name in allowed.split() else DENIED), name
@@ -79,7 +78,6 @@ def test_command_requires_permission(world: AuthStoreDriver, request_: Request, 
 
 
 def operation(**request: object) -> rpc.RequestOp:
-    """Return one operation of a txn."""
     return rpc.RequestOp(**request)  # type: ignore[arg-type]
 
 
@@ -171,7 +169,6 @@ def test_lease_requests_require_permissions_on_attached_keys(world: AuthStoreDri
     ],
 )
 def test_every_attached_key_is_checked(world: AuthStoreDriver, attached: bytes, code: ErrorCode) -> None:
-    """Keys before, between and after the user's ranges are found."""
     world.add_user("two", "both", "alone")
     world.identity = world.identity_of("root")
     world.must(rpc.LeaseGrantRequest(ID=7, TTL=60), *(rpc.PutRequest(key=key, lease=7) for key in attached.split()))

@@ -40,7 +40,6 @@ def test_escaped_keys_sort_like_their_keys(keys: list[bytes]) -> None:
 def test_record_without_value_equals_pair_without_value(
     key: bytes, value: bytes, create: int, mod: int, version: int, lease: int
 ) -> None:
-    """The bytes equal protobuf's, and single fields are decoded correctly."""
     key_field = b"\x0a" + varint(len(key)) + key
     body = key_value_frame(
         key_field, varint(create), mod_revision_field(varint(mod)), version, value_and_lease_fields(value, lease)
@@ -57,7 +56,6 @@ def test_record_without_value_equals_pair_without_value(
 
 @given(user_keys, st.lists(st.tuples(numbers, st.integers(0, 99)), min_size=2, unique=True))
 def test_old_versions_of_a_key_sort_newest_first(key: bytes, places: list[tuple[int, int]]) -> None:
-    """The bounds for a revision start at the newest version up to that revision."""
     places.sort(reverse=True)
     keys = [records.old_key(key, *place) for place in places]
     assert keys == sorted(keys)
@@ -70,7 +68,6 @@ def test_old_versions_of_a_key_sort_newest_first(key: bytes, places: list[tuple[
 
 @given(user_keys, user_keys, user_keys)
 def test_range_of_keys_contains_their_old_versions(start: bytes, end: bytes, key: bytes) -> None:
-    """An old version is between the bounds exactly if its key is in the range."""
     low, high = records.old_range_bounds(start, end)
     assert (low <= records.old_key(key, 5, 0) < high) == (start <= key < end)
     low, high = records.old_range_bounds(start, None)
@@ -79,7 +76,6 @@ def test_range_of_keys_contains_their_old_versions(start: bytes, end: bytes, key
 
 @given(numbers, numbers)
 def test_log_keys_sort_by_revision(main: int, sub: int) -> None:
-    """`parse_log_key` returns the revision of a key."""
     assert records.parse_log_key(records.log_key(main, sub)) == (main, sub)
     assert records.log_key(main, sub) < records.log_key(main + 1, 0)
 
@@ -88,7 +84,6 @@ def test_log_keys_sort_by_revision(main: int, sub: int) -> None:
 def test_record_frame_equals_protobuf(
     key: bytes, value: bytes, create: int, mod: int, version: int, lease: int
 ) -> None:
-    """The frame of a record equals field 2 of PutResponse and RangeResponse."""
     pair = KeyValue(
         key=key, value=value, create_revision=create + 1, mod_revision=mod + 1, version=version, lease=lease
     )
@@ -128,7 +123,6 @@ def test_varint_equals_protobuf(value: int) -> None:
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1), numbers, numbers)
 def test_header_equals_protobuf(cluster: int, member: int, revision: int, term: int) -> None:
-    """The header is framed as field 1, without fields that are zero."""
     header = ResponseHeader(cluster_id=cluster, member_id=member, revision=revision, raft_term=term)
     expected = PutResponse(header=header).SerializeToString()
     assert header_bytes(ClusterId(cluster), MemberId(member), Revision(revision), Term(term)) == expected
@@ -138,7 +132,6 @@ def test_header_equals_protobuf(cluster: int, member: int, revision: int, term: 
 
 @given(st.binary(max_size=140), st.binary(max_size=300) | st.integers(16_000, 17_000).map(bytes), st.booleans())
 def test_plain_put_is_split_like_protobuf(key: bytes, value: bytes, prev_kv: bool) -> None:
-    """A plain put gives the same key and value as protobuf; every other put gives None."""
     request = PutRequest(key=key, value=value, prev_kv=prev_kv)
     plain = plain_put(request.SerializeToString())
     if prev_kv or not key or not value or len(key) > 127 or len(value) >= 16384:
@@ -152,7 +145,6 @@ def test_plain_put_is_split_like_protobuf(key: bytes, value: bytes, prev_kv: boo
 
 @given(st.binary(max_size=40))
 def test_random_bytes_are_split_like_protobuf(data: bytes) -> None:
-    """If `plain_put` accepts random bytes, protobuf decodes the same put."""
     plain = plain_put(b"\x0a" + data)
     if plain is not None:
         parsed = PutRequest.FromString(b"\x0a" + data)
@@ -162,7 +154,6 @@ def test_random_bytes_are_split_like_protobuf(data: bytes) -> None:
 
 
 def test_store_state_is_decoded_and_other_formats_are_refused() -> None:
-    """Another version or length raises `Corruption`."""
     state = records.StoreState(Index(5), Term(2), Revision(9), Revision(4), Revision(-1), Revision(3), 100, 50)
     data = records.pack_state(state)
     assert records.unpack_state(data) == state

@@ -20,7 +20,6 @@ def put(index: int, term: int = 1, *, data: bytes = b"") -> Entry:
 
 
 def test_skipped_entry_and_its_duplicate_change_nothing() -> None:
-    """The row is deleted with the entry, and later entries are applied."""
     disk = SimDisk(random.Random(0))
     driver = StoreDriver(lambda: SimEngine(disk, "store"))
     driver.store.engine.write([skip_row(put(1)), skip_row(put(3, data=b"garbage"))])
@@ -35,7 +34,6 @@ def test_skipped_entry_and_its_duplicate_change_nothing() -> None:
 
 
 def test_row_skips_only_entry_of_its_term() -> None:
-    """An entry of another term at the same index is applied."""
     disk = SimDisk(random.Random(0))
     driver = StoreDriver(lambda: SimEngine(disk, "store"))
     driver.store.engine.write([skip_row(put(1, term=1))])

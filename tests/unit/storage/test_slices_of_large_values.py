@@ -38,7 +38,6 @@ class CountingEngine(SimEngine):
     scanned_bytes = 0
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Return the pairs of the range."""
         return map(self._count, super().scan(start, end, reverse=reverse))
 
     def _count(self, pair: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
@@ -47,8 +46,6 @@ class CountingEngine(SimEngine):
 
 
 def read(kind: ReadKind, body: bytes) -> Scan:
-    """Return the scan of a read."""
-
     def slices(driver: StoreDriver) -> Iterator[object]:
         job = begin_read(driver.store, kind, body, b"", StatusFields(0, 0))
         yield
@@ -59,19 +56,16 @@ def read(kind: ReadKind, body: bytes) -> Scan:
 
 
 def whole_range(kind: ReadKind = ReadKind.RANGE, **fields: int) -> Scan:
-    """Return the scan of a range over all keys."""
     return read(kind, rpc.RangeRequest(key=b"/", range_end=b"0", **fields).SerializeToString())  # type: ignore[arg-type]
 
 
 def compaction(driver: StoreDriver) -> Iterator[object]:
-    """Compact the whole history."""
     driver.compact(driver.store.revision)
     store = driver.store
     return (store.compact_step(SLICE_ROWS) for _ in iter(lambda: store.compacting, False))
 
 
 def hash_check(driver: StoreDriver) -> Iterator[object]:
-    """Hash the whole history."""
     store = driver.store
     check, _ = next_hash_check(store.engine, Index(1), 10 * KEYS, store.revision, store.compacted)
     return hash_check_slices(store.engine, check)

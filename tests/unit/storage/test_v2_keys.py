@@ -76,11 +76,9 @@ class V2Driver(StoreDriver):
         super().__init__(lambda: SimEngine(disk, "store"), **limits)
 
     def change(self, action: V2Action, path: str, value: str = "", **fields: Any) -> Any:
-        """Apply a command."""
         return json.loads(self.v2(V2Command(action, path.encode(), value.encode(), now_ns=NOW_NS, **fields)).text)
 
     def get(self, path: str, *, recursive: bool = False) -> Any:
-        """Read a node."""
         return json.loads(self.v2_read(V2Read(path.encode(), recursive, NOW_NS)).text)
 
     def listed(self, path: str, *, recursive: bool = False) -> dict[str, str | None]:
@@ -94,7 +92,6 @@ class V2Driver(StoreDriver):
         return found
 
     def events(self, path: str = "/", first_index: int = 0) -> list[Any]:
-        """Return the events for a recursive wait."""
         store = self.store
         changes = read_events(store.engine, *divmod(first_index, INDEXES_PER_REVISION), store.revision)
         found = [event for _, _, event in changes if event and concerns(event, path.encode(), recursive=True)]
@@ -103,12 +100,10 @@ class V2Driver(StoreDriver):
 
 @pytest.fixture
 def driver() -> V2Driver:
-    """A new store."""
     return V2Driver()
 
 
 def test_each_api_reads_what_the_other_writes(driver: V2Driver) -> None:
-    """Index and revision of a change are related."""
     driver.put(b"/a/b", b"1")
     node = driver.get("/a/b")["node"]
     assert node == {"key": "/a/b", "value": "1", "modifiedIndex": 2000, "createdIndex": 2000}

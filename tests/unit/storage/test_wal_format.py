@@ -33,7 +33,6 @@ FULL = Frame(
 
 
 def test_head_is_decoded() -> None:
-    """All fields are decoded; a head has 64 bytes."""
     data, crc = pack_head(HEAD)
     assert len(data) == HEAD_BYTES == 64
     assert unpack_head(data) == (HEAD, crc)
@@ -49,7 +48,6 @@ def test_head_with_a_wrong_byte_is_invalid(offset: int) -> None:
 
 @pytest.mark.parametrize("frame", [FULL, SEAL, Frame(False, None, None, ())])
 def test_frame_is_decoded(frame: Frame) -> None:
-    """All parts of a frame are decoded; it ends at a multiple of 8."""
     data, crc = pack_frame(frame, 11, 22, 64)
     raw = read_frame(bytes(64) + data, 64, 22)
     assert raw is not None
@@ -87,14 +85,12 @@ def test_search_finds_frame_with_damaged_payload() -> None:
 
 
 def test_undecodable_payload_with_valid_crc_is_corruption() -> None:
-    """The error says that the CRC is valid."""
     for payload in (b"\xc1", b"\x93\x01\x02\x03", b"", b"\x95\xc2\xc0\xc0\x05\xc2"):
         with pytest.raises(Corruption, match="cannot be decoded"):
             unpack_frame(payload)
 
 
 def test_segment_name_contains_its_number() -> None:
-    """Names sort by segment number; other names have none."""
     assert segment_number_of(segment_name(12, 345)) == 12
     assert segment_name(9, 10**9) < segment_name(10, 1)
     for name in ("0000000000000001.wal", "x.wal", segment_name(1, 1) + ".old", ""):

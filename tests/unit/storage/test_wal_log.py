@@ -19,7 +19,6 @@ SEGMENT_BYTES = 4096
 
 
 def entry(index: int, term: int = 1, data: bytes = b"x" * 100) -> Entry:
-    """Return a COMMANDS entry."""
     return Entry(Term(term), Index(index), 1, data)
 
 
@@ -29,12 +28,10 @@ def mark(index: int, term: int = 1, stage: str = "") -> LogMark:
 
 
 def state(term: int, vote: int = 0, commit: int = 0) -> HardState:
-    """Return a hard state."""
     return HardState(Term(term), MemberId(vote), Index(commit))
 
 
 def fresh() -> SimDisk:
-    """Return an empty disk."""
     return SimDisk(random.Random(7))
 
 
@@ -44,7 +41,6 @@ def reopen(disk: SimDisk, owner: WalOwner = OWNER) -> Wal:
 
 
 def test_new_log_is_empty() -> None:
-    """A new log has no entries, no mark and an empty hard state."""
     wal = reopen(fresh())
     assert wal.recovered == ()
     assert wal.mark.index == 0
@@ -52,7 +48,6 @@ def test_new_log_is_empty() -> None:
 
 
 def test_entries_and_hard_state_are_recovered_from_many_segments() -> None:
-    """All appended entries are recovered in order after several restarts."""
     disk = fresh()
     for start in range(1, 200, 20):
         wal = reopen(disk)
@@ -76,7 +71,6 @@ def test_appended_entries_replace_conflicting_ones() -> None:
 
 
 def test_mark_deletes_older_segments_and_keeps_later_entries() -> None:
-    """Segments without entries after the mark are deleted; hard state and later entries remain."""
     disk = fresh()
     wal = reopen(disk)
     wal.append(state(3, 9), ())
@@ -126,7 +120,6 @@ def test_torn_last_frame_is_erased() -> None:
 
 
 def content(disk: SimDisk, path: str) -> bytes:
-    """Return all bytes of a file."""
     file = disk.open(path)
     return file.read_at(0, file.size())
 
@@ -140,7 +133,6 @@ def replace(disk: SimDisk, path: str, data: bytes) -> None:
 
 
 def last(disk: SimDisk) -> str:
-    """Return the path of the newest segment."""
     return f"wal/{disk.list('wal')[-1]}"
 
 
@@ -237,7 +229,6 @@ def test_frames_fill_no_segment_beyond_its_size() -> None:
 
 @pytest.mark.parametrize("position", [0, 1, 2, -2, -1])
 def test_missing_segment_is_refused(position: int) -> None:
-    """The error names the missing segment, whether it is the oldest, the newest or one between."""
     disk = fresh()
     wal = reopen(disk)
     for index in range(1, 160):
@@ -281,7 +272,6 @@ def test_missing_log_beside_store_is_refused() -> None:
 
 
 def test_log_cut_to_newest_segment_opens() -> None:
-    """Segments deleted by a cut are not reported as missing."""
     disk = fresh()
     wal = reopen(disk)
     for index in range(1, 160):
@@ -296,7 +286,6 @@ def test_log_cut_to_newest_segment_opens() -> None:
 
 
 def test_renamed_segment_is_refused() -> None:
-    """The segment number in the head must equal that in the file name."""
     disk = fresh()
     wal = reopen(disk)
     for index in range(1, 100):
@@ -309,7 +298,6 @@ def test_renamed_segment_is_refused() -> None:
 
 
 def test_file_with_other_name_is_refused() -> None:
-    """The error names a `.wal` file whose name is not that of a segment."""
     disk = fresh()
     reopen(disk)
     disk.open("wal/copy.wal", create=True)
@@ -359,7 +347,6 @@ def test_frames_in_client_data_are_ignored() -> None:
 
 
 def test_append_after_gap_fails() -> None:
-    """`append` asserts that the first entry follows the last one."""
     wal = reopen(fresh())
     wal.append(None, (entry(1),))
     with pytest.raises(AssertionError, match="a gap between 1 and 3"):
@@ -367,7 +354,6 @@ def test_append_after_gap_fails() -> None:
 
 
 def test_frame_larger_than_segment_is_recovered() -> None:
-    """The segment size does not limit the size of a frame."""
     disk = fresh()
     wal = reopen(disk)
     large = b"z" * 3 * SEGMENT_BYTES
@@ -377,7 +363,6 @@ def test_frame_larger_than_segment_is_recovered() -> None:
 
 
 def test_log_of_another_owner_is_refused() -> None:
-    """The log of another cluster, member or store does not open."""
     disk = fresh()
     reopen(disk).append(None, (entry(1),))
     with pytest.raises(StartRefused, match=f"{last(disk)} belongs to cluster 1"):

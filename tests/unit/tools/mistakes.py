@@ -47,7 +47,6 @@ Run = tuple[str, Callable[[list[str]], object], list[str]]
 
 
 def commands() -> dict[str, Command]:
-    """Return every command in `tools` by its module."""
     found = {}
     for path in sorted((ROOT / "tools").rglob("*.py")):
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts)

@@ -25,7 +25,6 @@ def test_version_has_etcds_format_and_line_for_actd(capsys: pytest.CaptureFixtur
 
 
 def test_help_explains_precedence_and_exit_statuses(capsys: pytest.CaptureFixture[str]) -> None:
-    """It also lists the flags in groups."""
     assert main(["--help"]) == 0
     text = capsys.readouterr().out
     for text_part in (
@@ -116,7 +115,6 @@ def test_full_log_file_is_renamed(tmp_path: Path) -> None:
 
 
 def test_log_is_appended_to_file(tmp_path: Path) -> None:
-    """A missing directory is an error."""
     file = tmp_path / "log"
     file.write_text("before\n")
     for output in open_outputs(LogPlan("zap", "info", (str(file),))):

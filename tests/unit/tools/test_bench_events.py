@@ -10,7 +10,6 @@ from tools.bench.watches import Watchers
 
 
 def event_frames(watch_id: int, *revisions: int) -> bytes:
-    """Return the frames of a response with one event per revision."""
     events = [mvcc.Event(kv=mvcc.KeyValue(key=b"k", mod_revision=revision)) for revision in revisions]
     body = rpc.WatchResponse(watch_id=watch_id, events=events).SerializeToString()
     return frame(DATA, 0, 1, b"\0" + len(body).to_bytes(4, "big") + body)
@@ -29,7 +28,6 @@ def received(data: bytes, piece: int, *later: bytes) -> Watchers:
 
 @pytest.mark.parametrize("piece", [1, 7, 1000])
 def test_events_are_counted_however_they_arrive(piece: int) -> None:
-    """The data arrives in parts of any size, and the watches alternate."""
     watchers = received(event_frames(1, 2) + event_frames(2, 2) + event_frames(1, 3, 4) + event_frames(2, 3), piece)
     assert (watchers.received, watchers.check()) == (4, 5)
 
@@ -38,7 +36,6 @@ def test_events_are_counted_however_they_arrive(piece: int) -> None:
     "data", [event_frames(1, 2) + event_frames(1, 2), event_frames(1, 3) + event_frames(1, 2), event_frames(1, 2, 3, 3)]
 )
 def test_repeated_or_unordered_event_fails_benchmark(data: bytes) -> None:
-    """Each watch must get each revision once and in order."""
     with pytest.raises(BenchFailed, match="twice"):
         received(data, 1000).check()
 

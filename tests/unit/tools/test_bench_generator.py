@@ -31,7 +31,6 @@ def run(work: Coroutine[Any, Any, Any], loops: str) -> Any:
 @pytest.mark.parametrize("loops", ["uvloop", "asyncio"])
 @pytest.mark.parametrize(("connections", "inflight"), [(1, 1), (4, 10)])
 def test_load_gets_response_for_every_call(loops: str, connections: int, inflight: int) -> None:
-    """Both event loops are tested, uvloop and asyncio's own one."""
     bodies = grpc_load.request_bodies("Put", grpc_load.sequence_of_keys(200, 50), 256)
     with echo_gateway() as server:
         found = run(grpc_load.load(server.address, PUT_PATH, bodies, connections, inflight, 200), loops)
@@ -42,7 +41,6 @@ def test_load_gets_response_for_every_call(loops: str, connections: int, infligh
 
 
 def test_connections_send_every_body_once() -> None:
-    """The connections start at different bodies."""
     bodies = [rpc.PutRequest(key=b"%d" % number).SerializeToString() for number in range(40)]
     with echo_gateway() as server:
         seen: list[bytes] = []
@@ -71,7 +69,6 @@ def test_grpc_errors_count_as_failures() -> None:
 
 
 def test_unary_returns_response_message() -> None:
-    """The result is the message without its prefix."""
     with echo_gateway() as server:
         body = grpc_load.unary(
             server.address, PUT_PATH, rpc.PutRequest(key=b"k", value=b"v" * 5000).SerializeToString()
@@ -106,13 +103,11 @@ def server_that_sends(data: bytes) -> Iterator[str]:
     ids=["closed", "stream reset", "going away"],
 )
 def test_load_fails_if_server_closes_connection(data: bytes) -> None:
-    """It does not wait for the missing responses."""
     with server_that_sends(data) as address, pytest.raises(RuntimeError, match="ended"):
         run(grpc_load.load(address, PUT_PATH, [b""], 1, 1, 1), "uvloop")
 
 
 def test_split_frames_are_reassembled() -> None:
-    """The frames are split at every position."""
     stream = b"".join(grpc_load.frame(kind, 1, kind + 1, bytes([kind]) * kind) for kind in (0, 1, 9))
     for cut in range(len(stream)):
         data = bytearray(stream[:cut])

@@ -34,7 +34,6 @@ def report(**rates_by_target: list[float]) -> Report:
 
 
 def test_complete_responses_give_measurement() -> None:
-    """Rate and percentiles come from h2load's output."""
     figure = h2load_measurement(RANGE, H2LOAD.format(succeeded=4, failed=0, data=40), LOG, 10)
     assert figure == Measurement(2000.5, 3.0, 4.0)
 
@@ -63,7 +62,6 @@ def test_ratio_is_median_of_ratios_of_rounds() -> None:
 
 
 def test_busy_processes_run_during_block() -> None:
-    """They use CPU time, and end with the block."""
     with busy_processes(2):
         running = psutil.Process().children()
         assert len(running) == 2
@@ -72,7 +70,6 @@ def test_busy_processes_run_during_block() -> None:
 
 
 def test_missing_measurement_is_a_dash() -> None:
-    """There is no ratio without etcd."""
     cells = dict(zip(COLUMNS, row_of(PUT, report(actd=[300], actd_zmq=[400])), strict=True))
     assert [cells[name] for name in ("etcd/s", "ratio", "zmq ratio", "actd/s", "actd zmq/s")] == [
         *("-", "-", "-", "300", "400")
@@ -89,7 +86,6 @@ def test_title_contains_conditions_of_measurement() -> None:
 
 
 def test_report_is_written_as_json_markdown_and_plot(tmp_path: Path) -> None:
-    """JSON contains the values of every round."""
     made = report(etcd=[100, 120, 110], actd=[300, 200, 250])
     made.usage["actd"] = Usage(3.0, 4 << 20)
     made.million = {"etcd": {"load, puts/s": 1.0}, "actd": {"load, puts/s": 2.5}}
@@ -108,7 +104,6 @@ def test_report_is_written_as_json_markdown_and_plot(tmp_path: Path) -> None:
 
 
 def test_cases_are_selected_by_name_or_load() -> None:
-    """`--only` selects one row or all rows of a load. Unknown names are refused."""
     assert [case.name for case in wanted_cases("put 64, range", quick=False)] == [
         *("put 64", "range 1", "range 16", "range 64", "range 1000")
     ]

@@ -14,7 +14,6 @@ from tools import check, newest_python
 
 @pytest.fixture(scope="module")
 def importers() -> dict[str, list[str]]:
-    """The import graph of this repository."""
     return check.importers()
 
 
@@ -55,7 +54,6 @@ def test_nearest_tests_come_first_and_changed_ones_are_omitted() -> None:
 
 
 def test_changed_test_files_run_completely() -> None:
-    """The others run without slow tests."""
     (own, own_call), (others, others_call) = check.test_parts(["a.py", "tests/test_x.py"], ["tests/test_y.py"])
     assert (own, others) == ("changed tests", "other tests")
     assert own_call[-1] == "tests/test_x.py"
@@ -101,7 +99,6 @@ def test_run_that_reaches_its_time_limit_passes_without_failures(failed: int, st
 
 
 def test_parts_of_full_run_are_selected_by_beginning_of_name() -> None:
-    """An unknown name is refused with the list of parts."""
     assert [name for name, _ in check.parts_named(["ty", "chaos"])] == ["types", "chaos, every scenario"]
     assert check.parts_named([""]) == [*check.STATIC, *check.FULL]
     with pytest.raises(typer.BadParameter, match="no part begins with 'chaso'; there are: lint, format, types, "):
@@ -111,7 +108,6 @@ def test_parts_of_full_run_are_selected_by_beginning_of_name() -> None:
 def test_full_run_takes_the_newest_python_or_says_what_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An older one is not taken in its place."""
     assert check.parts_named(["newest"]) == [("newest Python", [newest_python.__name__])]
     monkeypatch.setenv("PATH", str(tmp_path))
     (tmp_path / "python3.13").touch(0o755)

@@ -20,7 +20,6 @@ print(raft.core.__file__, import_compiled.in_use())
 
 
 def run_which(**environment: str) -> list[str]:
-    """Return which modules a new process imports."""
     kept = {name: value for name, value in os.environ.items() if name != import_compiled.INTERPRETED_VARIABLE}
     done = subprocess.run(
         [sys.executable, "-c", WHICH], cwd=ROOT, env={**kept, **environment}, capture_output=True, text=True, check=True
@@ -51,7 +50,6 @@ def test_compiled_modules_are_used_unless_variable_is_set() -> None:
 
 
 def test_compiled_modules_of_other_sources_are_not_used(tmp_path: Path) -> None:
-    """One changed character in a source file is sufficient."""
     for name in (*import_compiled.PACKAGES, "tools", "tools/compile"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text("")
@@ -83,7 +81,6 @@ def test_use_after_import_is_refused() -> None:
 
 
 def test_missing_compiler_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The message names the package to install."""
     monkeypatch.setenv("CC", "no-such-compiler-here")
     assert "no-such-compiler-here; Debian: apt-get install gcc" in (compiling.missing_requirement() or "")
 
@@ -130,7 +127,6 @@ def test_code_with_other_semantics_after_compiling_is_detected(tmp_path: Path) -
 
 
 def test_directory_is_in_use_while_child_process_lives(tmp_path: Path) -> None:
-    """It is in use while a child process lives, also after it was renamed."""
     directory, renamed = tmp_path / "making", tmp_path / "made"
     directory.mkdir()
     code = f"""

@@ -52,7 +52,6 @@ class SleepingNodes(ControlledLauncher):
 
 @pytest.fixture
 def launcher() -> Iterator[SleepingNodes]:
-    """Return a launcher with three running nodes."""
     made = SleepingNodes()
     yield made
     for process in made.processes:
@@ -90,7 +89,6 @@ def test_demo_ends_if_most_nodes_cannot_start(launcher: SleepingNodes) -> None:
 
 @pytest.mark.parametrize("action", ["kill", "stop"])
 def test_stopped_member_can_start_again(launcher: SleepingNodes, action: str) -> None:
-    """Its end is no failure, and the launcher continues without it."""
     launcher.request(action=action, member="n2")
     launcher._watch()
     assert launcher.request(action="show")["members"] == {**RUNNING, "n2": "stopped"}
@@ -100,7 +98,6 @@ def test_stopped_member_can_start_again(launcher: SleepingNodes, action: str) ->
 
 
 def test_member_started_outside_of_the_demo_is_not_shown_as_stopped(launcher: SleepingNodes) -> None:
-    """The demo does not start it a second time."""
     launcher.request(action="kill", member="n1")
     launcher._watch()
     with socket.create_server(("127.0.0.1", launcher.ports[0])):
@@ -110,7 +107,6 @@ def test_member_started_outside_of_the_demo_is_not_shown_as_stopped(launcher: Sl
 
 
 def test_paused_member_continues(launcher: SleepingNodes) -> None:
-    """A paused one can be stopped, too."""
     assert launcher.request(action="pause", member="n1")["members"] == {**RUNNING, "n1": "paused"}
     assert launcher.request(action="continue", member="n1")["members"] == RUNNING
     launcher.request(action="pause", member="n1")
@@ -128,7 +124,6 @@ def test_paused_member_continues(launcher: SleepingNodes) -> None:
     ],
 )
 def test_impossible_request_is_refused(launcher: SleepingNodes, request_: dict[str, str], error: str) -> None:
-    """The response says why, and nothing changes."""
     response = launcher.request(**request_)
     assert response == {"members": RUNNING, "cuts": [], "error": error}
 

@@ -13,14 +13,12 @@ def test_generated_code_is_current() -> None:
 
 
 def test_all_proto_files_are_compared() -> None:
-    """This includes the messages that clients send."""
     files = protobuf.compiled()
     assert sorted(files) == protobuf.proto_files()
     assert "PutRequest" in {message.name for message in files["protocol/protobuf/rpc.proto"].message_type}
 
 
 def test_changed_field_number_is_detected() -> None:
-    """The descriptors are then no longer equal."""
     file = FileDescriptorProto()
     file.CopyFrom(protobuf.generated("protocol/protobuf/mvcc.proto"))
     assert file == protobuf.generated("protocol/protobuf/mvcc.proto")
@@ -29,7 +27,6 @@ def test_changed_field_number_is_detected() -> None:
 
 
 def test_name_missing_in_stub_is_detected(tmp_path: Path) -> None:
-    """The stub declares fewer names than the descriptor."""
     stub = tmp_path / "some_pb2.pyi"
     stub.write_text("class KeyValue:\n    key: bytes\n    def value(self) -> bytes: ...\n")
     file = protobuf.generated("protocol/protobuf/mvcc.proto")

@@ -63,7 +63,6 @@ def test_log_of_running_node_is_shown_completely(tmp_path: Path) -> None:
 
 
 def test_table_contains_segments_and_state(tmp_path: Path) -> None:
-    """The output is for terminals."""
     write_log(tmp_path)
     code, output = inspect(tmp_path)
     assert code == 0
@@ -74,7 +73,6 @@ def test_table_contains_segments_and_state(tmp_path: Path) -> None:
 
 
 def test_frames_option_lists_all_frames(tmp_path: Path) -> None:
-    """Each frame has its offset, state and entries."""
     write_log(tmp_path, 3)
     code, report = inspect_json(tmp_path, "--frames")
     frames = report["segments"][0]["frame_list"]
@@ -86,7 +84,6 @@ def test_frames_option_lists_all_frames(tmp_path: Path) -> None:
 
 
 def test_damage_is_reported_with_file_and_offset(tmp_path: Path) -> None:
-    """One byte in the middle is wrong. The exit status is 1."""
     write_log(tmp_path)
     path = segments(tmp_path)[1]
     data = bytearray(path.read_bytes())
@@ -126,7 +123,6 @@ def test_incomplete_last_frame_is_not_damage(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("size", [0, 30, 64, 5000])
 def test_segment_with_invalid_content_is_reported(tmp_path: Path, size: int) -> None:
-    """The command reports the damage instead of failing."""
     write_log(tmp_path)
     segments(tmp_path)[0].write_bytes(bytes(range(256)) * 20 if size == 5000 else bytes(size))
     code, report = inspect_json(tmp_path)
@@ -135,7 +131,6 @@ def test_segment_with_invalid_content_is_reported(tmp_path: Path, size: int) -> 
 
 
 def test_directory_without_log_is_refused(tmp_path: Path) -> None:
-    """The error says which directory to use."""
     code, output = inspect(tmp_path)
     assert code == 2
     assert "use a node's data directory" in output

@@ -28,7 +28,6 @@ def made(directory: Path, *arguments: str) -> str:
 
 
 def mode(path: Path) -> int:
-    """Return the permissions of a file."""
     return stat.S_IMODE(path.stat().st_mode)
 
 
@@ -121,7 +120,6 @@ def test_revoked_certificates_stay_revoked(tmp_path: Path) -> None:
 def test_invalid_arguments_are_refused_without_writing_files(
     tmp_path: Path, arguments: tuple[str, ...], expected: str
 ) -> None:
-    """The error says what to do instead."""
     result = keygen(tmp_path, *arguments)
     assert (result.exit_code, expected in result.output) == (2, True), result.output
     assert list(tmp_path.rglob("*.*")) == []

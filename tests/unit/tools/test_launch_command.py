@@ -51,7 +51,6 @@ def test_help_explains_every_option_and_exit_status() -> None:
 def test_invalid_settings_are_refused_before_start(
     tmp_path: Path, text: str | None, options: tuple[str, ...], expected: str
 ) -> None:
-    """The error is one line with the reason."""
     file = tmp_path / "cluster.toml"
     if text is not None:
         file.write_text(text)

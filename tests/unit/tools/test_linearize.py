@@ -42,7 +42,6 @@ def test_exit_status_shows_verdict(
 
 
 def test_html_option_writes_page(tmp_path: Path) -> None:
-    """It is written for every verdict."""
     page = tmp_path / "page.html"
     status, _ = _run(tmp_path, [_put(3, 1), _put(2, 3)], "--html", str(page))
     assert status == 1
@@ -50,7 +49,6 @@ def test_html_option_writes_page(tmp_path: Path) -> None:
 
 
 def test_feed_decides_operations_with_unknown_outcome(tmp_path: Path) -> None:
-    """A matching feed passes, a different one is a contradiction, and one with a gap is refused."""
     feed = tmp_path / "feed.jsonl"
     lost = Operation("d", "put", {"key": "other", "value": "x"}, 1, None, Outcome.UNKNOWN)
     history = [_put(2, 1), lost, _put(4, 5)]

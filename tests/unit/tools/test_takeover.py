@@ -185,7 +185,6 @@ def test_one_member_of_larger_cluster_is_taken_over_by_force(tmp_path: Path, *, 
 
 
 def v2_put(index: int, path: bytes, value: bytes = b"", **fields: Any) -> LogEntry:
-    """Return the entry of a request of API v2."""
     made = V2Request(method=b"PUT", path=b"/1" + path, value=value, **fields)
     return LogEntry(term=1, index=index, data=made.SerializeToString())
 

@@ -34,7 +34,6 @@ class BenchFailed(RuntimeError):
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    """Return one HTTP/2 frame."""
     return struct.pack(">I", len(payload))[1:] + bytes((kind, flags)) + struct.pack(">I", stream) + payload
 
 
@@ -62,7 +61,6 @@ def heads(path: str) -> tuple[bytes, bytes]:
 
 
 def call(stream: int, block: bytes, body: bytes) -> bytes:
-    """Return the frames of one unary call."""
     return fill_template(stream, call_template(block, body))
 
 

@@ -27,14 +27,12 @@ class WatchConnection(asyncio.Protocol):
         self.lost = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the requests that create the watches."""
         self.transport = cast("asyncio.Transport", transport)  # uvloop's transport does not inherit from it
         asked = [b"\0" + len(body).to_bytes(4, "big") + body for body in self._creates]
         begin = frame(HEADERS, END_HEADERS, 1, grpc_load.heads("/etcdserverpb.Watch/Watch")[0])
         self.transport.write(grpc_load.opening() + begin + b"".join(frame(DATA, 0, 1, body) for body in asked))
 
     def data_received(self, data: bytes) -> None:
-        """Decode the responses and store them."""
         self._frames += data
         for kind, flags, _stream, payload in grpc_load.frames_in(self._frames):
             if kind == DATA:

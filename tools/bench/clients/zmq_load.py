@@ -32,7 +32,6 @@ async def worker(client: AsyncClient, case: Case, count: int, keys: Iterator[byt
 
 
 async def run(endpoint: str, case: Case) -> dict[str, float]:
-    """Run the load and return its result."""
     keys = itertools.cycle(sequence_of_keys(case.requests, KEYS_VARIED) if case.varied else [KEY])
     latencies: list[float] = []
     async with AsyncClient(endpoint) as client:

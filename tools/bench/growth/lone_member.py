@@ -63,11 +63,9 @@ class LoneMember:
         return True
 
     def read(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
-        """Return the response to one read."""
         return rpc.RangeResponse.FromString(unary(self.address, RANGE_PATH, request.SerializeToString(), 120.0))
 
     def processes(self) -> list[psutil.Process]:
-        """Return all processes of the server."""
         return self._process.tree()
 
     def cpu_s(self) -> float:

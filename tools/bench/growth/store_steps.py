@@ -98,7 +98,6 @@ def _compact(member: LoneMember) -> None:
 
 
 def metric(member: LoneMember, name: str) -> float:
-    """Return the value of a metric."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{member.address}/metrics") as page:
         lines = page.read().splitlines()

@@ -239,7 +239,6 @@ class JsonCodec:
             field.read_into(message, item, pending)
 
     def render(self, message: Message) -> str:
-        """Return a message as one string."""
         self._fields()
         by_number = self._by_number
         parts = []
@@ -281,7 +280,6 @@ class JsonCodec:
 
 @functools.cache
 def json_codec(descriptor: Descriptor) -> JsonCodec:
-    """Return the converter of a message type."""
     return JsonCodec(descriptor)
 
 
@@ -343,7 +341,6 @@ class JsonSplitter:
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes of the incomplete object."""
         return len(self._data)
 
     def feed(self, data: bytes) -> list[bytes]:

@@ -108,7 +108,6 @@ class HealthChecks:
         return results
 
     async def health(self, *, serializable: bool, excluded: Iterable[str]) -> Health:
-        """Return the result of `/health`."""
         health = await self._check_health(serializable=serializable, excluded=frozenset(excluded))
         self._health[health.healthy] += 1
         return health
@@ -127,7 +126,6 @@ class HealthChecks:
         return Health(healthy=True)
 
     def samples(self) -> Iterator[Sample]:
-        """Yield the results of the checks as metrics."""
         yield "etcd_server_health_success", {}, self._health[True]
         yield "etcd_server_health_failures", {}, self._health[False]
         for (page, name), passed in self._checked.items():

@@ -128,7 +128,6 @@ class NodeView:
         self.health_checks = HealthChecks(shared.dispatcher, lambda: core.leader != NO_MEMBER)
 
     def members(self) -> tuple[Sequence[MemberView], MemberId]:
-        """Return the member table and the leader, as this member knows them."""
         return self._core.members, self._core.leader
 
     @property
@@ -137,7 +136,6 @@ class NodeView:
         return self._shared.dispatcher.now_ms() - self._core.leader_since
 
     def measured(self) -> MetricsPage:
-        """Return the page with the newest metrics of the gateway."""
         self._core.measure()
         return self._page
 
@@ -182,7 +180,6 @@ class NodeView:
         yield from self._shared.samples()
 
     def on_metrics(self, report: MetricsReported) -> None:
-        """Receive the metrics of another actor."""
         self._page.report(report)
         if report.request == self._metrics_requests:
             self._missing_reports.discard(report.actor)
@@ -203,7 +200,6 @@ class NodeView:
                     await self._all_reported.wait()
 
     async def metrics(self) -> bytes:
-        """Return the metrics page."""
         await self._update_metrics()
         self._core.measure()
         processes = await asyncio.to_thread(lambda: read_processes(node_pids()))

@@ -38,7 +38,6 @@ class Patterns(NamedTuple):
     write: frozenset[str] = frozenset()
 
     def as_json(self) -> Any:
-        """Return the value of `permissions`."""
         return {"kv": {"read": sorted(self.read), "write": sorted(self.write)}}
 
 
@@ -55,7 +54,6 @@ def show_role(name: str, permissions: Iterable[Permission], key_space: bytes) ->
 
 
 def patterns_of(permissions: Iterable[Permission], key_space: bytes) -> Patterns:
-    """Return the patterns for the permissions of v3."""
     read, write = set(), set()
     for permission in permissions:
         pattern = _pattern((permission.key, permission.range_end), key_space)
@@ -107,7 +105,6 @@ def _range(pattern: str, key_space: bytes) -> RequestRange:
 
 
 async def serve_auth(request: PageRequest) -> Response:
-    """Respond to a request for `/v2/auth/...`."""
     page, *names = request.names[1:] or [""]
     if page == "enable" and not names:
         return await _serve_enable(request)

@@ -75,7 +75,6 @@ def error_response(error: V2Error) -> V2Response:
 
 
 def refusal_response(refused: CallRefused) -> V2Response:
-    """Return the response for an error of the node."""
     if refused.is_unauthorized:
         return error_response(V2Error(V2ErrorCode.UNAUTHORIZED, b"Insufficient credentials"))
     return error_response(V2Error(V2ErrorCode.RAFT_INTERNAL_ERROR, WIRE_ERRORS[refused.code].text.encode()))

@@ -92,11 +92,9 @@ class PageRequest:
 
     @property
     def key_space(self) -> bytes:
-        """See `V2Calls`."""
         return self._calls.key_space
 
     async def read_accounts(self) -> Accounts:
-        """Return all users and roles."""
         users, roles = msgpack.unpackb(await self._calls.call(_ACCOUNTS, b"", self._credentials))
         return Accounts(users, {name: list(Role.FromString(role).keyPermission) for name, role in roles.items()})
 
@@ -156,12 +154,10 @@ def json_page(value: Any, status: int = 200) -> Response:
 
 
 def json_text(value: Any) -> str:
-    """Return compact JSON."""
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
 def unknown_page() -> Response:
-    """Return the response for an unknown page."""
     return PlainTextResponse("404 page not found\n", 404, headers=_PLAIN)
 
 

@@ -63,8 +63,6 @@ async def serve_index(request: PageRequest) -> Response:
 
 
 def serve_machines(list_members: ListMembers) -> ServePage:
-    """Return the page `/v2/machines`."""
-
     async def serve(request: PageRequest) -> Response:
         request.allow("GET", "HEAD")
         await request.require_user()
@@ -74,8 +72,6 @@ def serve_machines(list_members: ListMembers) -> ServePage:
 
 
 def serve_members(list_members: ListMembers) -> ServePage:
-    """Return the page `/v2/members` with all below it."""
-
     async def serve(request: PageRequest) -> Response:
         request.allow("GET", "POST", "DELETE", "PUT")
         name = "/".join(request.names[1:])
@@ -134,7 +130,6 @@ def _peer_urls(request: PageRequest) -> list[str]:
 
 
 def _member_id(name: str) -> int:
-    """Return the member id in a path."""
     if not name:
         raise MethodNotAllowed
     try:
@@ -160,7 +155,6 @@ def _fields(member: MemberView) -> dict[str, Any]:
 
 
 def serve_stats(view: NodeView) -> ServePage:
-    """Return the pages."""
     started_s = time.time()
     pages = {"store": lambda: _store(view), "self": lambda: _self(view, started_s), "leader": lambda: _leader(view)}
 

@@ -40,9 +40,7 @@ class Passwords(Protocol):
         """Return whether `matches` would return True without hashing, because it did before."""
         ...
 
-    def token_prefix(self) -> str:
-        """Return the random prefix of a new simple token."""
-        ...
+    def token_prefix(self) -> str: ...
 
 
 class BcryptPasswords:
@@ -77,7 +75,6 @@ class BcryptPasswords:
         return right
 
     def has_verified(self, password: str, hashed: bytes) -> bool:
-        """See `Passwords`."""
         known = self._verified_digests.get(hashed)
         return known is not None and secrets.compare_digest(known, self._digest(password.encode()[:PASSWORD_BYTES_MAX]))
 
@@ -85,5 +82,4 @@ class BcryptPasswords:
         return blake2b(raw, key=self._key).digest()
 
     def token_prefix(self) -> str:
-        """See `Passwords`."""
         return random_prefix()

@@ -61,7 +61,6 @@ class SignedTokens:
 
     @property
     def can_sign(self) -> bool:
-        """Whether there is a private key."""
         return self._private is not None
 
     def sign(self, user: str, auth_revision: int) -> str:

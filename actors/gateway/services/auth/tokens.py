@@ -33,7 +33,6 @@ class SimpleTokens:
         return len(self._tokens)
 
     def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
-        """See `Tokens`."""
         known = self._tokens.pop(token, None)
         if known is None or known[1] <= now:
             return None
@@ -42,7 +41,6 @@ class SimpleTokens:
         return Identity(user, auth_revision)
 
     def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
-        """See `Tokens`."""
         for user, token in changes:
             if token:
                 self._tokens.pop(token, None)
@@ -59,6 +57,5 @@ class SimpleTokens:
             del tokens[oldest]
 
     def is_not_applied_yet(self, token: str, applied: int) -> bool:
-        """See `Tokens`."""
         prefix, dot, index = token.partition(".")
         return bool(prefix and dot) and index.isascii() and index.isdigit() and len(index) < 20 and int(index) > applied

@@ -51,7 +51,6 @@ class SnapshotService:
         return number
 
     def end(self, export_number: int) -> None:
-        """Delete the file of an export."""
         if self._streams.pop(export_number, None) is not None:
             self._core.watermark.hold(DropExport(export_number=export_number))
 

@@ -88,9 +88,7 @@ class Owner(Protocol):
     lagging: "dict[Watcher, None]"
     """Its watchers that may not be up to date; all others are."""
 
-    def send_events(self, watcher: "Watcher", chunk: Chunk) -> None:
-        """Send events."""
-        ...
+    def send_events(self, watcher: "Watcher", chunk: Chunk) -> None: ...
 
     def cancel_compacted(self, watcher: "Watcher", compacted: int) -> None:
         """Cancel a watcher whose next events are compacted."""
@@ -147,7 +145,6 @@ def _path(watcher: Watcher) -> Path:
 
 
 def _group_in(index: KeyRanges[dict[Watcher, None]], watcher: Watcher) -> dict[Watcher, None]:
-    """Return the watchers with the range of `watcher`; add the range if it is new."""
     group = index.get(watcher.key, watcher.end)
     if group is None:
         group = {}
@@ -232,7 +229,6 @@ class WatchHub:
         return len(self._slow)
 
     def all_watchers(self) -> Iterator[Watcher]:
-        """Yield all watchers."""
         for group in self._index.values():
             yield from group
 
@@ -266,7 +262,6 @@ class WatchHub:
         self._pending[owner] = None
 
     def unsubscribe_progress(self, owner: Owner) -> None:
-        """Stop the calls of `owner.on_progress`."""
         self._pending.pop(owner, None)
 
     def forget(self, owner: Owner) -> None:

@@ -91,14 +91,12 @@ class ProgressNotifications:
             self._plan(stream.call_id, now)
 
     def remove(self, call_id: int) -> None:
-        """Forget a stream that has ended."""
         self._streams.pop(call_id, None)
         if len(self.due) > 2 * len(self._streams) + 64:
             self.due = [entry for entry in self.due if entry[1] in self._streams]
             heapq.heapify(self.due)
 
     def send_due(self, now: Millis) -> None:
-        """Send the notifications that are due."""
         while self.due and self.due[0][0] <= now:
             _, call_id = heapq.heappop(self.due)
             if call_id in self._streams:
@@ -214,7 +212,6 @@ class WatchService:
         self._on_work()
 
     def closed(self, call_id: int) -> None:
-        """Forget a stream that has ended."""
         self._streams -= 1
         self.notifications.remove(call_id)
 
@@ -403,7 +400,6 @@ class WatchStream:
     # --- from the hub ------------------------------------------------------------------------------
 
     def resume(self) -> None:
-        """Handle waiting requests."""
         for _ in range(min(RESUMED_PER_TURN_MAX, len(self._waiting_requests))):
             if not self._waiting_requests or not self._take(self._waiting_requests[0]):
                 return

@@ -89,14 +89,12 @@ class GrpcConnection:
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes of incomplete requests and messages."""
         readers = [reader for _, reader in self._partial_requests.values()]
         readers += [stream.reader for stream in self._streams.values()]
         return len(self._partial_requests) * OPEN_REQUEST_BYTES + sum([reader.buffered_bytes for reader in readers])
 
     @property
     def open_streams(self) -> tuple[int, ...]:
-        """The call ids of the open streaming calls."""
         return tuple([stream.call_id for stream in self._streams.values()])
 
     # --- from Http2Connection ---------------------------------------------------------------------
@@ -242,7 +240,6 @@ class GrpcConnection:
             self._send_status(stream_id, stream, fault)
 
     def process_more(self) -> None:
-        """Process more messages of one of `unprocessed_streams`."""
         stream_id = next(iter(self.unprocessed_streams))
         del self.unprocessed_streams[stream_id]
         stream = self._streams.get(stream_id)

@@ -137,7 +137,6 @@ def percent_encode(text: str) -> bytes:
 
 
 def trailers_block(code: GrpcCode, text: str) -> bytes:
-    """Return the trailers that end a response with a status."""
     return encode_fields([(b"grpc-status", b"%d" % code), (b"grpc-message", percent_encode(text))])
 
 

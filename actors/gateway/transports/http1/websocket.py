@@ -51,7 +51,6 @@ class WebSocketConnection(WSProtocol):
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes of an incomplete message."""
         return int(self.buffer.length) if hasattr(self, "buffer") else 0  # not in all versions of uvicorn
 
     def close_if_idle(self, now: int) -> None:

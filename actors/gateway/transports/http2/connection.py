@@ -66,9 +66,7 @@ _HEADERS_TOO_LARGE: Final = encode_fields([(b":status", b"431"), (b"content-leng
 class Http2Handler(Protocol):
     """Receives the requests of a connection. It may respond within these calls, or later."""
 
-    def on_request(self, stream_id: int, head: RequestHead, body: bytes) -> None:
-        """Receive a complete request."""
-        ...
+    def on_request(self, stream_id: int, head: RequestHead, body: bytes) -> None: ...
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
         """Receive the head of a request whose body follows."""
@@ -86,9 +84,7 @@ class Http2Handler(Protocol):
         """The data queued on the stream has fallen below `notify_below_bytes` of `queued_bytes`."""
         ...
 
-    def on_closed(self) -> None:
-        """The connection and all its streams are gone."""
-        ...
+    def on_closed(self) -> None: ...
 
 
 class _Stream:
@@ -528,7 +524,6 @@ class Http2Connection:
             self._drain_acknowledged = True
 
     def answer_delayed_ping(self) -> None:
-        """Acknowledge the last `BANDWIDTH_PING`."""
         self.has_delayed_ping = False
         if not self.closed:
             self._out.append(wire.ping(BANDWIDTH_PING, ack=True))
@@ -727,7 +722,6 @@ class Http2Connection:
         return drained
 
     def _send_frame(self, stream: _Stream) -> None:
-        """Send one DATA frame from the front of the stream's queue."""
         room = min(self._send_window, stream.send_window, self._frame_bytes_max)
         piece = stream.queue.popleft()
         if isinstance(piece, Spooled):

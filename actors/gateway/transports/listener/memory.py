@@ -32,13 +32,9 @@ class BufferingConnection(Protocol):
     """A connection with buffers."""
 
     @property
-    def buffered_bytes(self) -> int:
-        """The size of its buffers."""
-        ...
+    def buffered_bytes(self) -> int: ...
 
-    def abort(self) -> None:
-        """Close it immediately and free its buffers."""
-        ...
+    def abort(self) -> None: ...
 
 
 def resident_bytes() -> int:

@@ -165,11 +165,9 @@ class ClientPort:
 
     @property
     def idle(self) -> bool:
-        """Whether no connection is left."""
         return not self.connections
 
     def stop(self) -> None:
-        """Close all connections immediately."""
         if self._sweeper is not None:
             self._sweeper.cancel()
         if self._server is not None:
@@ -185,7 +183,6 @@ class ClientPort:
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
 
     def client_connections(self) -> list[ClientConnection]:
-        """Return the connections whose protocol is known."""
         now = self._dispatcher.now_ms()
         return [
             connection.describe(now - since)
@@ -194,7 +191,6 @@ class ClientPort:
         ]
 
     def buffering_connections(self) -> dict[Holder, Connection]:
-        """Return all connections, for `ClientMemory`."""
         return {self._limit.holder_of(connection): connection for connection in self.connections}
 
     # --- the life of a connection -----------------------------------------------------------------

@@ -152,7 +152,6 @@ class ZmqClient:
             self.outbox_bytes += len(body) if isinstance(body, bytes) else 0
 
     def cancel(self, call_ids: Iterable[int]) -> None:
-        """Forget calls and streams."""
         for call_id in call_ids:
             if call_id in self._calls:
                 call, size = self._calls.pop(call_id)

@@ -45,7 +45,6 @@ Context = zmq.Context[Socket]
 
 
 def make_keys() -> KeyFile:
-    """Return a new key pair."""
     public, secret = zmq.curve_keypair()
     return KeyFile(public, secret)
 

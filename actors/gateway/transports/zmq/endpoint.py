@@ -69,7 +69,6 @@ class BufferingClient:
         self._client = client
 
     def abort(self) -> None:
-        """Remove the client, and close its connection."""
         if self._client is not None:
             self._forget(self._client.routing_id)
         if self.socket is not None:
@@ -128,7 +127,6 @@ class ZmqEndpoint:
         return [client.describe(now) for client in self.clients.values()]
 
     def buffering_connections(self) -> dict[Holder, BufferingClient]:
-        """Return all clients and connections, for `ClientMemory`."""
         now = time.monotonic()
         found = {client.holder: BufferingClient(self.forget, client) for client in self.clients.values()}
         for traffic, socket in self._traffic.measure(now):
