@@ -33,7 +33,6 @@ COUNT_FLOOR: Final = 4
 """No count becomes smaller, so that a batch or a slice still has a first, a middle and a last item."""
 EXEMPT: Final = {
     "*_METHOD": "the number of a method",
-    "*_NUMBER": "the number of a method",
     "*MASK": "bits, no amount",
     "*.MAGIC": "bits, no amount",
     "*_AT": "an offset in a format",
