@@ -100,7 +100,7 @@ def test_log_rotation_has_etcds_settings() -> None:
 
 def test_only_few_flags_are_refused() -> None:
     """A new node would create a cluster of its own in place of a proxy. A member knows its cluster."""
-    assert {flag.name for flag in FLAGS.values() if flag.support is FlagSupport.REFUSED} == {"proxy"}
+    assert {flag.name for flag in FLAGS.values() if flag.support is FlagSupport.REFUSED} == {"gateways", "proxy"}
     assert planned("--proxy=on", has_data=True) == planned(has_data=True)
 
 
