@@ -27,6 +27,10 @@ import typer
 
 from tools.command import Command
 
+_GATEWAY_TESTS: Final = (
+    "*core* early_replies large_txns late_answers loop_turns maintenance reads_after_restart request_batching services "
+    "sharing *streams watch_rules client_list"
+)
 PARTS: Final = {
     "raft": (
         "raft/**/*.py",
@@ -56,7 +60,7 @@ PARTS: Final = {
         "properties/test_unfinished_entries.py",
     ),
     "wal": ("storage/wal/*.py", "unit/*/test_*wal*.py", "properties/test_wal_*.py", "simulation/test_power_cut_wal.py"),
-    "gateway": ("actors/gateway/core/**/*.py", "unit/gateway"),
+    "gateway": ("actors/gateway/core/**/*.py", *(f"unit/gateway/test_{name}.py" for name in _GATEWAY_TESTS.split())),
 }
 """The sources of each part, and then its tests in `tests/`."""
 TEST_CPU_S: Final = 5.0
@@ -219,6 +223,12 @@ class Trial:
         os._exit(0)
 
 
+def _find(pattern: str) -> list[Path]:
+    if found := sorted(Path().glob(pattern)):
+        return found
+    raise FileNotFoundError(f"no file matches {pattern}")
+
+
 @app.command()
 def main(
     part: Annotated[str, typer.Argument(help=" | ".join(PARTS))],
@@ -231,11 +241,11 @@ def main(
     if part not in PARTS:
         raise typer.BadParameter(f"the parts are {', '.join(PARTS)}")
     sources, *own_tests = PARTS[part]
-    paths = {Path(name.split(":")[0]) for name in names} if names else Path().glob(sources)
+    paths = {Path(name.split(":")[0]) for name in names} if names else _find(sources)
     mutants = [mutant for path in paths for mutant in mutants_of(path, seed) if not names or mutant.name in names]
     drawn = sorted(mutants, key=lambda mutant: mutant.name.split(":")[::-1])[:sample]
     print(f"{len(drawn)} of {len(mutants)} mutants")
-    files = [str(path) for pattern in tests or own_tests for path in sorted(Path("tests").glob(pattern))]
+    files = [str(path) for pattern in tests or own_tests for path in _find(f"tests/{pattern}")]
     with tempfile.TemporaryDirectory(prefix="actd-") as directory:
         trial = Trial(sorted(drawn, key=lambda mutant: (mutant.path, mutant.lines[-1])), Path(directory))
         options = ["-p", "no:terminal", "-o", "addopts=", "-m", "not (slow or long or processes)", "--assert=plain"]
