@@ -1,7 +1,7 @@
 """Mutation testing: `python -m tools.mutate raft` prints the small changes of the code that no quick test notices.
 
-mutmut makes the mutants. Its own runner instruments all of them and runs every test that enters the function, which
-takes hours here. This one draws a sample, and runs only the tests that reach the changed statement.
+mutmut makes the mutants, about 12,000. Its own runner instruments all of them and runs every test that enters the
+function. This one draws a sample, and runs only the quick tests that reach the changed statement.
 Each mutant lives in a forked process, so no file is changed.
 """
 
@@ -14,7 +14,7 @@ import resource
 import signal
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,7 +29,7 @@ from tools.command import Command
 
 _GATEWAY_TESTS: Final = (
     "*core* early_replies large_txns late_answers loop_turns maintenance reads_after_restart request_batching services "
-    "sharing *streams watch_rules client_list"
+    "sharing *streams watch_rules client_* internal_errors expensive_requests"
 )
 PARTS: Final = {
     "raft": (
@@ -65,8 +65,8 @@ PARTS: Final = {
 """The sources of each part, and then its tests in `tests/`."""
 TEST_CPU_S: Final = 5.0
 """A test that needs more is not used."""
-MUTANT_CPU_S: Final = 3.0
-"""After this time no further test is started, and the mutant has survived."""
+FILE_CPU_S: Final = 0.5
+"""After this time with one mutant, no further test of a file is started."""
 MEMORY_BYTES_MAX: Final = 4 << 30
 _KILLED: Final = 77
 """The exit code after a failed test; pytest has none like it."""
@@ -134,14 +134,13 @@ def mutants_of(path: Path, seed: int) -> Iterator[Mutant]:
             yield Mutant(f"{path}:{digest}", path, range(start, line + 1), module, mutation)
 
 
-def _files_in_turn(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return the first test of each file, then the second, and so on. Else many fast tests use up a mutant's time."""
-    seen: Counter[Path] = Counter()
-    ranks = {}
-    for item in items:
-        seen[item.path] += 1
-        ranks[item] = seen[item.path]
-    return sorted(items, key=ranks.__getitem__)
+def _affordable(seconds: dict[pytest.Item, float]) -> Iterator[pytest.Item]:
+    """Yield the fastest tests first. With one budget for all files, a mutant would never meet a slow file's tests."""
+    spent: defaultdict[Path, float] = defaultdict(float)
+    for item in sorted(seconds, key=seconds.__getitem__):
+        if spent[item.path] < FILE_CPU_S:
+            spent[item.path] += seconds[item]
+            yield item
 
 
 class Trial:
@@ -179,8 +178,8 @@ class Trial:
         killed = 0
         for mutant in self._mutants:
             numbers = {number for line in mutant.lines for number in reached[str(mutant.path)].get(line, ())}
-            fastest_first = sorted(numbers & seconds.keys(), key=lambda number: float(seconds[number]))
-            items = _files_in_turn([session.items[int(number)] for number in fastest_first])
+            reaching = {session.items[int(number)]: float(seconds[number]) for number in numbers & seconds.keys()}
+            items = list(_affordable(reaching))
             if os.fork() == 0:
                 self._attack(mutant, items)
             status = os.waitstatus_to_exitcode(os.wait()[1])
@@ -188,7 +187,7 @@ class Trial:
             if status:
                 killed += 1
             else:
-                print(f"reached by {len(items)} tests, survived: {mutant}", flush=True)
+                print(f"survived {len(items)} tests: {mutant}", flush=True)
         print(f"killed {killed} of {len(self._mutants)}")
         return True
 
@@ -218,8 +217,6 @@ class Trial:
         for item, following in zip(items, [*items[1:], None], strict=False):
             if not self._passes(item, following, 2 * TEST_CPU_S):
                 os._exit(_KILLED)
-            if time.process_time() > MUTANT_CPU_S:
-                break
         os._exit(0)
 
 

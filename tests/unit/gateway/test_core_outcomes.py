@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 from core_parts import (
     INCARNATION,
+    ME,
     OTHER,
     TIMEOUT_MS,
     applied,
@@ -216,7 +217,8 @@ def test_txn_with_a_put_is_refused_over_the_quota(operation: rpc.RequestOp, refu
 def test_quota_of_zero_means_no_limit(gateway: Gateway) -> None:
     progress(gateway, 1, logical_bytes=1 << 60)
     ask(gateway, 1, "Put", put())
-    assert gateway.answers == []
+    tell(gateway, "applier", applied(only_turn(gateway).batch_number, 0))
+    assert gateway.answers == [(1, 0, b"response")]
 
 
 def test_stopped_gateway_fails_open_and_new_calls(gateway: Gateway) -> None:
@@ -279,3 +281,18 @@ def test_each_write_that_ends_before_it_is_applied_is_one_failed_proposal(gatewa
     gateway.cancel(5)
     gateway.wake(Millis(2 * TIMEOUT_MS))
     assert gateway.metrics.counters["etcd_server_proposals_failed_total"] == 4
+
+
+@pytest.mark.parametrize("name", ["HashKV", "Hash", "Defragment"])
+def test_work_on_the_whole_store_is_not_limited_by_the_usual_timeout(gateway: Gateway, name: str) -> None:
+    gateway.submit(1, method(name, "Maintenance"), b"", Millis(0), None)
+    batch_number = only_turn(gateway).batch_number
+    turn(gateway, 3 * TIMEOUT_MS)
+    tell(gateway, "applier", served(batch_number, (0, b"done")), 3 * TIMEOUT_MS)
+    assert gateway.answers == [(1, 0, b"done")]
+
+
+def test_header_of_the_gateways_own_responses_names_cluster_member_and_term(gateway: Gateway) -> None:
+    lead(gateway, 5)
+    expected = rpc.ResponseHeader(cluster_id=1, member_id=ME, revision=8, raft_term=5)
+    assert rpc.WatchResponse.FromString(gateway.header(8)).header == expected

@@ -99,6 +99,15 @@ def test_many_connections_of_one_client_leave_places_for_others(gateway: Gateway
     assert resumed == set(tickets[:2])
 
 
+def test_cancelled_call_leaves_the_queue_for_places(gateway: Gateway) -> None:
+    tickets = late(gateway, [FIRST] * 5, ErrorCode.QUEUED)
+    assert [message.ticket for message in sent(gateway, ResumeCall)] == tickets[:3]
+    gateway.cancel(4)
+    assert [message.tickets for message in sent(gateway, DropCalls, now=SWEEP_MS)] == [(tickets[3],)]
+    answer(gateway, tickets[0])
+    assert [message.ticket for message in sent(gateway, ResumeCall, now=SWEEP_MS)] == [tickets[4]]
+
+
 def test_work_on_a_response_is_not_limited_by_the_usual_timeout(gateway: Gateway) -> None:
     """Two gigabytes take longer."""
     (ticket,) = late(gateway, [FIRST], ErrorCode.PENDING)

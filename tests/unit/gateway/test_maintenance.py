@@ -84,8 +84,9 @@ def test_put_over_the_quota_is_refused_if_the_alarm_fails(full: Gateway) -> None
 
 def test_cancelled_put_over_the_quota_gets_no_answer(full: Gateway) -> None:
     ask(full, 1, "Put", put())
-    batch = only_turn(full)
     full.cancel(1)
+    batch = only_turn(full)
+    assert proposed(batch) == [(CommandKind.AS_NODE, RAISE)]
     tell(full, "applier", applied(batch.batch_number, 0))
     assert full.answers == []
 

@@ -23,7 +23,7 @@ from core_parts import (
 )
 
 from actors.gateway.actor import Gateway
-from actors.gateway.core.batches import UNANSWERED_BATCHES_MAX
+from actors.gateway.core.batches import BATCH_STALL_MS, UNANSWERED_BATCHES_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch
@@ -159,6 +159,19 @@ def test_cancelled_proposals_free_the_batcher(gateway: Gateway) -> None:
     assert len(turn(gateway)) == 1
 
 
+def test_answer_postpones_the_stall_of_the_other_batches(gateway: Gateway) -> None:
+    """They are not lost while answers come, so a small batch keeps waiting for them."""
+    ask(gateway, 1, "Put", put())
+    first = only_turn(gateway)
+    for call_id in (2, 3):
+        ask(gateway, call_id, "Put", put())
+    only_turn(gateway)
+    ask(gateway, 4, "Put", put())
+    tell(gateway, "applier", applied(first.batch_number, 0), 30)
+    assert turn(gateway, 30 + BATCH_STALL_MS - 1) == []
+    assert len(turn(gateway, 30 + BATCH_STALL_MS)) == 1
+
+
 def test_cancelled_call_is_not_sent(gateway: Gateway) -> None:
     ask(gateway, 1, "Put", put(b"gone"))
     ask(gateway, 2, "Put", put(b"stays"))
@@ -263,11 +276,12 @@ def test_answers_to_an_earlier_gateway_process_are_ignored(gateway: Gateway) -> 
     assert gateway.answers == [(1, 0, b"response")]
 
 
-def test_read_over_half_a_second_counts_as_slow(gateway: Gateway) -> None:
-    ask(gateway, 1, "Range", get())
-    batch_number = only_turn(gateway).batch_number
-    tell(gateway, "applier", served(batch_number, (0, b"late")), 700)
-    assert gateway.metrics.counters["etcd_server_slow_read_indexes_total"] == 1
+def test_each_read_over_half_a_second_counts_as_slow(gateway: Gateway) -> None:
+    for sent_at, served_at in ((0, 500), (500, 1001)):
+        ask(gateway, 1, "Range", get(), sent_at)
+        ask(gateway, 2, "Range", get(), sent_at)
+        tell(gateway, "applier", served(only_turn(gateway, sent_at).batch_number, (0, b""), (0, b"")), served_at)
+    assert gateway.metrics.counters["etcd_server_slow_read_indexes_total"] == 2
 
 
 def test_only_linearizable_member_list_needs_a_read_index(gateway: Gateway) -> None:

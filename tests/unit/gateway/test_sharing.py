@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.credentials import Credentials
-from actors.gateway.core.sharing import FairQueue, Holder, SharedLimit, losses
+from actors.gateway.core.sharing import FairQueue, Holder, SharedLimit, address_of, losses
 from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
 from protocol.types import Millis
@@ -113,3 +113,7 @@ def test_evicted_put_gets_a_definite_error_only_if_it_was_not_proposed() -> None
 
     too_many = ErrorCode.TOO_MANY_REQUESTS
     assert core.answers == [(5, too_many, b""), (4, too_many, b""), (3, ErrorCode.TIMEOUT, b"")]
+
+
+def test_connections_are_grouped_by_host_without_port() -> None:
+    assert [address_of(peer) for peer in (("10.0.0.1", 5), ("::1", 6, 0, 0), "/socket")] == ["10.0.0.1", "::1", ""]

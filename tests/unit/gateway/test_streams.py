@@ -2,7 +2,9 @@
 
 from stream_services import ECHO, END, Flood, echo_table
 
+from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.methods import StreamMethod
+from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import HIGH_WATER_BYTES, STREAM_UNSENT_BYTES_MAX, StreamHead, StreamTable
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER, MemberId, Millis
@@ -179,3 +181,12 @@ def test_end_all_sends_queued_messages_first() -> None:
     table.end_all(ErrorCode.STOPPED)
 
     assert taken(table) == {1: ([b"m", b"m"], ErrorCode.STOPPED), 2: ([b"m", b"m"], ErrorCode.STOPPED)}
+
+
+def test_stream_of_the_largest_holder_makes_room_for_another_client() -> None:
+    table, _ = echo_table(streams_max=3)
+    large, small = (StreamHead(credentials=Credentials(holder=Holder(address))) for address in ("10.0.0.1", "10.0.0.2"))
+    for call_id, head in enumerate((large, large, large, small), 1):
+        table.open(call_id, ECHO, head, NOW)
+    assert taken(table) == {3: ([], ErrorCode.TOO_MANY_REQUESTS)}
+    assert table.has(4)
