@@ -64,7 +64,7 @@ class AnsweringCore(Gateway):
         if self._store is None or self._store.applied > 0:
             disk = SimDisk(Random(1))
             self._store = MvccStore(SimEngine(disk, "store"), CLUSTER, IDENTITY.member)
-            self.applied, self.revision = Index(0), Revision(0)
+            self.watermark.applied, self.watermark.revision = Index(0), Revision(0)
             self._applier_waits = V2Waits(self.errors)
 
     def _answer(self, message: Message, now: Millis) -> None:

@@ -47,7 +47,7 @@ def committed(batch_number: int, *, index: int = 9, term: int = 3) -> BatchCommi
     return BatchCommitted(batch_number=batch_number, term=Term(term), index=Index(index))
 
 
-def propose(gateway: Gateway, call_id: int = 1, *, after: int = 8) -> int:
+def propose(gateway: Gateway, call_id: int = 1, *, after: int | None = 8) -> int:
     """Submit a put; return its batch number after checking `ProposeBatch.after`."""
     ask(gateway, call_id, "Put", put())
     batch = only_turn(gateway)
@@ -89,7 +89,7 @@ def test_no_early_reply_while_another_batch_is_in_flight(gateway: Gateway) -> No
     ask(gateway, 2, "Put", put())
     second = only_turn(gateway)
     assert isinstance(second, gateway_raft.ProposeBatch)
-    assert second.after == 0
+    assert second.after is None
     tell(gateway, "raft", committed(first))
     tell(gateway, "applier", applied(second.batch_number, 0, index=10))
     assert gateway.answers == [(1, 0, answer(9)), (2, 0, b"response")]
@@ -127,7 +127,7 @@ def test_repeated_proposal_gets_no_early_reply(gateway: Gateway) -> None:
     tell(gateway, "raft", gateway_raft.ProposalRefused(batch_number=batch_number, code=ErrorCode.NO_LEADER))
     again = only_turn(gateway, RETRY_MS)
     assert isinstance(again, gateway_raft.ProposeBatch)
-    assert (again.batch_number, again.after) == (batch_number, 0)
+    assert (again.batch_number, again.after) == (batch_number, None)
 
 
 def test_no_early_reply_with_an_alarm_or_before_the_first_store_report(gateway: Gateway) -> None:
@@ -137,12 +137,12 @@ def test_no_early_reply_with_an_alarm_or_before_the_first_store_report(gateway: 
         applied=Index(8), revision=Revision(8), compacted=Revision(0), logical_bytes=0, alarms=alarms
     )
     tell(gateway, "applier", raised)
-    tell(gateway, "applier", applied(propose(gateway, after=0), 0))
+    tell(gateway, "applier", applied(propose(gateway, after=None), 0))
     progress(gateway, 9)
     tell(gateway, "raft", committed(propose(gateway, 2, after=9), index=10))
     tell(gateway, "supervisor", lifecycle.ActorStarted(actor="applier", incarnation=Incarnation(9)))
     mark_caught_up(gateway)
-    propose(gateway, 3, after=0)
+    propose(gateway, 3, after=None)
 
 
 def test_no_early_reply_while_authentication_is_enabled(gateway: Gateway) -> None:
@@ -152,7 +152,7 @@ def test_no_early_reply_while_authentication_is_enabled(gateway: Gateway) -> Non
     tell(gateway, "applier", changed)
     batch = only_turn(gateway)
     assert isinstance(batch, gateway_raft.ProposeBatch)
-    assert batch.after == 0
+    assert batch.after is None
 
 
 def test_applier_request_after_early_reply_follows_await_entry(gateway: Gateway) -> None:
@@ -208,16 +208,16 @@ def test_gateway_fails_if_the_store_contradicts_an_early_reply(gateway: Gateway)
     [
         ([put()], "Put", 8),
         ([put()] * EARLY_REPLY_COMMANDS_MAX, "Put", 8),
-        ([put()] * (EARLY_REPLY_COMMANDS_MAX + 1), "Put", 0),
-        ([put(value=bytes(10_000))] * (EARLY_REPLY_BYTES_MAX // 10_000 + 1), "Put", 0),
-        ([put(), rpc.PutRequest(key=b"k", value=b"v", lease=7).SerializeToString()], "Put", 0),
-        ([rpc.PutRequest(key=b"k", value=b"v", prev_kv=True).SerializeToString()], "Put", 0),
-        ([rpc.DeleteRangeRequest(key=b"k").SerializeToString()], "DeleteRange", 0),
+        ([put()] * (EARLY_REPLY_COMMANDS_MAX + 1), "Put", None),
+        ([put(value=bytes(10_000))] * (EARLY_REPLY_BYTES_MAX // 10_000 + 1), "Put", None),
+        ([put(), rpc.PutRequest(key=b"k", value=b"v", lease=7).SerializeToString()], "Put", None),
+        ([rpc.PutRequest(key=b"k", value=b"v", prev_kv=True).SerializeToString()], "Put", None),
+        ([rpc.DeleteRangeRequest(key=b"k").SerializeToString()], "DeleteRange", None),
     ],
     ids=["one", "many", "too many", "too large", "lease", "previous", "no put"],
 )
 def test_only_small_batches_of_plain_puts_get_early_replies(
-    gateway: Gateway, bodies: list[bytes], name: str, after: int
+    gateway: Gateway, bodies: list[bytes], name: str, after: int | None
 ) -> None:
     """The result of other commands depends on the store."""
     for call_id, body in enumerate(bodies, 1):

@@ -37,6 +37,8 @@ def sample(annotation: Any, rng: random.Random) -> Any:
         if len(arguments) == 2 and arguments[1] is Ellipsis:
             return tuple(sample(arguments[0], rng) for _ in range(rng.randrange(4)))
         return tuple(sample(argument, rng) for argument in arguments)
+    if origin is typing.Literal:
+        return rng.choice(arguments)
     if origin is dict:
         return {sample(arguments[0], rng): sample(arguments[1], rng) for _ in range(rng.randrange(4))}
     if isinstance(annotation, type) and issubclass(annotation, Message):
