@@ -73,12 +73,13 @@ class Reads:
         if batch is None or message.incarnation != batch.origin.incarnation:
             return
         try:
-            self._watermark.check_read(batch.floor, message.applied, message.revision)
+            self._watermark.check_read(batch.floor, message.applied)
         except InvariantViolation as error:
             self._calls.errors.report(error, "read")
             self._late.drop_batch(message.incarnation, batch.number, message.results)
             batcher.fail(batch.number, ErrorCode.INTERNAL)
             return
+        self._watermark.advance(message.applied, message.revision)
         batcher.answered(batch.number)
         self._late.answer_batch(batch, message.results, is_read=True)
         if batcher is self.linearizable and self._scheduler.now - batch.sent_at > SLOW_READ_MS:

@@ -54,11 +54,10 @@ class Watermark:
         """The oldest state that a read sent now may show. Before catching up, only health checks can be that old."""
         return self.applied if self.is_caught_up else Index(0)
 
-    def check_read(self, floor: Index, applied: Index, revision: Revision) -> None:
-        """As `advance`, for the answer to reads that were sent at `floor`; raises also if it is older than that."""
+    def check_read(self, floor: Index, applied: Index) -> None:
+        """Raise `InvariantViolation` if the answer to reads that were sent at `floor` shows an older state."""
         if applied < floor:
             raise InvariantViolation(f"reads show entry {applied}, but clients had seen {floor} before them")
-        self.advance(applied, revision)
 
     def restart(self, actor: str) -> None:
         """Begin to catch up again, because another actor of the node has started."""
