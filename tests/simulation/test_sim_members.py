@@ -8,7 +8,7 @@ import pytest
 from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.report import Report
 
-SEEDS_PER_TEST = 5
+SEEDS_PER_TEST = 10
 RANDOM_SEEDS_FROM = int(os.environ["ACTD_RANDOM_SEEDS_FROM"])
 """Drawn by `tests/conftest.py`; it is in the header of the run and in every failure."""
 

@@ -24,6 +24,7 @@ def test_planted_bug_is_detected(monkeypatch: pytest.MonkeyPatch, planted_bug: P
         caught = search(planted_bug, planted_bug.make(patches))
     assert caught is not None, f"not detected within {planted_bug.within} seeds"
     assert caught.rule in planted_bug.rules, f"seed {caught.seed} broke another rule: {caught}"
+    assert not re.search(r"\b(Type|Attribute|Name)Error", caught.text), f"the plant does not fit the code: {caught}"
     assert not failure_without_bug(planted_bug.setting, caught.seed), f"seed {caught.seed} fails without the bug"
 
 
