@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, get_args, overload
 
 from actd import calls
-from actd._driver import Asyncio, Blocking, Driver, Resource, shared
+from actd._driver import Asyncio, Blocking, Driver, Resource, outcome, shared
 from actd._failover import endpoint_filter
 from actd._session import Login, Session
 from actd.cache import AsyncCache, Cache
@@ -122,7 +122,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         self._driver.close()
 
     async def _exit(self) -> None:
-        self._driver.close()
+        await outcome(cast("Any", self).close)
 
     @property
     def endpoints(self) -> tuple[str, ...]:

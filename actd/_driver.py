@@ -87,7 +87,7 @@ class Blocking:
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         for name, method in inspect.getmembers(cls, inspect.iscoroutinefunction):
-            if not name.startswith("_"):
+            if not name.startswith("_") and method.__module__.startswith("actd."):  # not those of a user's subclass
                 setattr(cls, name, _blocking(method))
 
 
@@ -113,8 +113,14 @@ class SharedMethod(Protocol[P, R_co]):
 
 
 def shared(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> SharedMethod[P, R]:
-    """Mark a public coroutine method of a base class. Other methods of that class cannot call it: it may block."""
+    """Mark a public coroutine method of a base class. Other methods of that class call it through `outcome`."""
     return cast("SharedMethod[P, R]", method)
+
+
+async def outcome(method: Callable[[], object]) -> None:
+    """Call a `shared` method, which may block or be a coroutine, so that a user's subclass can override it."""
+    if inspect.isawaitable(result := method()):
+        await result
 
 
 class Resource(ABC):

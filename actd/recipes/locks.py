@@ -5,11 +5,11 @@ hold a semaphore. The fencing token is the create revision of the holder's key, 
 """
 
 from collections.abc import AsyncIterator, Iterator
-from typing import Final, Generic, cast
+from typing import Any, Final, Generic, cast
 
 from actd import calls
 from actd._base_client import AnyLease
-from actd._driver import Asyncio, AsyncResource, Blocking, BlockingResource, Driver, Resource, run, shared
+from actd._driver import Asyncio, AsyncResource, Blocking, BlockingResource, Driver, Resource, outcome, run, shared
 from actd.aio import AsyncClient
 from actd.calls import Key, as_bytes, prefix_end
 from actd.client import Client
@@ -178,10 +178,10 @@ class _Lock(_Holder[AnyClient, AnyLease], Resource):
         return await self._release()
 
     async def _enter(self) -> None:
-        await self._acquire(b"", None)
+        await outcome(cast("Any", self).acquire)
 
     async def _exit(self) -> None:
-        await self._release()
+        await outcome(cast("Any", self).release)
 
 
 class Lock(_Lock[Client, Lease], BlockingResource):

@@ -35,6 +35,7 @@ from actd import (
     version,
 )
 from actd._socket import DealerSocket
+from actd.recipes import Lock
 from actd.txn import TxnParts
 from config.loader import load_config
 from protocol.errors import ErrorCode
@@ -598,3 +599,24 @@ def test_invalid_endpoint_that_a_server_has_named_is_like_one_that_does_not_answ
     transport.send(b"hello")
     assert transport.receive() == []
     transport.close()
+
+
+def test_subclass_keeps_its_coroutines_and_with_calls_its_overrides(node: SingleNode) -> None:
+    called: list[str] = []
+
+    class Own(Client):
+        async def get_in_thread(self, key: str) -> object:
+            return await asyncio.to_thread(self.get, key)
+
+        def close(self) -> None:
+            called.append("close")
+            super().close()
+
+    class OwnLock(Lock):
+        def release(self) -> bool:
+            called.append("release")
+            return super().release()
+
+    with Own(node.endpoint, timeout_s=TIMEOUT_S) as client, OwnLock(client, "jobs"):
+        assert asyncio.run(client.get_in_thread("missing")) is None
+    assert called == ["release", "close"]
