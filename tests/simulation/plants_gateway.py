@@ -174,8 +174,8 @@ def replies_early_despite_alarms(monkeypatch: pytest.MonkeyPatch) -> None:
     """The gateway does not check for alarms."""
     offer = EarlyReplies.offer
 
-    def offer_despite_alarms(self: EarlyReplies, batch: Batch, size: int, *, is_alone: bool) -> Index | None:
+    def offer_despite_alarms(self: EarlyReplies, batch: Batch, *, is_alone: bool) -> Index | None:
         self.has_no_alarms = True
-        return offer(self, batch, size, is_alone=is_alone)
+        return offer(self, batch, is_alone=is_alone)
 
     monkeypatch.setattr(EarlyReplies, "offer", offer_despite_alarms)

@@ -32,6 +32,7 @@ class Batch:
         self.origin = origin
         self.number = origin.batch_number
         self.calls = calls
+        self.size = sum([len(call.request) for call in calls])
         self.sent_at = now
         self.floor = Index(0)
         """For reads: `Watermark.floor` when they were sent."""
@@ -94,6 +95,7 @@ class Batcher:
         self.inflight: dict[int, Batch] = {}
         self.unanswered = 0
         """The calls in `inflight`."""
+        self.unanswered_bytes = 0
         self.paused_until = Millis(0)
         self._calls = calls
         self._numbers = numbers
@@ -158,6 +160,7 @@ class Batcher:
                 batch = self._numbers.new_batch(calls, now)
                 self.inflight[batch.number] = batch
                 self.unanswered += len(calls)
+                self.unanswered_bytes += batch.size
                 self._progress_at, is_delaying = now, False
                 self._send(batch)
         return None
@@ -200,6 +203,7 @@ class Batcher:
         batch = self.inflight.pop(batch_number, None)
         if batch is not None:
             self.unanswered -= len(batch.calls)
+            self.unanswered_bytes -= batch.size
         return batch
 
     def fail(self, batch_number: int, code: int) -> None:
@@ -227,7 +231,7 @@ class Batcher:
         """Remove all calls after a restart of their receiver; return those for `put_back`, as `survivors` does."""
         sent = [call for batch in self.inflight.values() for call in batch.calls]
         unsent = [*self._backlog, *self._queue]
-        self.inflight, self.unanswered, self._backlog = {}, 0, FairQueue()
+        self.inflight, self.unanswered, self.unanswered_bytes, self._backlog = {}, 0, 0, FairQueue()
         self._queue.clear()
         calls = self._calls
         return survivors(calls, sent, restart, twice) + survivors(calls, unsent, restart, ErrorCode.UNHEALTHY)

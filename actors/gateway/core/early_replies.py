@@ -33,15 +33,15 @@ class EarlyReplies:
         self._offered: tuple[int, Index, Revision] | None = None
         """The batch's number, and the index and revision of the store before it."""
 
-    def offer(self, batch: Batch, size: int, *, is_alone: bool) -> Index | None:
-        """Return the entry that a batch of `size` bytes must directly follow for an early reply, if it can have one."""
+    def offer(self, batch: Batch, *, is_alone: bool) -> Index | None:
+        """Return the entry that a batch must directly follow for an early reply, if it can have one."""
         watermark = self._watermark
         if (
             is_alone  # another batch in flight would come between
             and watermark.applied
             and not self._access.must_authorize  # permissions can refuse a put
             and self.has_no_alarms  # and so can an alarm
-            and size <= EARLY_REPLY_BYTES_MAX
+            and batch.size <= EARLY_REPLY_BYTES_MAX
             and len(batch.calls) <= EARLY_REPLY_COMMANDS_MAX
             and can_reply_early(batch.kinds_and_bodies())
         ):

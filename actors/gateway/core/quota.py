@@ -17,7 +17,7 @@ PUT_OVERHEAD_BYTES: Final = 256
 
 
 class Quota:
-    """The size of the store with what is proposed, and the calls that exceed the quota."""
+    """The size of the store with what was applied since its last report, and the calls that exceed the quota."""
 
     def __init__(
         self,
@@ -34,16 +34,19 @@ class Quota:
         self._calls = calls
         self._raise_alarm = raise_alarm
         self._used_bytes = 0
-        """The size in the last `StoreProgressed`, and what was proposed since."""
+        """The size in the last `StoreProgressed`, and what was applied since.
+
+        Not what was proposed: while nothing is applied no report comes, and refused puts would add up to an alarm.
+        """
         self._waiting: list[Call] = []
         self._is_raising = False
         calls.rooms.append(self)
 
-    def would_exceed(self, size: int) -> bool:
-        return 0 < self._quota_bytes <= self._used_bytes + size + PUT_OVERHEAD_BYTES
+    def would_exceed(self, size: int, count: int) -> bool:
+        """Whether `count` further commands of `size` bytes together exceed the quota."""
+        return 0 < self._quota_bytes <= self._used_bytes + size + count * PUT_OVERHEAD_BYTES
 
-    def proposed(self, size: int, count: int) -> None:
-        """Add `count` proposed commands of `size` bytes together."""
+    def applied(self, size: int, count: int) -> None:
         self._used_bytes += size + count * PUT_OVERHEAD_BYTES
 
     def on_progressed(self, message: StoreProgressed) -> None:

@@ -225,7 +225,10 @@ class Core:
     def _ask_log(self, call: Call, route: Route, body: bytes) -> None:
         if len(body) > self._request_bytes_max:
             raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
-        is_over_quota = route.grows_store and self._quota.would_exceed(len(body))
+        sent = self.writes.batcher
+        is_over_quota = route.grows_store and self._quota.would_exceed(
+            sent.unanswered_bytes + len(body), sent.unanswered + 1
+        )
         if is_over_quota and self._quota.is_raised:
             raise ClientError(ErrorCode.NO_SPACE)
         if route.needs_user and self.access.enabled and not call.identity.revision:

@@ -58,12 +58,9 @@ class Writes:
         self.batcher.add(call, kind, body)
 
     def _propose(self, batch: Batch) -> None:
-        size = 0
         for call in batch.calls:
             call.can_take_effect = True
-            size += len(call.request)
-        self._quota.proposed(size, len(batch.calls))
-        self._send(batch, self._early.offer(batch, size, is_alone=len(self.batcher.inflight) == 1))
+        self._send(batch, self._early.offer(batch, is_alone=len(self.batcher.inflight) == 1))
 
     def _send(self, batch: Batch, after: Index | None) -> None:
         proposal = ProposeBatch.make(batch_number=batch.number, data=batch.encode(), after=after)
@@ -86,6 +83,7 @@ class Writes:
 
     def _answer(self, batch: Batch, results: tuple[tuple[int, bytes], ...]) -> None:
         self.batcher.answered(batch.number)
+        self._quota.applied(batch.size, len(batch.calls))
         for call in batch.calls:
             call.is_unapplied = False
         self._late.answer_batch(batch, results, is_read=False)

@@ -207,3 +207,22 @@ def test_leader_proposes_the_compaction() -> None:
     tell(gateway, "applier", applied(batch.batch_number, *[0] * len(proposed(batch))), due)
     assert [(call_id, code) for call_id, code, _ in gateway.answers] == [(1, 0)]
     assert CommandKind.COMPACT not in [command.body[0] for command in proposed(only_turn(gateway, 2 * due))]
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_only_puts_that_are_applied_or_in_flight_count_against_the_quota(is_applied: bool) -> None:
+    """While nothing is applied, no report comes. Refused puts once added up to an alarm for an empty store."""
+    gateway = make_core(quota_bytes=QUOTA)
+    lead(gateway, 1)
+    stands(gateway, 0)
+    for call_id in range(3):
+        ask(gateway, call_id, "Put", put(value=bytes(QUOTA // 4)))
+        number = only_turn(gateway).batch_number
+        if not is_applied:
+            tell(gateway, "raft", gateway_raft.ProposalRefused(batch_number=number, code=ErrorCode.TOO_MANY_REQUESTS))
+        elif call_id < 2:
+            tell(gateway, "applier", applied(number, 0))
+    ask(gateway, 3, "Put", put(value=bytes(QUOTA // 4)))
+    assert [kind for kind, _ in proposed(only_turn(gateway))] == [
+        CommandKind.AS_NODE if is_applied else CommandKind.PUT
+    ]
