@@ -204,6 +204,10 @@ class Calls:
         call.is_finished = True
         if call.steps is not None:
             call.steps.close()
+        # A batch without an answer keeps the call, but counts only `request`.
+        call.body = b""
+        if call.credentials.token:
+            call.credentials = call.credentials._replace(token="")
         if call.id is not None:
             self._of_clients.pop(call.id, None)
         if call.is_unapplied:

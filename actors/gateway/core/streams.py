@@ -119,7 +119,7 @@ class Stream:
         self.head = head
         self.method: StreamMethod
         self.handler: StreamHandler | None = None
-        """None until the opener has returned."""
+        """None until the opener has returned, and after the stream is forgotten."""
         self.outbox: list[Pieces] = []
         """Messages that the connection has not taken yet, each in pieces: streams share large pieces without a copy."""
         self.outbox_bytes = 0
@@ -301,11 +301,11 @@ class StreamTable:
         stream = self._streams.get(call_id)
         if stream is None:
             return False
-        ended = stream.outcome is not None
+        handler = stream.handler if stream.outcome is None else None
         stream.outcome = stream.outcome or ErrorCode.CANCELED
         self._forget(stream)
-        if not ended and stream.handler is not None:
-            stream.run(stream.handler.on_cancel)
+        if handler is not None:
+            stream.run(handler.on_cancel)
         return True
 
     def held(self, call_id: int, buffered_bytes: int, now: Millis) -> None:
@@ -389,8 +389,9 @@ class StreamTable:
             stream.outbox, stream.outbox_bytes, stream.spools = [], 0, 0
         stream.outcome = code
         self._release(stream)
-        if stream.on_end is not None:
-            stream.on_end(code, self.take(stream)[0])
+        on_end = stream.on_end
+        if on_end is not None:
+            on_end(code, self.take(stream)[0])
         elif not stream.outbox:
             self.dirty.append(stream)
 
@@ -418,13 +419,16 @@ class StreamTable:
     def abort(self, stream: Stream, code: ErrorCode) -> None:
         """End a stream and tell its service with `on_cancel`."""
         if stream.outcome is None:
+            handler = stream.handler
             self.end(stream, code)
-            if stream.handler is not None:
-                stream.run(stream.handler.on_cancel)
+            if handler is not None:
+                stream.run(handler.on_cancel)
 
     def _forget(self, stream: Stream) -> None:
         if self._streams.pop(stream.call_id, None) is not None:
             self.unsent_bytes -= stream.unsent_bytes
+        # These form cycles, whose bytes would wait for the garbage collector, which counts only objects.
+        stream.handler = stream.on_end = None
         stream.outbox = []
         stream.outbox_bytes = stream.buffered_bytes = stream.spools = 0
         self._release(stream)

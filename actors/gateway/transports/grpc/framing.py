@@ -37,7 +37,9 @@ OK_TRAILERS: Final = encode_fields([(b"grpc-status", b"0"), (b"grpc-message", b"
 """grpc-go also sends an empty grpc-message, and some clients require the field."""
 
 _PLAIN: Final = re.compile(rb"[ -$&-~]*")
-_NOT_PLAIN: Final = re.compile(rb"[^ -$&-~]")
+_ESCAPES: Final = [chr(byte) if _PLAIN.fullmatch(bytes([byte])) else f"%{byte:02X}" for byte in range(256)]
+MESSAGE_CHARS_MAX: Final = 512
+"""A refusal can quote a header field, which a client repeats with a few bytes, so its text is cut."""
 
 
 class GrpcRequestHead:
@@ -130,10 +132,10 @@ def _quoted(text: str) -> str:
 
 def percent_encode(text: str) -> bytes:
     """Return `text` as the value of `grpc-message`: other bytes than printable ASCII become %XX."""
-    raw = text.encode()
+    raw = text[:MESSAGE_CHARS_MAX].encode()
     if _PLAIN.fullmatch(raw):
         return raw
-    return _NOT_PLAIN.sub(lambda found: b"%%%02X" % found[0][0], raw)
+    return raw.decode("latin-1").translate(_ESCAPES).encode()
 
 
 def trailers_block(code: GrpcCode, text: str) -> bytes:

@@ -124,8 +124,9 @@ class AsgiBridge:
             self._take_body(exchange)
             self.holder.kept_bytes -= _head_bytes(exchange.head)
             self._pages.forget(exchange)
-            if exchange.task is not None:
-                exchange.task.cancel()
+            task, exchange.task = exchange.task, None  # its traceback would keep the response, in a cycle
+            if task is not None:
+                task.cancel()
 
     def on_closed(self) -> None:
         for stream_id in list(self._exchanges):
