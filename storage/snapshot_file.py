@@ -19,7 +19,6 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from protocol.errors import Corruption
-from protocol.node import STORAGE_VERSION
 from protocol.protobuf.auth_pb2 import Role, User
 from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
@@ -81,7 +80,8 @@ _U64: Final = Struct(">Q")
 _AUTH_STATE: Final = Struct(">BBQ")
 _AUTH_FORMAT: Final = 1
 _NO_AUTH: Final = _AUTH_STATE.pack(_AUTH_FORMAT, False, 1)
-_STORAGE_VERSION: Final = STORAGE_VERSION.encode()
+_STORAGE_VERSION: Final = b"3.6.0"
+"""The schema of 3.7 is that of 3.6. etcd 3.7 raises this version at its start, while 3.6 refuses a newer one."""
 Bucket = tuple[bytes, Iterator[tuple[bytes, bytes]]]
 
 
