@@ -116,7 +116,7 @@ export class Replay {
  */
 export function showPlayer(player, replay, { onEnd, onBack }) {
   const { endAt } = replay;
-  const position = element("input", { type: "range", min: 0, max: Math.ceil(endAt), step: 1, "aria-label": "Time in the run, in milliseconds", oninput: () => { replay.pause(); replay.seek(Number(position.value)); } });
+  const position = element("input", { type: "range", min: 0, max: Math.ceil(endAt), step: 1, "aria-label": "Time in the run, in milliseconds", oninput: () => { const at = Number(position.value); replay.pause(); replay.seek(at); } });
   const play = element("button", { class: "primary", onclick: () => (replay.isPlaying ? replay.pause() : replay.play()) });
   const speed = element("select", { "aria-label": "Speed", onchange: () => (replay.speed = Number(speed.value)) }, SPEEDS.map(([value, text]) => element("option", { value, selected: value === replay.speed }, text)));
   const time = element("output", { class: "mono" });
