@@ -12,6 +12,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from http.client import IncompleteRead
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -90,14 +91,14 @@ def program(name: str, package: str) -> str:
 
 
 def get(port: int, path: str = "/") -> tuple[int, str]:
-    """Return the status and the body of a page; 0 if nothing listens on the port."""
+    """Return the status and the body of a page; 0 if nothing listens on the port, or the server ends in between."""
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=START_S) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
             return error.code, ""
-    except OSError:
+    except (OSError, IncompleteRead):
         return 0, ""
 
 

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 from typer.testing import CliRunner
 
+from actors.gateway.core.sharing import NODE
 from testing.fuzz import runner as fuzz_runner
 from testing.fuzz.mutation import Mutator
 from testing.fuzz.random_fuzzer import run_random_inputs
@@ -26,8 +27,9 @@ def true_times(count: int) -> Callable[[], bool]:
 
 
 @pytest.mark.parametrize("name", sorted(TARGETS))
-def test_target_accepts_seeds_and_mutations(name: str, tmp_path: Path) -> None:
+def test_target_accepts_seeds_and_mutations(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The inputs are the same in every run; `python -m tools.fuzz` runs for longer."""
+    monkeypatch.setattr(NODE, "kept_bytes", 0)  # earlier tests of this process have left streams open
     runner = InputRunner(TARGETS[name], tmp_path)
     run_random_inputs(TARGETS[name], runner, Random(1), true_times(INPUTS_PER_TARGET))
     assert runner.inputs > INPUTS_PER_TARGET
