@@ -37,4 +37,6 @@ def test_node_joins_over_tls(tmp_path: Path) -> None:
             assert found is not None
             assert {url for member in client.members() for url in member.peer_urls} == set(growing.peer_urls.values())
         with urllib.request.urlopen(f"http://{cluster.client_address('n1')}/metrics", timeout=30) as page:
-            assert b"actd_peer_tls_failures_total{" not in page.read()
+            failures = [line for line in page if line.startswith(b"actd_peer_tls_failures_total{")]
+        # n1 can call n2 while that is still starting, and find it gone.
+        assert [line for line in failures if b'reason="gone"' not in line] == []
