@@ -15,16 +15,20 @@ from starlette.staticfiles import StaticFiles
 
 from actd import ActdError
 from dashboard import header
-from dashboard.command_options import DashboardSettings
+from dashboard.clients import routes as clients
+from dashboard.health import routes as health
 from dashboard.health.history import HealthHistory
-from dashboard.html_pages import LOGIN, page
+from dashboard.keys import routes as keys
 from dashboard.logins import LoginRequired, Logins
+from dashboard.raft import routes as raft
 from dashboard.raft.demo_controls import DemoControls
 from dashboard.request_checks import RequestChecks
 from dashboard.responses import BadRequest, on_error
-from dashboard.view_definition import View
-from dashboard.view_table import VIEWS
+from dashboard.settings import DashboardSettings
+from dashboard.view import LOGIN, View, page
 
+VIEWS: Final = (raft.VIEW, keys.VIEW, clients.VIEW, health.VIEW)
+"""The navigation, in this order."""
 STATIC: Final = Path(__file__).with_name("static")
 
 

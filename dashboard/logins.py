@@ -11,7 +11,7 @@ from typing import Final
 from starlette.requests import Request
 
 from actd import ActdError, AsyncClient
-from dashboard.command_options import Connect
+from dashboard.settings import Connect
 from dashboard.user_clients import UserClients
 
 SESSION_HEADER: Final = "dashboard-session"

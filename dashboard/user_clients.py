@@ -6,7 +6,7 @@ import functools
 from typing import Final
 
 from actd import ActdError, AsyncClient
-from dashboard.command_options import Connect
+from dashboard.settings import Connect
 
 EARLIER_CLIENTS_MAX: Final = 16
 STATUS_TIMEOUT_S: Final = 1.0

@@ -19,8 +19,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from actd import CurveKeys
 from actd.endpoints import initial_endpoints
 from dashboard.application import build_app
-from dashboard.command_options import DashboardSettings
-from dashboard.listening_socket import ListenRefused, open_listener, url_of
+from dashboard.listener import ListenRefused, open_listener, url_of
+from dashboard.settings import DashboardSettings
 from protocol.errors import ConfigError
 from tools.command import Command
 

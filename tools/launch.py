@@ -38,7 +38,7 @@ from actors.tls.certificates import check_tls
 from config.cluster import ClusterConfig, DashboardConfig
 from config.loader import load_config
 from config.node import NodeConfig
-from dashboard.listening_socket import ListenRefused, open_listener, url_of
+from dashboard.listener import ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError
 from protocol.messages import gateway_raft, lifecycle
 from tools.command import Command

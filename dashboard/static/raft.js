@@ -11,7 +11,7 @@ import { LiveSource } from "./raft/live.js";
 import { describeFault, lookOf } from "./raft/message_styles.js";
 import { Controls, MembersTable } from "./raft/member_table.js";
 import { parseRecording, Replay, showPlayer, SLOW_SPEED } from "./raft/replay.js";
-import { Stage } from "./raft/member_ring.js";
+import { Stage } from "./raft/stage.js";
 import { Timeline } from "./raft/timeline.js";
 
 const TICK_MS = 60;

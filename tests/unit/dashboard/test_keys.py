@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actd import AsyncClient, KeyValue, RangeResult
-from dashboard.keys.kubernetes_objects import read_object
+from dashboard.keys.formats import formats_of
+from dashboard.keys.kubernetes import read_object
 from dashboard.keys.text import key_bytes, key_text
 from dashboard.keys.tree import Entry, read_level
-from dashboard.keys.value_formats import formats_of
 from dashboard.responses import BadRequest
 
 

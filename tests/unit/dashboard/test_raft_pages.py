@@ -12,7 +12,7 @@ from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import AsyncClient
 from actors.runtime.actor import Source
-from dashboard.raft.member_reports import reports_of_members
+from dashboard.raft.reports import reports_of_members
 from protocol.messages.gateway_raft import RaftTraced
 
 NODE = shutil.which("node")

@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from dashboard.application import STATIC, build_app
-from dashboard.command_options import DashboardSettings
-from dashboard.listening_socket import ListenRefused, open_listener, url_of
-from dashboard.view_table import VIEWS
+from dashboard.application import STATIC, VIEWS, build_app
+from dashboard.listener import ListenRefused, open_listener, url_of
+from dashboard.settings import DashboardSettings
 
 OWN = {"host": "127.0.0.1:2382"}
 SESSION = OWN | {"dashboard-session": ""}

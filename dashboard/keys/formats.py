@@ -5,7 +5,7 @@ from typing import Any, Final, NamedTuple
 
 import yaml
 
-from dashboard.keys.kubernetes_objects import read_object
+from dashboard.keys.kubernetes import read_object
 
 SHOWN_BYTES_MAX: Final = 256 * 1024
 """Longer values are cut, and shown as text or hex only."""

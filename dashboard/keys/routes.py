@@ -9,14 +9,13 @@ from starlette.routing import Route
 from actd import KeyValue, RequestRefused
 from dashboard.keys import search as keys_search
 from dashboard.keys import writes
+from dashboard.keys.formats import formats_of
 from dashboard.keys.history import oldest_revision, read_events, read_versions
-from dashboard.keys.permitted_entries import permitted_entries
 from dashboard.keys.text import key_bytes, key_text
-from dashboard.keys.tree import Entry, read_level
-from dashboard.keys.value_formats import formats_of
+from dashboard.keys.tree import Entry, permitted_entries, read_level
 from dashboard.logins import client_of, clients_of, user_of
 from dashboard.responses import BadRequest, answer, json_body, live
-from dashboard.view_definition import View
+from dashboard.view import View
 from protocol.errors import ErrorCode
 
 TTL_S_MAX: Final = 9_000_000_000

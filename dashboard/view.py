@@ -1,10 +1,22 @@
-"""The HTML of the pages: a frame without data, which the scripts in `static/` fill."""
+"""A view, and its HTML: a frame without data, which the scripts in `static/` fill."""
 
 from collections.abc import Sequence
 from html import escape
-from typing import Final
+from typing import Final, NamedTuple
 
-from dashboard.view_definition import View
+from starlette.routing import Route
+
+
+class View(NamedTuple):
+    """One page of the dashboard.
+
+    The page `/name` loads `static/name.js` and `static/name.css`. Its data comes from `routes`, below `/api/name`.
+    """
+
+    name: str
+    title: str
+    routes: Sequence[Route]
+
 
 LOGIN: Final = View("login", "Log in", ())
 _PAGE: Final = """<!doctype html>

@@ -10,7 +10,7 @@ from dashboard.health.findings import findings, full_in
 from dashboard.health.history import HealthHistory
 from dashboard.logins import client_of
 from dashboard.responses import BadRequest, answer
-from dashboard.view_definition import View
+from dashboard.view import View
 
 
 async def history(request: Request) -> Response:

@@ -12,7 +12,7 @@ from dashboard.clients.connections import list_members
 from dashboard.keys.text import key_bytes
 from dashboard.logins import client_of, clients_of
 from dashboard.responses import BadRequest, answer
-from dashboard.view_definition import View
+from dashboard.view import View
 
 
 async def connections(request: Request) -> Response:

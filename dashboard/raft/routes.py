@@ -10,9 +10,9 @@ from starlette.routing import Route
 from actd import ActdError
 from dashboard.logins import client_of, clients_of
 from dashboard.raft.demo_controls import DemoControls
-from dashboard.raft.member_reports import reports_of_members
+from dashboard.raft.reports import reports_of_members
 from dashboard.responses import BadRequest, answer, json_body, live
-from dashboard.view_definition import View
+from dashboard.view import View
 
 TRANSFER: Final = "transfer"
 """The leader carries out this action, not the launcher. Like the others, it is allowed only in a demo."""
