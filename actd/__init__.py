@@ -11,6 +11,7 @@ from actd.errors import (
     ProtocolFault,
     RequestRefused,
     Unavailable,
+    Unsupported,
     WatchCompacted,
 )
 from actd.leases import AsyncLease, Lease, LeaseLost
@@ -74,6 +75,7 @@ __all__ = [
     "StatusResult",
     "TxnResult",
     "Unavailable",
+    "Unsupported",
     "Watch",
     "WatchCompacted",
     "WatchEvent",

@@ -19,7 +19,7 @@ T = TypeVar("T")
 class ReceiveQueue(ABC, Generic[T]):
     """Received items of one stream. A subclass for each RPC decodes the messages."""
 
-    method: ClassVar[int]
+    method: int
     """The number of the streaming RPC."""
     requires_leader: ClassVar[bool] = True
     """Whether to continue at another endpoint when the member loses its leader."""

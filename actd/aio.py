@@ -20,11 +20,13 @@ from actd.auth import AsyncAuth
 from actd.cache import AsyncCache
 from actd.calls import Call
 from actd.curve import CurveKeys
+from actd.documents import AsyncDocuments
 from actd.errors import ActdError, ClientClosed
 from actd.leases import AsyncLease
 from actd.range_stream import AsyncRangeStream
 from actd.results import TxnResult
 from actd.watch import AsyncWatch
+from protocol.documents.rpc import D, Document, Rpc
 
 R = TypeVar("R")
 
@@ -204,3 +206,9 @@ class AsyncClient(
     def submit(self, call: Call[R], timeout_s: float | None = None) -> asyncio.Future[R]:
         """Start a call of `actd.calls` and return its future."""
         return self._send(call if timeout_s is None else call._replace(timeout_s=timeout_s))
+
+    def documents(
+        self, rpc: Rpc[D], request: Document | None = None, *, timeout_s: float | None = None
+    ) -> AsyncDocuments[D]:
+        """As `Client.documents`, for `async with` and `async for`."""
+        return AsyncDocuments(self._driver, rpc, request, timeout_s)

@@ -26,11 +26,13 @@ from actd.auth import Auth
 from actd.cache import Cache
 from actd.calls import Call, Key
 from actd.curve import CurveKeys
+from actd.documents import Documents
 from actd.errors import ActdError, ClientClosed
 from actd.leases import Lease
 from actd.range_stream import RangeStream
 from actd.results import DeleteResult, KeyValue, PutResult, TxnResult
 from actd.watch import Watch
+from protocol.documents.rpc import D, Document, Rpc
 
 R = TypeVar("R")
 PIPELINE_CALLS_MAX: Final = 10_000
@@ -247,6 +249,16 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult], BlockingRe
         pipeline = Pipeline(self, max_open_calls)
         yield pipeline
         pipeline.wait()
+
+    def documents(
+        self, rpc: Rpc[D], request: Document | None = None, *, timeout_s: float | None = None
+    ) -> Documents[D]:
+        """Call an RPC that only actd has, at the member that this client uses, and return its responses.
+
+        Iterating raises `Unsupported` with etcd, and `CallTimedOut` after `timeout_s` without a response. By default
+        that is the client's timeout, and there is none for an endless stream.
+        """
+        return Documents(self._driver, rpc, request, timeout_s)
 
 
 class Pipeline:

@@ -23,6 +23,10 @@ class RequestRefused(ActdError):
     """The request is invalid, or its subject does not exist. Do not retry."""
 
 
+class Unsupported(RequestRefused):
+    """The server does not have this call: it is etcd, or an older release."""
+
+
 class Unavailable(ActdError):
     """No member could serve the call."""
 
@@ -59,4 +63,6 @@ def error_of(code: int, text: str) -> ActdError:
     kind = Unavailable if known.retryable else RequestRefused
     if code in (ErrorCode.TIMEOUT, ErrorCode.DEADLINE_EXCEEDED):
         kind = CallTimedOut
+    elif code == ErrorCode.UNIMPLEMENTED:
+        kind = Unsupported
     return kind(text, code=code, retryable=known.retryable, outcome_unknown=known.outcome_unknown)

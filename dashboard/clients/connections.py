@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from actd import ActdError, AsyncClient, CallTimedOut
-from actd.introspection import AsyncClientList
 from dashboard.keys.text import range_text
 from dashboard.responses import describe
+from protocol.documents.clients import LIST
 
 TIMEOUT_S: Final = 5.0
 
@@ -21,14 +21,15 @@ async def _list_member(endpoint: str, client: AsyncClient) -> dict[str, Any]:
     result: dict[str, Any] = {"endpoint": endpoint, "connections": [], "watchers": [], "error": ""}
     try:
         result["member"] = f"{(await client.status(timeout_s=TIMEOUT_S)).member_id:x}"
-        async with AsyncClientList(client) as reader:
-            result["connections"], watchers = await reader.read(TIMEOUT_S)
+        async with client.documents(LIST, timeout_s=TIMEOUT_S) as responses:
+            parts = [part async for part in responses]
     except CallTimedOut:
         result["error"] = "does not answer"
     except ActdError as error:
         result["error"] = describe(error)[1]
     else:
-        result["watchers"] = [_with_range(watcher) for watcher in watchers]
+        result["connections"] = [connection for part in parts for connection in part.connections]
+        result["watchers"] = [_with_range(watcher) for part in parts for watcher in part.watchers]
     return result
 
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Iterable
 from typing import Any, Final
 
 from actd import ActdError, AsyncClient
-from actd.introspection import AsyncRaftTrace
+from protocol.documents.raft import TRACE
 
 QUEUED_MAX: Final = 1000
 """Reports that wait for the browser; over it, members wait, and their nodes then skip reports."""
@@ -35,9 +35,9 @@ async def reports_of_members(clients: Iterable[AsyncClient]) -> AsyncGenerator[R
 
 async def _read(client: AsyncClient, queue: "asyncio.Queue[Report | ActdError]") -> None:
     """Put the reports of one member into the queue."""
-    async with AsyncRaftTrace(client) as trace:
+    async with client.documents(TRACE) as trace:
         try:
             async for report in trace:
-                await queue.put(report)
+                await queue.put(report.model_dump())
         except ActdError as error:
             await queue.put(error)

@@ -18,7 +18,7 @@ from actors.runtime.actor import Sample
 from config.cluster import LimitsConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.histograms import HISTOGRAM_BOUNDS
-from protocol.protobuf import election_pb2, health_pb2, lock_pb2, rpc_pb2
+from protocol.protobuf import actd_pb2, election_pb2, health_pb2, lock_pb2, rpc_pb2
 
 HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
 """The only RPC that is no call of the core, because it must be answered before the core serves."""
@@ -27,6 +27,7 @@ _FILES: Final[tuple[FileDescriptor, ...]] = (
     lock_pb2.DESCRIPTOR,
     election_pb2.DESCRIPTOR,
     health_pb2.DESCRIPTOR,
+    actd_pb2.DESCRIPTOR,
 )
 SERVICES: Final = frozenset(service.full_name for file in _FILES for service in file.services_by_name.values())
 CODE_NAMES: Final[dict[int, str]] = {
@@ -139,7 +140,7 @@ def _kind(*, client: bool, server: bool) -> str:
 
 
 def all_methods() -> dict[bytes, GrpcMethod]:
-    """Return every method of etcd's API by path, with new counters."""
+    """Return every method by path, with new counters."""
     table: dict[bytes, GrpcMethod] = {}
     for file in _FILES:
         for service in file.services_by_name.values():

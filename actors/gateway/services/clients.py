@@ -1,23 +1,20 @@
-"""The RPC `actd.Clients.List`: the connections of this member and their watchers, as JSON.
+"""The RPC `actd.Clients.List`: the connections of this member and their watchers.
 
-Each message has a part of one list: `{"connections": [...]}` or `{"watchers": [...]}`. `ClientConnection` and
+`ClientConnection` and
 `_described` have the fields. A watcher belongs to the connection that has its stream.
 """
 
-import json
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
-from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.router import Core
-from actors.gateway.core.streams import Stream
-from actors.gateway.services.server_stream import ServerStream, root_only
+from actors.gateway.services.server_stream import Responses, root_only, stream_method
 from actors.gateway.services.watch.hub import Watcher, WatchHub
-from protocol.types import Millis
+from protocol.documents.clients import LIST, ClientList
 
 T = TypeVar("T")
-LIST_CLIENTS: Final = StreamMethod(171, "actd.Clients", "List")
+LIST_CLIENTS: Final = stream_method(LIST)
 METHODS: Final = (LIST_CLIENTS,)
 ROWS_PER_MESSAGE: Final = 200
 """The rows of one turn, which take less than a millisecond."""
@@ -56,15 +53,15 @@ class ClientListService:
         self.sources: list[Callable[[], Iterable[ClientConnection]]] = []
         """Functions that return the connections of one port each; set by the process."""
         self._hub = hub
-        core.streams.serve(LIST_CLIENTS, root_only(core, lambda stream, _now: _ListStream(stream, self._messages())))
+        core.streams.serve(LIST_CLIENTS, root_only(core, lambda stream, _now: Responses(stream, self._lists())))
 
-    def _messages(self) -> Iterator[bytes]:
+    def _lists(self) -> Iterator[ClientList]:
         connections = [connection._asdict() for source in self.sources for connection in islice(source(), ROWS_MAX)]
         for rows in _parts(connections):
-            yield json.dumps({"connections": rows}).encode()
+            yield ClientList(connections=tuple(rows))
         watchers = list(islice(self._hub.all_watchers(), ROWS_MAX))
         for part in _parts(watchers):
-            yield json.dumps({"watchers": [self._described(watcher) for watcher in part]}).encode()
+            yield ClientList(watchers=tuple(map(self._described, part)))
 
     def _described(self, watcher: Watcher) -> dict[str, Any]:
         return {
@@ -74,23 +71,3 @@ class ClientListService:
             "state": watcher.state.value,
             "lag_revisions": self._hub.lag(watcher),
         }
-
-
-class _ListStream(ServerStream):
-    """One `List` call: a message for each turn of the loop."""
-
-    def __init__(self, stream: Stream, messages: Iterator[bytes]) -> None:
-        self._stream = stream
-        self._messages = messages
-        self._send_next()
-
-    def _send_next(self) -> None:
-        message = next(self._messages, None)
-        if message is None:
-            self._stream.end()
-        else:
-            self._stream.send(message)
-            self._stream.pause()
-
-    def on_writable(self, now: Millis) -> None:
-        self._send_next()

@@ -1,15 +1,19 @@
 """Parts of the services whose streams have one request and many responses."""
 
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, Generic
 
-from actors.gateway.core.methods import AtLearner, internal, serializable
+from actors.gateway.core.methods import AtLearner, StreamMethod, internal, serializable
 from actors.gateway.core.router import Core
 from actors.gateway.core.streams import Opener, Stream, StreamHandler
 from protocol.commands import ReadKind
-from protocol.errors import ErrorCode
+from protocol.documents.rpc import D, Document, Rpc, decode, encode
+from protocol.errors import ErrorCode, MalformedMessage
 from protocol.types import Millis
 
+REQUEST_BYTES_MAX: Final = 64 * 1024
+"""Limit of a request in JSON, which is parsed in one piece."""
 _PERMIT_ROOT: Final = internal("permit root", serializable(ReadKind.PERMIT_ROOT), at_learner=AtLearner.ALWAYS)
 
 
@@ -27,6 +31,67 @@ class ServerStream:
 
     def on_cancel(self) -> None:
         pass
+
+
+def stream_method(rpc: Rpc[D]) -> StreamMethod:
+    """Return the method of one of actd's own RPCs. Learners serve them too, because they concern one member."""
+    return StreamMethod(rpc.number, rpc.service, rpc.name, at_learner=AtLearner.ALWAYS)
+
+
+def with_request(model: type[D], start: Callable[[Stream, D], StreamHandler]) -> Opener:
+    """Return an opener that waits for the request of one of actd's own RPCs, and passes it to `start`."""
+    return lambda stream, _now: _DocumentStream(stream, model, start)
+
+
+class _DocumentStream(ServerStream, Generic[D]):
+    """One stream, with its service once the request is there."""
+
+    def __init__(self, stream: Stream, model: type[D], start: Callable[[Stream, D], StreamHandler]) -> None:
+        self._stream = stream
+        self._model = model
+        self._start = start
+        self._service: StreamHandler | None = None
+
+    def on_message(self, body: bytes, now: Millis) -> None:
+        if self._service is not None:
+            return
+        if len(body) > REQUEST_BYTES_MAX:
+            self._stream.end(ErrorCode.REQUEST_TOO_LARGE)
+            return
+        try:
+            request = decode(self._model, body)
+        except MalformedMessage:
+            self._stream.end(ErrorCode.MALFORMED)
+        else:
+            self._service = self._start(self._stream, request)
+
+    def on_writable(self, now: Millis) -> None:
+        if self._service is not None:
+            self._service.on_writable(now)
+
+    def on_cancel(self) -> None:
+        if self._service is not None:
+            self._service.on_cancel()
+
+
+class Responses(ServerStream):
+    """Sends documents, one in each turn of the loop and only as fast as the client reads, and then ends the stream."""
+
+    def __init__(self, stream: Stream, documents: Iterable[Document]) -> None:
+        self._stream = stream
+        self._documents = iter(documents)
+        self._send_next()
+
+    def _send_next(self) -> None:
+        document = next(self._documents, None)
+        if document is None:
+            self._stream.end()
+        else:
+            self._stream.send(encode(document))
+            self._stream.pause()
+
+    def on_writable(self, now: Millis) -> None:
+        self._send_next()
 
 
 def root_only(core: Core, opener: Opener) -> Opener:

@@ -14,13 +14,11 @@ _ALL: Final[list[Method | StreamMethod]] = [
     for service in (kv, watch, lease, cluster, maintenance, auth, lock, election, health, trace, clients)
     for method in service.METHODS
 ]
-_OF_ETCD: Final = [method for method in _ALL if not method.service.startswith("actd.")]
-"""The others are only for ZeroMQ clients."""
 
-STREAM_METHODS: Final = {method.path: method for method in _OF_ETCD if isinstance(method, StreamMethod)}
+STREAM_METHODS: Final = {method.path: method for method in _ALL if isinstance(method, StreamMethod)}
 """Streaming RPCs by gRPC path."""
 METHODS: Final = {
-    method.path: method for method in _OF_ETCD if isinstance(method, Method) and method.path not in STREAM_METHODS
+    method.path: method for method in _ALL if isinstance(method, Method) and method.path not in STREAM_METHODS
 }
 """Unary RPCs by gRPC path."""
 METHODS_BY_NUMBER: Final = {method.number: method for method in _ALL if isinstance(method, Method) and method.number}

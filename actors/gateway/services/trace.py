@@ -6,16 +6,17 @@ slowly misses reports.
 
 from typing import Final
 
-from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.router import Core
 from actors.gateway.core.streams import Stream, StreamHandler
-from actors.gateway.services.server_stream import ServerStream, root_only
+from actors.gateway.services.server_stream import ServerStream, root_only, stream_method
+from protocol.documents.raft import TRACE
+from protocol.documents.rpc import wrap
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import RaftTraced, TraceRaft
 from protocol.messages.lifecycle import ActorStarted
 from protocol.types import Millis
 
-RAFT_TRACE: Final = StreamMethod(170, "actd.Raft", "Trace")
+RAFT_TRACE: Final = stream_method(TRACE)
 METHODS: Final = (RAFT_TRACE,)
 STREAMS_MAX: Final = 16
 UNSENT_BYTES_MAX: Final = 256 * 1024
@@ -48,7 +49,7 @@ class TraceService:
     def _on_traced(self, message: RaftTraced) -> None:
         for stream in self._streams.values():
             if stream.unsent_bytes < UNSENT_BYTES_MAX:
-                stream.send(message.report)
+                stream.send(wrap(message.report))
 
     def _on_restart(self, message: ActorStarted) -> None:
         if message.actor == "raft" and self._streams:

@@ -8,8 +8,8 @@ from clusters import wait_until
 from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import AsyncClient, CallTimedOut, Client
-from actd.introspection import AsyncRaftTrace
 from actors.runtime.actor import Source
+from protocol.documents.raft import TRACE, RaftReport
 from protocol.messages.gateway_raft import RaftTraced
 
 
@@ -50,8 +50,8 @@ def test_trace_continues_when_the_member_is_back(nodes: tuple[SingleNode, Single
         traced = RaftTraced(report=b'{"member":"%d"}' % node.life)
         node.on_loop(lambda: node.core.handle(traced, Source("raft"), node.loop.dispatcher.now_ms()))
 
-    async def read() -> list[dict[str, object]]:
-        async with AsyncClient(node.endpoint, discover=False) as client, AsyncRaftTrace(client) as trace:
+    async def read() -> list[RaftReport]:
+        async with AsyncClient(node.endpoint, discover=False) as client, client.documents(TRACE) as trace:
             await asyncio.to_thread(report)
             found = [await anext(trace)]
             await asyncio.to_thread(node.kill)
@@ -59,4 +59,4 @@ def test_trace_continues_when_the_member_is_back(nodes: tuple[SingleNode, Single
             await asyncio.to_thread(report)
             return [*found, await asyncio.wait_for(anext(trace), TIMEOUT_S)]
 
-    assert asyncio.run(read()) == [{"member": "1"}, {"member": "2"}]
+    assert asyncio.run(read()) == [RaftReport(member="1"), RaftReport(member="2")]

@@ -64,8 +64,9 @@ def numbers_in_use() -> set[int]:
 
 
 def test_package_covers_all_rpcs() -> None:
-    """RPCs without a method must be in `REPLACEMENTS`."""
+    """RPCs without a method must be in `REPLACEMENTS`; `documents` calls those of actd."""
     used = numbers_in_use()
+    used |= {number for number, method in STREAM_METHODS_BY_NUMBER.items() if method.service.startswith("actd.")}
     missing = [
         method for number, method in {**METHODS_BY_NUMBER, **STREAM_METHODS_BY_NUMBER}.items() if number not in used
     ]

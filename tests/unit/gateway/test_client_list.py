@@ -1,6 +1,5 @@
 """The RPC `actd.Clients.List` at the gateway."""
 
-import json
 from collections.abc import Iterator
 
 from core_parts import make_core, served, tell, turn
@@ -10,6 +9,8 @@ from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.clients import LIST_CLIENTS, ROWS_PER_MESSAGE, ClientConnection
 from actors.gateway.services.watch.service import WATCH
 from protocol.commands import ReadKind, decode_batch
+from protocol.documents.clients import ClientList
+from protocol.documents.rpc import decode
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import AuthChanged, EventsApplied, EventsSubscribed
 from protocol.protobuf import rpc_pb2 as rpc
@@ -27,7 +28,7 @@ def listed(gateway: Gateway) -> tuple[dict[str, list[dict[str, object]]], ErrorC
         for stream in dirty:
             messages, outcome = gateway.streams.take(stream)
             for pieces in messages if stream.call_id == LIST else ():
-                for name, rows in json.loads(b"".join(pieces)).items():
+                for name, rows in decode(ClientList, b"".join(pieces)).model_dump(mode="json").items():
                     assert len(rows) <= ROWS_PER_MESSAGE
                     lists[name] += rows
             if stream.call_id == LIST and outcome is not None:

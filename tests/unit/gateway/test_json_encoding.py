@@ -161,11 +161,11 @@ def test_invalid_stream_of_objects_raises_json_error() -> None:
         JsonSplitter(100).feed(b'{"a":"' + bytes(200))
 
 
-def test_every_rpc_has_a_json_path() -> None:
+def test_every_rpc_of_etcd_has_a_json_path() -> None:
     table = all_methods()
     reachable = {f"/{service}/{name}".encode() for service, name in JSON_PATHS.values()}
 
-    assert reachable == {path for path in table if not path.startswith(b"/grpc.health")}
+    assert reachable == {path for path in table if not path.startswith((b"/grpc.health", b"/actd."))}
     assert json_routes(table)["/kv/put"].request is rpc.PutRequest
     value = base64.b64encode(b"v").decode()
     assert json_routes(table)["/kv/range"].codec.render(rpc.RangeResponse(kvs=[mvcc.KeyValue(value=b"v")])) == (

@@ -8,6 +8,7 @@ from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.trace import RAFT_TRACE, STREAMS_MAX, UNSENT_BYTES_MAX
 from actors.runtime.effects import Send
 from protocol.commands import ReadKind, decode_batch
+from protocol.documents.rpc import wrap
 from protocol.errors import ErrorCode
 from protocol.messages import lifecycle
 from protocol.messages.gateway_applier import AuthChanged
@@ -54,7 +55,7 @@ def test_raft_reports_only_while_there_is_a_stream(gateway: Gateway) -> None:
     gateway.streams.open(2, RAFT_TRACE, StreamHead(), NOW)
     assert requests(gateway) == [True], "the new client needs the recent events"
     tell(gateway, "raft", RaftTraced(report=b"{}"))
-    assert received(gateway) == {1: ([b"{}"], None), 2: ([b"{}"], None)}
+    assert received(gateway) == {1: ([wrap(b"{}")], None), 2: ([wrap(b"{}")], None)}
     gateway.streams.cancel(1)
     assert requests(gateway) == []
     gateway.streams.cancel(2)

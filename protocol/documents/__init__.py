@@ -1,0 +1,1 @@
+"""The requests and responses of the RPCs that only actd has; one module for each service."""
