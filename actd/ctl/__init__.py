@@ -1,0 +1,1 @@
+"""The command `actdctl`, which needs the extra `actd[cli]` (docs/actdctl.md)."""

@@ -1,0 +1,19 @@
+"""The entry point of `actdctl` and of `python -m actd.ctl`."""
+
+import sys
+from importlib.util import find_spec
+
+from actd.ctl.failure import Exit
+
+
+def run() -> None:
+    if not all(map(find_spec, ("typer", "rich"))):
+        sys.stderr.write("actdctl: typer or rich is missing: pip install 'actd[cli]'\n")
+        sys.exit(Exit.USAGE)
+    from actd.ctl.main import main
+
+    main(sys.argv[1:])
+
+
+if __name__ == "__main__":
+    run()

@@ -1,0 +1,141 @@
+"""etcdctl's connection flags and variables, for every command that talks to a cluster."""
+
+import functools
+import getpass
+import inspect
+import os
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any, Final, TypeVar
+
+import typer
+
+from actd import AsyncClient, Client, CurveKeys
+from actd.endpoints import ENDPOINTS_VARIABLE
+
+AnyClient = TypeVar("AnyClient", Client, AsyncClient)
+DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
+DURATION_S_MAX: Final = 365 * 86400
+_UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+_DURATION_PART: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h|$)"
+
+
+def seconds(text: str | float) -> float:
+    """Return a duration in seconds. It is written as for etcdctl, such as `1m30s`, or as a number of seconds."""
+    if re.fullmatch(f"(?:{_DURATION_PART})+", str(text)):
+        total = sum(float(number) * _UNITS_S[unit or "s"] for number, unit in re.findall(_DURATION_PART, str(text)))
+        if total <= DURATION_S_MAX:
+            return total
+    raise typer.BadParameter(f"{text!r} is no duration of up to a year: write 500ms, 5s or 1m30s")
+
+
+def duration_option(*names: str, **options: Any) -> Any:
+    """Return a `typer.Option` whose value is converted by `seconds`."""
+    return typer.Option(*names, parser=seconds, metavar="DURATION", **options)
+
+
+@dataclass(frozen=True)
+class Connection:
+    """Where a cluster is, and the credentials for it. `endpoints` are URLs, separated by commas."""
+
+    endpoints: str
+    timeout_s: float
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
+    user: str = ""
+    password: str = field(default="", repr=False)
+    curve: CurveKeys | None = None
+
+    def options(self) -> dict[str, Any]:
+        """Return the keyword arguments of a client: all but the endpoints and its name."""
+        return {name: value for name, value in vars(self).items() if value and name != "endpoints"}
+
+    def client(self) -> Client:
+        return self._make(Client)
+
+    def async_client(self) -> AsyncClient:
+        return self._make(AsyncClient)
+
+    def _make(self, kind: type[AnyClient]) -> AnyClient:
+        try:
+            return kind(self.endpoints, name="actdctl", **self.options())
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from error
+
+
+def _flag(name: str, text: str, **options: Any) -> Any:
+    variable = f"ETCDCTL_{name.upper().replace('-', '_')}"
+    return typer.Option(f"--{name}", envvar=variable, help=text, rich_help_panel="Connection", **options)
+
+
+def _file(name: str, text: str) -> Any:
+    return _flag(name, text, exists=True, dir_okay=False)
+
+
+def _timeout(name: str, text: str) -> Any:
+    return _flag(name, text, parser=seconds, metavar="DURATION")
+
+
+def _connection(
+    endpoints: Annotated[str, _flag("endpoints", f"host:port or URLs, with commas; default {DEFAULT_ENDPOINT}")] = "",
+    cacert: Annotated[Path | None, _file("cacert", "the CA of the members' certificates")] = None,
+    cert: Annotated[Path | None, _file("cert", "this client's certificate")] = None,
+    cert_key: Annotated[Path | None, _file("key", "the key of that certificate")] = None,
+    login: Annotated[str, _flag("user", "NAME or NAME:PASSWORD; a missing password is asked for")] = "",
+    login_password: Annotated[str, _flag("password", "the password of the user")] = "",
+    command_timeout: Annotated[float, _timeout("command-timeout", "time limit of each request")] = 5,
+    dial_timeout: Annotated[float, _timeout("dial-timeout", "raises that limit, which includes connecting")] = 0,
+    curve_key: Annotated[Path | None, _file("curve-key", "this client's .key_secret file, for tcp://")] = None,
+    curve_servers: Annotated[Path | None, _file("curve-servers", "the members' .key file, for tcp://")] = None,
+) -> Connection:
+    if endpoints:
+        scheme = "https" if cacert or cert else "http"
+    elif endpoints := os.environ.get(ENDPOINTS_VARIABLE, ""):
+        scheme = "https" if cacert or cert else "tcp"  # as for `Client`
+    else:
+        endpoints, scheme = DEFAULT_ENDPOINT, "https" if cacert or cert else "http"
+    given = [each.strip() for each in endpoints.split(",") if each.strip()]
+    urls = ",".join(each if "://" in each else f"{scheme}://{each}" for each in given)
+    if bool(curve_key) != bool(curve_servers):
+        raise typer.BadParameter("give both --curve-key and --curve-servers")
+    try:
+        curve = CurveKeys.load(curve_key, curve_servers) if curve_key and curve_servers else None
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+    timeout_s = max(command_timeout, dial_timeout)
+    return Connection(urls, timeout_s, cacert, cert, cert_key, *_credentials(login, login_password), curve)
+
+
+def _credentials(user: str, password: str) -> tuple[str, str]:
+    if password or not user:
+        return user, password
+    name, colon, password = user.partition(":")
+    if colon:
+        return name, password
+    if not sys.stdin.isatty():
+        raise typer.BadParameter(f"the password of {name} is missing: set ETCDCTL_PASSWORD")
+    return name, getpass.getpass(f"Password of {name}: ")
+
+
+_PARAMETERS: Final = inspect.signature(_connection).parameters
+FLAGS: Final = frozenset(parameter.annotation.__metadata__[0].default for parameter in _PARAMETERS.values())
+"""The names of the connection flags. Each has a value."""
+
+
+def with_connection(command: Callable[..., None]) -> Callable[..., None]:
+    """Return a function for typer that has the connection flags in place of the parameter `connection` of `command`."""
+
+    @functools.wraps(command)
+    def connected(**arguments: Any) -> None:
+        connection = _connection(**{name: arguments.pop(name) for name in _PARAMETERS})
+        command(connection=connection, **arguments)
+
+    own = [each for each in inspect.signature(command).parameters.values() if each.name != "connection"]
+    parameters = [each.replace(kind=each.KEYWORD_ONLY) for each in (*own, *_PARAMETERS.values())]
+    vars(connected)["__signature__"] = inspect.Signature(parameters)
+    connected.__annotations__ = {each.name: each.annotation for each in parameters}
+    return connected

@@ -1,0 +1,83 @@
+"""Reads and changes the keys of a cluster of actd or etcd, and shows how the cluster is.
+
+The connection flags and their ETCDCTL_* variables are those of etcdctl. They can stand before or after the command.
+"""
+
+import contextlib
+import importlib
+import os
+import sys
+from collections.abc import Callable
+from typing import Final, NoReturn
+
+import typer
+
+from actd.ctl.connection import FLAGS
+from actd.ctl.failure import Exit, failure_of
+from actd.ctl.output import note
+
+COMMANDS: Final = {
+    "get": "keys:get",
+    "put": "keys:put",
+    "del": "keys:delete",
+    "ls": "keys:ls",
+    "watch": "keys:watch",
+}
+"""The function or the `typer.Typer` of each command, in a module of this package. Only the one that runs is loaded."""
+
+
+def _load(name: str) -> typer.Typer | Callable[..., None]:
+    module, _, attribute = COMMANDS[name].partition(":")
+    command: typer.Typer | Callable[..., None] = getattr(importlib.import_module(f"actd.ctl.{module}"), attribute)
+    return command
+
+
+def _take_word(arguments: list[str]) -> list[str]:
+    """Remove and return the first argument that is neither a flag nor its value, if there is one."""
+    at = 0
+    while at < len(arguments) and arguments[at] != "--":
+        if not arguments[at].startswith("-"):
+            return [arguments.pop(at)]
+        at += 2 if arguments[at] in FLAGS else 1
+    return []
+
+
+def _run(arguments: list[str]) -> None:
+    app = typer.Typer(help=__doc__, no_args_is_help=True, rich_markup_mode=None)
+    app.callback()(lambda: None)  # without it, typer would run a single command without its name
+    # typer knows the connection flags only behind the command, so the command's words move to the front.
+    words = _take_word(arguments)
+    for name in words if words and words[0] in COMMANDS else COMMANDS:
+        command = _load(name)
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name)
+            words = words + _take_word(arguments) if words == [name] else words
+        else:
+            app.command(name)(command)
+    typer.main.get_command(app)(words + arguments, prog_name="actdctl")
+
+
+def main(arguments: list[str]) -> NoReturn:
+    """Run a command line, and exit with a code of `Exit`. An error is one line on standard error."""
+    code: int | str | None = Exit.OK
+    try:
+        _run(list(arguments))
+    except SystemExit as ended:
+        code = Exit.CLOSED_PIPE if isinstance(ended.__context__, BrokenPipeError) else ended.code
+    except KeyboardInterrupt:
+        code = Exit.INTERRUPTED
+    except Exception as error:  # noqa: BLE001 - the user never gets a traceback
+        failure = failure_of(error)
+        code = failure.code
+        with contextlib.suppress(OSError):
+            note(str(failure))
+    try:
+        sys.stdout.flush()
+    except OSError as error:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or the interpreter tries again at its end, and complains
+        if isinstance(error, BrokenPipeError):
+            code = code or Exit.CLOSED_PIPE
+        elif not code:
+            note(f"the output is incomplete: {error.strerror}")
+            code = Exit.USAGE
+    sys.exit(code)
