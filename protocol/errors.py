@@ -88,6 +88,7 @@ class ErrorCode(IntEnum):
     TOO_MANY_LEARNERS = 55
     MEMBER_BAD_URLS = 56
     TIMEOUT_LEADER_TRANSFER = 57
+    CLUSTER_VERSION_TOO_OLD = 58
     ROOT_USER_NOT_EXIST = 60
     ROOT_ROLE_NOT_EXIST = 61
     USER_ALREADY_EXISTS = 62
@@ -194,6 +195,9 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
     ErrorCode.TIMEOUT_LEADER_TRANSFER: WireError(
         _G.UNKNOWN, "etcdserver: request timed out, leader transfer took too long", outcome_unknown=True
     ),
+    ErrorCode.CLUSTER_VERSION_TOO_OLD: WireError(
+        _G.FAILED_PRECONDITION, "actd: the request needs a newer cluster version, see `actdctl status`"
+    ),
     ErrorCode.UNIMPLEMENTED: WireError(_G.UNIMPLEMENTED, "unknown method"),
     ErrorCode.RANGE_STREAM_SORTED: WireError(_G.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),
     ErrorCode.RANGE_STREAM_FILTERED: WireError(_G.UNIMPLEMENTED, "RangeStream does not support revision filters"),
@@ -292,6 +296,10 @@ class ConfigError(ActdError):
 
 class StartRefused(ActdError):
     """The node must not start; the text gives the reason and the remedy."""
+
+
+class NewerVersion(StartRefused):
+    """The data or the cluster has a version that this build cannot read. Nothing is damaged, and nothing is changed."""
 
 
 class InvariantViolation(ActdError):

@@ -4,6 +4,7 @@ import hashlib
 from typing import Final, NamedTuple
 
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
+from protocol.versions import NEWEST, Version
 
 ETCD_VERSION: Final = "3.7.1"
 """The version of etcd that actd behaves like; clients use it to decide which requests they can send."""
@@ -54,6 +55,8 @@ class NodeIdentity(NamedTuple):
     """The client URLs that this node publishes in the membership."""
     peer_urls: tuple[str, ...] = ()
     """Where this node is reached according to its own settings. The member table can say something else."""
+    newest_version: Version = NEWEST
+    """The newest cluster version that this node can read. Only the simulator has nodes of several builds."""
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

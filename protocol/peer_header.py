@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 from protocol.errors import PeerFault
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 
-PEER_WIRE_VERSION: Final = 4
+PEER_WIRE_VERSION: Final = 5
+"""Keeps out release 0.1, which has no cluster version. Later changes are in `protocol.versions` instead."""
 ACTOR_NAME_BYTES_MAX: Final = 24
 _HEADER: Final = struct.Struct(">4sHQQQQQ24s")
 _MAGIC: Final = b"actp"

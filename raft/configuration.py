@@ -1,14 +1,15 @@
-"""The configuration of a cluster: voters, learners and the member table, as stored in log, mark and snapshots.
+"""The configuration of a cluster: voters, learners, member table and version, as stored in log, mark and snapshots.
 
 A configuration is in force as soon as it is appended, and is rolled back when its entry is truncated (thesis, section
-4.1).
+4.1). New fields of `Configuration` and `MemberRecord` go at the end, with a default that is false. They are encoded
+only if they are set, so older releases read the configuration until then.
 
 Invariants: no member is both voter and learner; `outgoing` is empty except in a joint configuration;
 `LoggedConfigurations` has the configuration at the mark and one for each later configuration entry.
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import NamedTuple
 
 import msgpack
@@ -18,10 +19,15 @@ from protocol.errors import Corruption, PeerFault
 from protocol.messages.membership import MemberView
 from protocol.node import InitialMember
 from protocol.types import Index, MemberId, StoreId
+from protocol.versions import NEWEST, V0_1, Version, cluster_version_of, require_readable
 
-CONFIGURATION_FORMAT_VERSION = 2
+CONFIGURATION_FORMAT_VERSION = 3
+FORMAT_WITHOUT_VERSION = 2
+"""The format of cluster version 0.1."""
 FORMAT_WITHOUT_REMOVED = 1
-"""The previous format, which is still read. It has no removed members."""
+"""An earlier format, which is still read. It has no removed members."""
+FIELDS_OF_V0_1 = 7
+RECORD_FIELDS_OF_V0_1 = 5
 REMOVED_REMEMBERED_MAX = 1000
 """Number of removed members that are kept. Their ids depend on the time of creation, so old ones are not issued again.
 """
@@ -31,7 +37,7 @@ class MemberRecord(NamedTuple):
     """The cluster's data about one member.
 
     `store` is 0 until the member's data directory is known. `auto_promote`: the member was added as a voter, and is a
-    learner only until it has caught up.
+    learner only until it has caught up. `spare`: the learner takes the place of a dead voter.
     """
 
     name: str
@@ -39,6 +45,7 @@ class MemberRecord(NamedTuple):
     client_urls: tuple[str, ...]
     store: StoreId
     auto_promote: bool = False
+    spare: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +60,10 @@ class Configuration:
     members: dict[MemberId, MemberRecord] = field(default_factory=dict)
     removed: tuple[MemberId, ...] = ()
     """Removed members, the latest last; `membership` never lets one join again."""
+    version: Version = NEWEST
+    """The cluster version (`protocol.versions`). It never falls."""
+    is_held: bool = False
+    """The operator keeps the version from rising."""
 
     @property
     def joint(self) -> bool:
@@ -71,19 +82,17 @@ class Configuration:
         return tuple(sorted({*self.voters, *self.outgoing}))
 
     def encode(self) -> bytes:
-        members = [(member, *self.members[member]) for member in sorted(self.members)]
-        packed: bytes = msgpack.packb(
-            (
-                CONFIGURATION_FORMAT_VERSION,
-                self.voters,
-                self.outgoing,
-                self.learners,
-                self.learners_next,
-                self.auto_leave,
-                members,
-                self.removed,
-            )
-        )
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        version, is_held = values.pop("version"), values.pop("is_held")
+        records = [(member, *_trimmed(self.members[member], RECORD_FIELDS_OF_V0_1)) for member in sorted(self.members)]
+        values["members"] = records
+        parts = _trimmed(list(values.values()), FIELDS_OF_V0_1)
+        head: tuple[object, ...] = (CONFIGURATION_FORMAT_VERSION, version, is_held)
+        if version == V0_1:
+            is_old = len(parts) == FIELDS_OF_V0_1 and all(len(each) == 1 + RECORD_FIELDS_OF_V0_1 for each in records)
+            assert is_old, "cluster version 0.1 has only its own fields"
+            head = (FORMAT_WITHOUT_VERSION,)
+        packed: bytes = msgpack.packb((*head, *parts))
         return packed
 
     @classmethod
@@ -94,26 +103,37 @@ class Configuration:
             Corruption: the bytes are invalid, or of a format that this build does not know.
         """
         try:
-            version, *parts = msgpack.unpackb(data, use_list=False)
-            if version == FORMAT_WITHOUT_REMOVED:
+            number, *parts = msgpack.unpackb(data, use_list=False, strict_map_key=False)
+            if number == FORMAT_WITHOUT_REMOVED:
                 parts.append(())
-            if version in (FORMAT_WITHOUT_REMOVED, CONFIGURATION_FORMAT_VERSION):
-                voters, outgoing, learners, learners_next, auto_leave, members, removed = parts
+            if number in (FORMAT_WITHOUT_REMOVED, FORMAT_WITHOUT_VERSION):
+                number, parts = CONFIGURATION_FORMAT_VERSION, [V0_1, False, *parts]
+            if number == CONFIGURATION_FORMAT_VERSION:
+                version, is_held, voters, outgoing, learners, learners_next, auto_leave, members, removed, *rest = parts
                 records = {member: MemberRecord(*record) for member, *record in members}
-                return cls(voters, outgoing, learners, learners_next, auto_leave, records, removed)
+                return cls(
+                    voters, outgoing, learners, learners_next, auto_leave, records, removed, version, is_held, *rest
+                )
         except Exception as error:
             raise Corruption(f"undecodable configuration of {len(data)} bytes") from error
-        raise Corruption(f"configuration of format {version}, this build knows {CONFIGURATION_FORMAT_VERSION}")
+        raise Corruption(f"configuration of format {number}, this build knows {CONFIGURATION_FORMAT_VERSION}")
 
     @classmethod
-    def received(cls, data: bytes) -> "Configuration":
+    def readable(cls, data: bytes, newest_version: Version) -> "Configuration":
+        """As `decode`; raises `NewerVersion` if the cluster version in `data` is above `newest_version`."""
+        require_readable(cluster_version_of(data).number, newest_version)
+        return cls.decode(data)
+
+    @classmethod
+    def received(cls, data: bytes, newest_version: Version) -> "Configuration":
         """Return the configuration that another member has sent.
 
         Raises:
             PeerFault: the configuration is invalid.
+            NewerVersion: as `readable`.
         """
         try:
-            configuration = cls.decode(data)
+            configuration = cls.readable(data, newest_version)
             configuration.check()
         except (Corruption, AssertionError, TypeError) as error:
             raise PeerFault(f"invalid configuration: {error}") from error
@@ -139,8 +159,16 @@ class Configuration:
         demoted = tuple(member for member in learners if member in self.voters)
         now = tuple(member for member in learners if member not in demoted)
         kept = {**members, **{member: self.members[member] for member in self.voters if member not in members}}
-        removed = self.removed_without(kept)
-        return Configuration(tuple(sorted(voters)), self.voters, now, demoted, auto_leave, kept, removed)
+        return replace(
+            self,
+            voters=tuple(sorted(voters)),
+            outgoing=self.voters,
+            learners=now,
+            learners_next=demoted,
+            auto_leave=auto_leave,
+            members=kept,
+            removed=self.removed_without(kept),
+        )
 
     def removed_without(self, members: Collection[MemberId]) -> tuple[MemberId, ...]:
         """Return the removed members if only `members` are left."""
@@ -153,7 +181,9 @@ class Configuration:
         alive = {*self.voters, *learners}
         members = {member: record for member, record in self.members.items() if member in alive}
         removed = self.removed_without(alive)
-        return Configuration(self.voters, (), learners, (), False, members, removed)
+        return replace(
+            self, outgoing=(), learners=learners, learners_next=(), auto_leave=False, members=members, removed=removed
+        )
 
     def views(self) -> tuple[MemberView, ...]:
         """Return the members as `MemberList` shows them, sorted by id; one with `auto_promote` appears as a voter."""
@@ -177,8 +207,16 @@ class Configuration:
         assert not set(self.removed) & set(self.members), "removed members are not in the table"
 
 
-def founding_configuration(initial_members: tuple[InitialMember, ...]) -> Configuration:
-    """Return the first configuration of a cluster; all founding members compute the same bytes."""
+def _trimmed(values: Sequence[object], kept: int) -> Sequence[object]:
+    """Return `values` without those at the end that are false, but at least the first `kept`."""
+    end = len(values)
+    while end > kept and not values[end - 1]:
+        end -= 1
+    return values[:end]
+
+
+def founding_configuration(initial_members: tuple[InitialMember, ...], version: Version = NEWEST) -> Configuration:
+    """Return the first configuration of a cluster; all founding members of one release compute the same bytes."""
     members = {
         initial_member.member: MemberRecord(
             initial_member.name,
@@ -190,15 +228,21 @@ def founding_configuration(initial_members: tuple[InitialMember, ...]) -> Config
         for initial_member in sorted(initial_members)
     }
     learners = tuple(sorted(initial_member.member for initial_member in initial_members if initial_member.is_learner))
-    return Configuration(tuple(sorted(set(members) - set(learners))), learners=learners, members=members)
+    voters = tuple(sorted(set(members) - set(learners)))
+    return Configuration(voters, learners=learners, members=members, version=version)
 
 
 class LoggedConfigurations:
     """Configurations with the index at which each came into force, oldest first."""
 
     def __init__(self, founding: Configuration, mark: LogMark, entries: Sequence[Entry]) -> None:
-        """Read the configurations from the mark and the recovered entries."""
-        base = Configuration.decode(mark.configuration) if mark.configuration else founding
+        """Read the configurations from the mark and the recovered entries.
+
+        Raises:
+            NewerVersion: one has a higher version than `founding`, which has the newest that this build can read.
+        """
+        self._newest_version = founding.version
+        base = Configuration.readable(mark.configuration, founding.version) if mark.configuration else founding
         self.entries: list[tuple[Index, Configuration]] = [(mark.index, base)]
         self.appended(entries)
 
@@ -206,7 +250,7 @@ class LoggedConfigurations:
         """Adopt the configurations in `entries`: they are in force before they are committed."""
         for entry in entries:
             if entry.kind == EntryKind.CONFIGURATION:
-                self.entries.append((entry.index, Configuration.decode(entry.data)))
+                self.entries.append((entry.index, Configuration.readable(entry.data, self._newest_version)))
 
     def truncated(self, first_dropped: Index) -> None:
         """Roll back configurations whose entries are removed."""

@@ -11,6 +11,7 @@ from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
 from protocol.errors import EntriesLost, PeerFault
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
 from protocol.types import Index, MemberId, Term
+from protocol.versions import Version
 from raft.configuration import Configuration
 from raft.election import Elections
 from raft.proposals import ProposalQueue
@@ -34,23 +35,23 @@ def check_term_step(state: MemberState, sender: MemberId, message: PeerMessage) 
         raise PeerFault(f"{sender:x} is in term {message.term}, this member in {state.term}")
 
 
-def check_entries(message: AppendEntries) -> None:
+def check_entries(message: AppendEntries, newest_version: Version) -> None:
     """Refuse entries with a gap in their indexes, an impossible term, or an invalid kind or configuration."""
     term, index = message.previous
     for entry in message.entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:
             raise PeerFault(f"entry {entry.index} of term {entry.term} follows {index} of term {term}")
         if entry.kind != _COMMANDS:
-            _check_rare(entry)
+            _check_rare(entry, newest_version)
         term, index = entry.term, entry.index
 
 
-def _check_rare(entry: Entry) -> None:
+def _check_rare(entry: Entry, newest_version: Version) -> None:
     """Refuse an entry that this build cannot follow or apply."""
     if entry.kind not in _KINDS:
         raise PeerFault(f"entry {entry.index} is of kind {entry.kind}, which this build does not know")
     if entry.kind == EntryKind.CONFIGURATION:
-        Configuration.received(entry.data)
+        Configuration.received(entry.data, newest_version)
 
 
 def check_against_committed(state: MemberState, message: AppendEntries) -> None:
@@ -106,7 +107,7 @@ class Follower:
 
     def on_append_entries(self, sender: MemberId, message: AppendEntries) -> None:
         """Append the leader's entries if the logs match; the acknowledgement leaves after the fsync."""
-        check_entries(message)
+        check_entries(message, self._state.newest_version)
         check_against_committed(self._state, message)
         if not self._accept_leader(sender, message):
             return
@@ -172,5 +173,10 @@ class Follower:
             raise EntriesLost(f"it has acknowledged entry {message.commit}, and its log ends at {state.log.last.index}")
         state.commit_to(message.commit)
         if not state.disk_stuck:
-            reply = HeartbeatReply.make(term=state.term, round=message.round, serving_clients=state.serving_clients)
+            reply = HeartbeatReply.make(
+                term=state.term,
+                round=message.round,
+                serving_clients=state.serving_clients,
+                newest_version=state.newest_version,
+            )
             state.send(sender, reply)

@@ -64,10 +64,11 @@ class Replication:
             return
         self._send_heartbeats(leading, to_lazy_followers=True)
         for progress in leading.progress.values():
+            progress.unanswered_heartbeats += 1
             self._look_for_lost_appends(progress)
         lazy_followers.replace_silent_quorum_followers(state)
         self._transfer.send_timeout_now_when_caught_up()
-        self._changes.tick()
+        self._changes.tick(leading)
 
     def _send_heartbeats(self, leading: LeaderState, *, to_lazy_followers: bool) -> None:
         state = self._state
@@ -265,6 +266,7 @@ class Replication:
         progress = state.leading.progress.get(sender)
         if progress is not None:
             progress.last_reply_at = state.now
+            progress.unanswered_heartbeats = 0
         return progress
 
     def on_append_entries_reply(self, sender: MemberId, message: AppendEntriesReply) -> None:
@@ -295,6 +297,7 @@ class Replication:
         assert state.leading is not None, "only a leader has followers"
         if message.round > state.leading.round:
             raise PeerFault(f"{sender:x} confirms round {message.round}, the last one sent is {state.leading.round}")
+        progress.newest_version = message.newest_version
         timed = progress.timed_round
         if timed is not None and timed[0] == message.round:
             self.observe_round_trip(sender, state.now - timed[1])

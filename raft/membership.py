@@ -15,6 +15,7 @@ Invariants:
 """
 
 from collections import deque
+from dataclasses import replace
 from typing import ClassVar, Final, NamedTuple
 
 from protocol.entries import EntryKind
@@ -22,14 +23,17 @@ from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ForwardMemberChange, ForwardMemberChangeReply
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId
+from protocol.versions import too_new, version_text
 from raft.check_quorum import quorum_is_active
 from raft.configuration import Configuration, MemberRecord
 from raft.forwarding import Request, RequestTable
 from raft.lazy_followers import choose_lazy_followers
 from raft.progress import ProgressState
 from raft.quorum import majority
-from raft.state import MemberState
+from raft.spares import replacement
+from raft.state import LeaderState, MemberState
 from raft.transfer import LeadershipTransfer
+from raft.upgrade import next_version
 
 PROMOTION_LAG_ENTRIES_MAX: Final = 100
 """The number of entries that a learner can lack when it becomes a voter."""
@@ -101,6 +105,9 @@ def propose_change(state: MemberState, change: MemberChange) -> ErrorCode:
     member = change.member
     if change.kind == ChangeKind.PROMOTE:
         return promote(state, [member])
+    if change.kind in (ChangeKind.HOLD_VERSION, ChangeKind.RESUME_VERSION):
+        _propose(state, replace(configuration, is_held=change.kind == ChangeKind.HOLD_VERSION))
+        return ErrorCode.OK
     if change.kind == ChangeKind.ADD:
         table[member] = MemberRecord("", change.peer_urls, (), NO_STORE, auto_promote=not change.is_learner)
         learners = (*learners, member)
@@ -110,6 +117,8 @@ def propose_change(state: MemberState, change: MemberChange) -> ErrorCode:
         learners = tuple(learner for learner in learners if learner != member)
     elif change.kind == ChangeKind.UPDATE:
         table[member] = table[member]._replace(peer_urls=change.peer_urls)
+    elif change.kind in (ChangeKind.MARK_SPARE, ChangeKind.UNMARK_SPARE):
+        table[member] = table[member]._replace(spare=change.kind == ChangeKind.MARK_SPARE)
     else:
         table[member] = table[member]._replace(name=change.name, client_urls=change.client_urls)
     if change.kind == ChangeKind.PUBLISH and table == configuration.members:
@@ -123,9 +132,19 @@ def promote(state: MemberState, members: list[MemberId]) -> ErrorCode:
     configuration = state.configuration
     table = dict(configuration.members)
     for member in members:
-        table[member] = table[member]._replace(auto_promote=False)
+        table[member] = table[member]._replace(auto_promote=False, spare=False)
     learners = tuple(learner for learner in configuration.learners if learner not in members)
     return change_members(state, (*configuration.voters, *members), learners, table)
+
+
+def swap(state: MemberState, voter: MemberId, spare: MemberId) -> ErrorCode:
+    """Propose the configuration in which these two have each other's role."""
+    configuration = state.configuration
+    table = dict(configuration.members)
+    table[voter] = table[voter]._replace(auto_promote=False, spare=True)
+    table[spare] = table[spare]._replace(spare=False)
+    voters = (*[member for member in configuration.voters if member != voter], spare)
+    return change_members(state, voters, tuple([member for member in table if member not in voters]), table)
 
 
 def change_members(
@@ -158,7 +177,9 @@ def change_members(
     ordered = tuple(sorted(voters))
     if ordered == tuple(sorted(current.voters)):
         removed = current.removed_without(members)
-        _propose(state, Configuration(ordered, learners=tuple(sorted(learners)), members=members, removed=removed))
+        _propose(
+            state, replace(current, voters=ordered, learners=tuple(sorted(learners)), members=members, removed=removed)
+        )
     else:
         _propose(state, current.enter_joint(ordered, tuple(sorted(learners)), members, auto_leave=auto_leave))
     return ErrorCode.OK
@@ -203,7 +224,13 @@ def bind_store(state: MemberState, member: MemberId, store: StoreId) -> None:
 
 def refusal(state: MemberState, change: MemberChange) -> ErrorCode:
     """Return why `change` is refused, or OK."""
+    if _is_too_new(state, change):
+        return ErrorCode.CLUSTER_VERSION_TOO_OLD
     return _RULES[ChangeKind(change.kind)](state, change)
+
+
+def _is_too_new(state: MemberState, change: MemberChange) -> bool:
+    return ChangeKind(change.kind).name in too_new("change", state.version)
 
 
 def future_voters(configuration: Configuration) -> list[MemberId]:
@@ -307,8 +334,14 @@ def _promote(state: MemberState, change: MemberChange) -> ErrorCode:
     return ErrorCode.OK
 
 
-def _publish(state: MemberState, change: MemberChange) -> ErrorCode:
+def _is_member(state: MemberState, change: MemberChange) -> ErrorCode:
     return ErrorCode.OK if change.member in state.configuration.members else ErrorCode.MEMBER_NOT_FOUND
+
+
+def _mark_spare(state: MemberState, change: MemberChange) -> ErrorCode:
+    if change.member not in state.configuration.members:
+        return ErrorCode.MEMBER_NOT_FOUND
+    return ErrorCode.MEMBER_NOT_LEARNER if _votes(state.configuration, change.member) else ErrorCode.OK
 
 
 _RULES = {
@@ -316,7 +349,11 @@ _RULES = {
     ChangeKind.REMOVE: _remove,
     ChangeKind.UPDATE: _update,
     ChangeKind.PROMOTE: _promote,
-    ChangeKind.PUBLISH: _publish,
+    ChangeKind.PUBLISH: _is_member,
+    ChangeKind.HOLD_VERSION: _is_member,
+    ChangeKind.RESUME_VERSION: _is_member,
+    ChangeKind.MARK_SPARE: _mark_spare,
+    ChangeKind.UNMARK_SPARE: _is_member,
 }
 
 
@@ -365,7 +402,9 @@ class MembershipChangeQueue(RequestTable[MemberChange]):
 
     def ask(self, batch_number: int, change: MemberChange) -> None:
         """Queue or forward a membership change; refuse it if there is no leader or the queue is full."""
-        if self._admits(batch_number, is_full=len(self.pending) >= CHANGES_WAITING_MAX):
+        if self._state.leader != NO_MEMBER and _is_too_new(self._state, change):
+            self.refused.append((batch_number, ErrorCode.CLUSTER_VERSION_TOO_OLD))
+        elif self._admits(batch_number, is_full=len(self.pending) >= CHANGES_WAITING_MAX):
             self._submit([batch_number], change)
 
     def ask_without_answer(self, change: MemberChange) -> None:
@@ -373,7 +412,8 @@ class MembershipChangeQueue(RequestTable[MemberChange]):
 
         A leader must be known.
         """
-        if change not in [request.body for request in self.pending.values()]:
+        is_pending = change in [request.body for request in self.pending.values()]
+        if not is_pending and not _is_too_new(self._state, change):
             self._submit([], change)
 
     def _submit(self, batch_numbers: list[int], change: MemberChange) -> None:
@@ -491,12 +531,23 @@ class MembershipChangeQueue(RequestTable[MemberChange]):
             request, self.in_flight = self.in_flight, None
             self._decide(request, ErrorCode.OK)
 
-    def tick(self) -> None:
-        """Process waiting requests, and promote learners with `auto_promote` that have caught up."""
+    def tick(self, leading: LeaderState) -> None:
+        """Process waiting requests; then promote learners that have caught up, use a spare, or raise the version."""
         state = self._state
         if self.waiting:
             self.process_waiting_changes()
+        version = next_version(state, leading)
+        if self.in_flight is not None or not self._can_start_change():
+            return
         learners = learners_to_promote(state)
-        if learners and self.in_flight is None and self._can_start_change():
+        dead, spares = replacement(state, leading) or (NO_MEMBER, [])
+        spares = [spare for spare in spares if has_caught_up(state, spare)]
+        if learners:
             state.log_event("members_promoted", {"members": [f"{member:x}" for member in learners]})
             promote(state, learners)
+        elif spares:
+            state.log_event("spare_replaces_voter", {"spare": f"{spares[0]:x}", "voter": f"{dead:x}"})
+            swap(state, dead, spares[0])
+        elif version is not None:
+            state.log_event("cluster_version_raised", {"version": version_text(version)})
+            _propose(state, replace(state.configuration, version=version))

@@ -10,6 +10,7 @@ from typing import Final
 
 from protocol.entries import LogPosition
 from protocol.types import Index, MemberId, Millis
+from protocol.versions import OLDEST
 from raft.log import Log
 
 WINDOW_BYTES_MIN: Final = 512 * 1024
@@ -45,6 +46,10 @@ class Progress:
         a slow link cannot be taken back, and it is useless after a loss or an election."""
         self.last_reply_at: Millis | None = None
         """When this leader got the last reply; None: never."""
+        self.unanswered_heartbeats = 0
+        """The regular heartbeats of this leader since the last reply."""
+        self.newest_version = OLDEST
+        """The newest cluster version that the follower can read, according to its last reply to a heartbeat."""
         self.sent_at = now
         """When the last append was sent, or the last one was acknowledged."""
         self.probe_sent = False

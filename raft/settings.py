@@ -39,6 +39,9 @@ class RaftConfig(BaseModel):
         True, description="refuse membership changes that could lose the quorum; etcd's strict-reconfig-check"
     )
     max_learners: int = Field(1, ge=0, description="maximum number of learners; etcd's max-learners")
+    spare_after_ms: int = Field(
+        300_000, ge=1, description="time without a reply after which a spare takes the place of a voter"
+    )
     learners_serve_clients: bool = Field(
         False, description="a learner serves clients as a follower does, also watches and linearizable reads"
     )

@@ -12,8 +12,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from protocol.entries import Entry, EntryKind, HardState, LogMark, LogPosition
+from protocol.message import Message
 from protocol.messages.peer import PeerMessage
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
+from protocol.versions import OLDEST, Version, too_new
 from raft.configuration import Configuration, LoggedConfigurations
 from raft.log import Log
 from raft.pending_writes import OutboundMessage, PendingWrites
@@ -50,6 +52,8 @@ class LeaderState:
     """When lazy followers get the entries that were delayed for them; None: there are none."""
     lazy_round_due: Millis | None = None
     """When lazy followers get the latest read round; None: they have it."""
+    upgrade_round: int | None = None
+    """The round in which all members confirm that they can read a newer version; None: they cannot."""
 
     def clear_commit_update_due(self) -> None:
         """Set `commit_update_due` to None.
@@ -119,6 +123,10 @@ class MemberState:
         self.applied = recovered.applied
         self.pending_writes = PendingWrites(HardState(self.term, self.voted_for, self.commit), self.log.last.index)
         self.configurations = LoggedConfigurations(founding, recovered.mark, recovered.entries)
+        self.newest_version = founding.version
+        """The newest cluster version that this member can read, which is also that of a cluster that it founds."""
+        self._new_messages = too_new("message", OLDEST)
+        self._new_entries = too_new("entry", OLDEST)
         self.role = Role.FOLLOWER
         self.leader = NO_MEMBER
         self.leading: LeaderState | None = None
@@ -133,6 +141,18 @@ class MemberState:
         return self.configurations.entries[-1][1]
 
     @property
+    def version(self) -> Version:
+        """Return the cluster version that this member may use: one whose entry is committed."""
+        if self.log.last.index == 0:
+            return OLDEST  # it may have joined a cluster of any version
+        # The founding configuration counts only until the log has another one, which can be older.
+        return min(self.configurations.at(self.commit).version, self.configuration.version)
+
+    def can_send(self, message: Message) -> bool:
+        """Whether the cluster version allows this kind of message."""
+        return message.kind not in self._new_messages or message.kind not in too_new("message", self.version)
+
+    @property
     def serving_clients(self) -> bool:
         """Whether clients of this member have written, read or watched within the last election timeout."""
         return self.now < self.serving_clients_until
@@ -144,13 +164,19 @@ class MemberState:
         return since is not None and self.now - since >= self.config.election_timeout_ms
 
     def send(self, to: MemberId, message: PeerMessage, *, bulk: bool = False, after_sync: bool = False) -> None:
-        """Queue a message; with `after_sync` it leaves only when all writes so far are on disk."""
+        """Queue a message; with `after_sync` it leaves only when all writes so far are on disk.
+
+        A message that is too new for the cluster is dropped, as the network may do.
+        """
         assert to != self.member, "a member sends no message to itself"
-        self.outbox.append(OutboundMessage(to, message, bulk, after_sync))
+        if not self._new_messages or self.can_send(message):
+            self.outbox.append(OutboundMessage(to, message, bulk, after_sync))
 
     def append(self, kind: EntryKind, data: bytes) -> Entry:
         """Append one entry of the current term and return it."""
         assert self.leading is not None, "only a leader creates entries"
+        if self._new_entries:
+            assert kind.name not in too_new("entry", self.version), f"the cluster version has no {kind.name}"
         entry = Entry(self.term, Index(self.log.last.index + 1), int(kind), data)
         self.log.append((entry,))
         return entry

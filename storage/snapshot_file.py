@@ -6,7 +6,7 @@ omitted; only a store that continues the same cluster keeps its alarms.
 
 The tables of v2 are one more bucket, so that a restored store has its directories and times to live. etcd ignores the
 bucket. Its keys are numbers, because a path can be longer than a key of bbolt. A value has the length of a row's key in
-4 bytes, this key, and the row's value.
+4 bytes, this key, and the row's value. etcd also ignores actd's cluster version, a key of the bucket `cluster`.
 
 Invariant: a store that is exported and built again has the same revision, leases and users, and the same HashKV at
 every revision above the compacted one.
@@ -25,6 +25,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.types import Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
+from protocol.versions import NEWEST, ClusterVersion, require_readable
 from storage.alarms import alarm_key
 from storage.bbolt import BoltFile
 from storage.engine.engine import Engine
@@ -46,6 +47,7 @@ from storage.mvcc.records import (
     TOMBSTONE,
     USER,
     USER_END,
+    VERSION_KEY,
     LeaseRecord,
     StoreState,
     attachment_key,
@@ -53,6 +55,7 @@ from storage.mvcc.records import (
     lease_key,
     log_key,
     old_key,
+    pack_cluster_version,
     pack_lease,
     pack_old_version,
     pack_state,
@@ -61,6 +64,7 @@ from storage.mvcc.records import (
     parse_log_key,
     record_key,
     trailer,
+    unpack_cluster_version,
     unpack_lease,
     unpack_old_version,
     unpack_state,
@@ -70,6 +74,7 @@ from storage.mvcc.writer import LOG_KEY_BYTES
 from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_bytes, unpack_directory, unpack_event
 
 V2_BUCKET: Final = b"v2"
+_ACTD_VERSION: Final = b"actdVersion"
 _TABLES: Final = DIRECTORY + EVENT + EXPIRY
 _KEY_WITH_NUMBER_BYTES: Final = 9
 
@@ -123,7 +128,9 @@ def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
     yield b"auth", iter(((b"authEnabled", bytes((enabled,))), (b"authRevision", _U64.pack(revision))))
     yield b"authRoles", ((key[1:], data) for key, data in engine.scan(ROLE, ROLE_END))
     yield b"authUsers", ((key[1:], data) for key, data in engine.scan(USER, USER_END))
-    yield b"cluster", iter(((b"clusterVersion", _STORAGE_VERSION),))
+    version = engine.get(VERSION_KEY)
+    own = [] if version is None else [(_ACTD_VERSION, version)]
+    yield b"cluster", iter([*own, (b"clusterVersion", _STORAGE_VERSION)])
     yield b"key", _revisions(engine, state)
     yield b"lease", _leases(engine)
     yield b"members", iter(())
@@ -194,6 +201,18 @@ class RestoredStore(NamedTuple):
     users: int
 
 
+def cluster_version_in(file: BoltFile) -> ClusterVersion:
+    """Return the version of a cluster that starts from a snapshot: the saved one, or else the newest.
+
+    Raises:
+        NewerVersion: this build cannot read the snapshot.
+    """
+    saved = file.value(b"cluster", _ACTD_VERSION)
+    version = ClusterVersion(NEWEST, is_held=False) if saved is None else unpack_cluster_version(saved)
+    require_readable(version.number, NEWEST)
+    return version
+
+
 class StoreBuilder:
     """Fills an empty engine from a snapshot, with (`term`, `index`) as its applied entry."""
 
@@ -221,6 +240,7 @@ class StoreBuilder:
         """
         if b"key" not in file.buckets:
             raise Corruption("this bbolt file has no bucket `key`: it is not a snapshot")
+        self._unwritten.changes[VERSION_KEY] = pack_cluster_version(cluster_version_in(file))
         try:
             for key, value in file.pairs(b"key"):
                 self._add_revision(key, value)

@@ -23,6 +23,8 @@ from typing import Annotated, Any, Final
 import typer
 from setuptools import Distribution, find_packages, setup
 
+from protocol.release import commit
+from protocol.versions import RELEASE
 from tools.actd import COMMANDS
 from tools.command import Command
 from tools.compile.import_compiled import INTERPRETED_VARIABLE, PACKAGES, ROOT, place
@@ -79,6 +81,13 @@ def add_compiled_modules(directory: Path) -> None:
         shutil.copy(library, directory / "actd_server" / library.relative_to(place()))
 
 
+def write_commit(directory: Path) -> None:
+    """Write the commit into the staged copy of `protocol.release`, because a package has no repository."""
+    empty, filled = (f'PACKAGED_COMMIT: Final = "{each}"' for each in ("", os.environ.get("ACTD_COMMIT") or commit()))
+    for path in directory.glob("*/*protocol/release.py"):
+        path.write_text(path.read_text().replace(empty, filled))
+
+
 def build_wheel(directory: Path, into: Path, **metadata: Any) -> None:
     with chdir(directory), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "setup.py install is deprecated")  # only this command calls it
@@ -100,7 +109,7 @@ def package(
         old.unlink()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     common = {
-        "version": project["version"],
+        "version": RELEASE,
         "python_requires": project["requires-python"],
         "long_description": (ROOT / "README.md").read_text(),
         "long_description_content_type": "text/markdown",
@@ -113,7 +122,7 @@ def package(
     server = {
         "name": "actd-server",
         "description": project["description"],
-        "install_requires": [f"actd=={project['version']}", *project["optional-dependencies"]["server"]],
+        "install_requires": [f"actd=={RELEASE}", *project["optional-dependencies"]["server"]],
         "entry_points": {"console_scripts": ["actd = actd_server:run_actd"]},
     }
     builds: list[tuple[dict[str, Any], Stages]] = [(client, (stage_client,)), (server, (stage_server,))]
@@ -124,6 +133,7 @@ def package(
         with tempfile.TemporaryDirectory() as directory:
             for stage in stages:
                 stage(Path(directory))
+            write_commit(Path(directory))
             build_wheel(Path(directory), into, **common, **metadata)
     for wheel in sorted(into.glob("*.whl")):
         typer.echo(wheel)

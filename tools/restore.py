@@ -10,6 +10,7 @@ import mmap
 import shutil
 from collections.abc import Callable, Sized
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeVar
 
@@ -28,7 +29,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
 from storage.snapshot_dirs import STORE_DIR
-from storage.snapshot_file import RestoredStore, StoreBuilder
+from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in
 from storage.wal.writer import Wal, WalOwner
 from tools.command import Command
 
@@ -103,7 +104,9 @@ def write_restored(
 ) -> Restored:
     """Create the files of a node in a new directory, with the content of a snapshot as its store."""
     term, index = FIRST_POSITION
-    mark = LogMark(index, term, founding_configuration(directory.founding.initial_members).encode(), "")
+    version = cluster_version_in(file)
+    configuration = founding_configuration(directory.founding.initial_members, version.number)
+    mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
 
     def fill(engine: RocksEngine) -> Restored:
         built = StoreBuilder(engine, term, index).build(file, bump=bump, mark_compacted=mark_compacted)

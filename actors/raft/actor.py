@@ -28,7 +28,7 @@ from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster import RaftConfig
 from protocol import codec
 from protocol.entries import Entry
-from protocol.errors import Corruption, EntriesLost, ErrorCode, InvariantViolation, PeerFault
+from protocol.errors import Corruption, EntriesLost, ErrorCode, InvariantViolation, NewerVersion, PeerFault
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
 from protocol.messages.gateway_raft import BatchCommitted
@@ -36,7 +36,7 @@ from protocol.messages.lifecycle import ActorStalled
 from protocol.node import NodeIdentity
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
 from raft import invariants, membership
-from raft.configuration import Configuration, founding_configuration
+from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from raft.core import Raft
 from raft.pending_writes import NOTHING_READY, Ready
 from raft.state import RecoveredState
@@ -56,7 +56,7 @@ class LogReplay:
         """`started` is called when the replay is complete."""
         self._actor = actor
         self._started = started
-        self._entries: list[Entry] = []
+        self.entries: list[Entry] = []
         self._final_part: raft_wal.LogRecovered | None = None
         self.is_running = False
         """Whether entries that the log had at the start are not applied yet."""
@@ -64,7 +64,7 @@ class LogReplay:
         self._logged_at = Millis(0)
 
     def on_recovered(self, part: raft_wal.LogRecovered) -> None:
-        self._entries.extend(part.entries)
+        self.entries.extend(part.entries)
         if part.final:
             self._final_part = part
 
@@ -73,7 +73,7 @@ class LogReplay:
         end = self._final_part
         if end is None:
             raise InvariantViolation("the store was opened before the log was complete")
-        entries, self._entries = tuple(self._entries), []
+        entries, self.entries = tuple(self.entries), []
         last = entries[-1].index if entries else end.mark.index
         if not end.mark.index <= applied <= last:
             reason = (
@@ -155,7 +155,7 @@ class RaftActor(ActorEffects):
         self.is_connected: Callable[[MemberId], bool] = lambda _member: False
         """Returns whether there is a connection to a member, for the metrics only; set by the process."""
         self.config = config
-        self.core: Raft | None = None
+        self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.members = MembershipRequests(self)
         self.addresses = PeerAddresses(self)
         self.removal = OwnRemoval(self)
@@ -233,7 +233,7 @@ class RaftActor(ActorEffects):
                 self._handlers.of(message)(message, self.core, now)
             else:
                 self._on_local_while_starting(message, now)
-        except Corruption as error:
+        except (Corruption, NewerVersion) as error:
             self.halt(Halt(str(error), failed=True, fatal=True))
         return self._take_effects()
 
@@ -300,6 +300,8 @@ class RaftActor(ActorEffects):
         if isinstance(message, raft_wal.LogRecovered):
             self._replay.on_recovered(message)
             if message.final:
+                # Raises `NewerVersion` while the store is untouched: to open it changes its files.
+                LoggedConfigurations(self._founding, message.mark, self._replay.entries)
                 self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark)))
             else:
                 self.emit(Send("wal", raft_wal.RecoverLog()))
@@ -330,9 +332,8 @@ class RaftActor(ActorEffects):
         recovered = self._replay.begin(opened.applied, now)
         if recovered is None:
             return
-        founding = founding_configuration(self.identity.initial_members)
         incarnation = self.identity.incarnation
-        core = Raft(self.identity.member, self.config, founding, recovered, self._rng, now, incarnation)
+        core = Raft(self.identity.member, self.config, self._founding, recovered, self._rng, now, incarnation)
         core.log_event = self.log
         core.replication.observe_round_trip = self._observe_round_trip
         core.elections.avoids_leadership = self.health.avoids_leadership
@@ -530,8 +531,9 @@ class RaftActor(ActorEffects):
         if core.leader not in (NO_MEMBER, self._previous_leader):
             self._previous_leader = core.leader
             self.metrics.count("etcd_server_leader_changes_seen_total")
-        members = configuration.views()
-        self.emit(Send("gateway", gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=members)))
+        members, version = configuration.views(), configuration.version
+        changed = gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=members, version=version)
+        self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)
         if core.member in configuration.removed:
             self.removal.stop_after_removal(core, core.now, "its own log has the removal")

@@ -9,8 +9,7 @@ from typing import Final
 
 from actors.links.peers import PEER_WARNING_INTERVAL_MS
 from actors.raft.effects import ActorEffects
-from actors.runtime.effects import Halt, Log, SendPeer
-from protocol import codec
+from actors.runtime.effects import Halt, Log
 from protocol.errors import EntriesLost
 from protocol.messages import peer
 from protocol.types import MemberId, Millis
@@ -70,7 +69,7 @@ class LostData:
         if self._lost_since is None or now - self._lost_at >= timeout_ms:
             self._lost_since = now
         self._lost_at = now
-        self._actor.emit(SendPeer(core.leader, codec.encode(peer.PeerRefused(reason=reason))))
+        self._actor.send_peer(core.leader, peer.PeerRefused(reason=reason))
         if now - self._lost_since >= timeout_ms:
             self._halt(reason if core.log.last.index > 0 else empty_directory(core.member))
 

@@ -13,12 +13,12 @@ from actors.links.peers import PEER_WARNING_INTERVAL_MS
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import empty_directory
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import DialPeer, Halt, Log, Send, SendPeer
-from protocol import codec
+from actors.runtime.effects import DialPeer, Halt, Log, Send
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, Millis
+from protocol.versions import too_old_reason
 from raft import membership as raft_membership
 from raft.core import Raft
 from raft.quorum import majority
@@ -57,13 +57,16 @@ class MembershipRequests:
             return
         member = found[0]
         self._join_answered_at[member] = Millis(core.now + JOIN_ANSWER_INTERVAL_MS)
-        refusal = self._refusal(core, member, request.founds)
+        if core.log.last.index > 0 and core.configuration.version > request.newest_version:
+            refusal = too_old_reason(core.configuration.version, request.newest_version)
+        else:
+            refusal = self._refusal(core, member, request.founds)
         if refusal and core.now >= self._log_refusal_at.get(member, core.now):
             self._log_refusal_at[member] = Millis(core.now + PEER_WARNING_INTERVAL_MS)
             self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": refusal}))
         described = peer.ClusterDescription(members=configuration.views(), refusal=refusal)
         self._actor.emit(DialPeer(member))
-        self._actor.emit(SendPeer(member, codec.encode(described), actor=peer.JOINER))
+        self._actor.send_peer(member, described, peer.JOINER)
 
     def _refusal(self, core: Raft, member: MemberId, founds: ClusterId | None) -> str:
         """Return why a node without data must not start as `member`; "" if it can."""

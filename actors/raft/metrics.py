@@ -6,7 +6,9 @@ from typing import Final
 
 from actors.runtime.actor import ActorMetrics
 from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.versions import version_text
 from raft.core import Raft
+from raft.membership import committed_configuration
 
 SAVED: Final = "etcd_snap_db_save_total_duration_seconds"
 
@@ -21,6 +23,18 @@ def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId]
     gauges["etcd_server_proposals_pending"] = core.log.last.index - core.commit if core.leading is not None else 0
     metrics.counters["etcd_server_heartbeat_send_failures_total"] = core.replication.heartbeats_late
     _measure_peers(core, metrics, is_connected)
+    _measure_configuration(core, metrics)
+
+
+def _measure_configuration(core: Raft, metrics: ActorMetrics) -> None:
+    gauges, configuration = metrics.gauges, committed_configuration(core)
+    for key in [key for key in gauges if key.startswith(("actd_cluster_version_info", "actd_spare_info"))]:
+        del gauges[key]
+    held = str(configuration.is_held).lower()
+    gauges[f'actd_cluster_version_info{{version="{version_text(core.version)}",held="{held}"}}'] = 1
+    for member, record in configuration.members.items():
+        if record.spare:
+            gauges[f'actd_spare_info{{member="{member:x}"}}'] = 1
 
 
 def _measure_peers(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId], bool]) -> None:

@@ -31,8 +31,7 @@ from actors.raft.lost_data import LostData
 from actors.raft.members import OwnRemoval
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Log, Send, SendPeer, UpdatePeers
-from protocol import codec
+from actors.runtime.effects import Log, Send, UpdatePeers
 from protocol.caller import decode_token_assignment, decode_with_identity
 from protocol.commands import COMMAND_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind, decode_kinds_and_bodies
 from protocol.entries import decode_hash_check, decode_member_hash
@@ -158,10 +157,10 @@ class PeerAddresses:
         config = core.config
         pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
         self.announce_at = Millis(now + pause_ms)
-        body = codec.encode(peer.ConfirmMembership(term=core.term, peer_urls=self._actor.identity.peer_urls))
+        announcement = peer.ConfirmMembership(term=core.term, peer_urls=self._actor.identity.peer_urls)
         for member in sorted(core.configuration.members):
             if member != core.member:
-                self._actor.emit(SendPeer(member, body))
+                self._actor.send_peer(member, announcement)
 
     def on_announced(self, core: Raft, sender: MemberId, peer_urls: tuple[str, ...]) -> None:
         """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
@@ -193,7 +192,7 @@ class PeerAddresses:
             progress = core.leading.progress.get(member) if core.leading is not None else None
             if member != core.member and (progress is None or not progress.replied_since(since)):
                 described = peer.ClusterDescription(members=views, refusal="", store=record.store)
-                self._actor.emit(SendPeer(member, codec.encode(described)))
+                self._actor.send_peer(member, described)
 
     def on_described(self, core: Raft, sender: MemberId, described: peer.ClusterDescription) -> None:
         """Use the leader's member addresses until the log has newer ones."""
@@ -297,7 +296,7 @@ class PeerAdmission:
                 "remove the member and add it again, so that it gets a new id; otherwise another process uses its id"
             )
             self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": reason}))
-            self._actor.emit(SendPeer(member, codec.encode(peer.PeerRefused(reason=reason, store=store))))
+            self._actor.send_peer(member, peer.PeerRefused(reason=reason, store=store))
 
     # --- removed members ----------------------------------------------------------------------------
 
@@ -323,7 +322,7 @@ class PeerAdmission:
 
     def _send_removal(self, member: MemberId) -> None:
         refused = peer.PeerRefused(reason=f"member {member:x} was removed from this cluster", removed=True)
-        self._actor.emit(SendPeer(member, codec.encode(refused)))
+        self._actor.send_peer(member, refused)
 
     def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:
         """Log why another member refuses this one; stop this member if it was removed."""

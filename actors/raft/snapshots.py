@@ -11,8 +11,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.metrics import Direction, SnapshotTransferMetrics
 from actors.raft.peers import PeerAddresses
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Send, SendPeer, SpawnHelper
-from protocol import codec
+from actors.runtime.effects import Send, SpawnHelper
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import PeerFault
 from protocol.messages import lifecycle, peer, raft_applier, raft_wal
@@ -213,15 +212,16 @@ class SnapshotScheduler:
 
         Raises:
             PeerFault: the offer has an invalid configuration or a term above ours.
+            NewerVersion: this build cannot read the snapshot.
         """
-        Configuration.received(offer.configuration)
+        Configuration.received(offer.configuration, core.newest_version)
         if offer.term > core.term:
             raise PeerFault(f"snapshot {offer.name} is of term {offer.term}, this member is in {core.term}")
         if offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index)):
             # The log needs no snapshot: report our position to the leader and end the transfer.
             snapshot.report_position(core)
             refusal = peer.SnapshotProgress(transfer=offer.transfer, next_chunk=0, state="refused")
-            self._actor.emit(SendPeer(sender, codec.encode(refusal), actor="snapshot_sender"))
+            self._actor.send_peer(sender, refusal, "snapshot_sender")
             return
         if self.installing or sender != core.leader:
             # A snapshot replaces all data of this member, so only the leader's is accepted. The leader repeats its

@@ -20,7 +20,7 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
     itself. It keeps all its entries: those without a known commit can have been acknowledged to a client.
 
     Raises:
-        StartRefused: the data directory is in use, or belongs to another node.
+        StartRefused: the data directory is in use, belongs to another node, or has a newer version.
         Corruption: the log is damaged.
         DiskFailed: the log cannot be written.
     """
@@ -47,5 +47,6 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
 def _with_only(latest: Configuration, member: MemberId, first: Configuration) -> Configuration:
     """Return the configuration with one voter; `first` describes the member if it was removed."""
     record = latest.members.get(member) or first.members[member]
-    members = {member: record._replace(auto_promote=False)}
-    return replace(Configuration((member,), members=members), removed=latest.removed_without(members))
+    members = {member: record._replace(auto_promote=False, spare=False)}
+    alone = replace(latest, voters=(member,), outgoing=(), learners=(), learners_next=(), auto_leave=False)
+    return replace(alone, members=members, removed=latest.removed_without(members))

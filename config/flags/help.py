@@ -1,11 +1,12 @@
 """The output of `actd --version` and `actd --help`."""
 
 import platform
-from importlib.metadata import version
 from typing import Final
 
 from config.flags.table import GROUPS, Flag, FlagSupport
 from protocol.node import ETCD_VERSION
+from protocol.release import commit
+from protocol.versions import RELEASE
 
 USAGE: Final = """Usage:
 
@@ -55,10 +56,10 @@ def version_text() -> str:
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
     return (
         f"etcd Version: {ETCD_VERSION}\n"
-        "Git SHA: Not provided (actd)\n"
+        f"Git SHA: {commit()}\n"
         f"Go Version: none (Python {platform.python_version()})\n"
         f"Go OS/Arch: {platform.system().lower()}/{machine}\n"
-        f"actd Version: {version('actd')}\n"
+        f"actd Version: {RELEASE}\n"
     )
 
 

@@ -422,6 +422,14 @@ CLUSTER_FLAGS: Final = (
         is_actd_only=True,
     ),
     Flag(
+        "spare-after",
+        Kind.TIME,
+        "5m0s",
+        _S,
+        "time without a reply after which a spare takes the place of a voter",
+        is_actd_only=True,
+    ),
+    Flag(
         "auto-compaction-retention",
         Kind.TEXT,
         "0",

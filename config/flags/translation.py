@@ -308,6 +308,8 @@ def raft_table(settings: Settings) -> dict[str, int | bool]:
         del table["snapshot_count"]  # 0 means the default, as in etcd
     if "max_learners" in table:
         table["max_learners"] = adjusted(settings, "max-learners", table["max_learners"], 0)
+    if "spare-after" in settings.given:
+        table["spare_after_ms"] = adjusted(settings, "spare-after", settings.milliseconds("spare-after"), 1)
     return {
         **table,
         "strict_reconfig_check": settings.boolean("strict-reconfig-check"),

@@ -7,6 +7,7 @@ prevents a second response.
 from protocol.message import LocalMessage
 from protocol.messages.membership import MemberChange, MemberView
 from protocol.types import Index, MemberId, Term
+from protocol.versions import NEWEST, Version
 
 
 class ProposeBatch(LocalMessage):
@@ -130,7 +131,7 @@ class MembersAnswered(LocalMessage):
 
 
 class LeadershipChanged(LocalMessage):
-    """The term, the leader or the committed membership changed. `leader` is NO_MEMBER while none is known.
+    """Term, leader, committed members or cluster version changed. `leader` is NO_MEMBER while none is known.
 
     The outcome of every proposal and read that was pending under another term or leader is now unknown.
     """
@@ -138,6 +139,7 @@ class LeadershipChanged(LocalMessage):
     term: Term
     leader: MemberId
     members: tuple[MemberView, ...]
+    version: Version = NEWEST
 
 
 class BatchCommitted(LocalMessage):

@@ -15,6 +15,12 @@ class ChangeKind(IntEnum):
     PROMOTE = 4
     PUBLISH = 5
     """A member publishes its name and client URLs. Clients cannot request this."""
+    HOLD_VERSION = 20
+    """Keeps the cluster version from rising, until `RESUME_VERSION`. `member` is the one that asks."""
+    RESUME_VERSION = 21
+    MARK_SPARE = 22
+    """Lets a learner take the place of a dead voter (`raft.spares`), until `UNMARK_SPARE`."""
+    UNMARK_SPARE = 23
 
 
 class MemberChange(NamedTuple):

@@ -1,4 +1,4 @@
-"""Messages between members. `protocol.peer_header` has their version and describes the packet that carries them.
+"""Messages between members. `protocol.versions` has their versions, `protocol.peer_header` their packets.
 
 The network can lose, duplicate, delay and reorder messages; every kind here tolerates all four.
 """
@@ -12,6 +12,7 @@ from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
 from protocol.types import NO_STORE, ClusterId, Count, Index, StoreId, Term
+from protocol.versions import NEWEST, Version
 
 
 def _known_code(number: int) -> int:
@@ -86,10 +87,12 @@ class HeartbeatReply(PeerMessage):
     """The follower received the heartbeat and still follows; `round` is that of the heartbeat.
 
     `serving_clients`: clients write, read or watch at this follower, so late replication delays them.
+    `newest_version`: the newest cluster version that the follower can read.
     """
 
     round: Count
     serving_clients: bool = False
+    newest_version: Version = NEWEST
 
 
 class ForwardProposal(PeerMessage):
@@ -210,10 +213,12 @@ class JoinRequest(Message):
     """A node without data asks for its cluster and its id; its packet header has zeros for both.
 
     `founds`: the node is an initial member of this cluster, and asks only whether it must not start as such.
+    `newest_version`: the newest cluster version that the node can read.
     """
 
     peer_urls: tuple[str, ...]
     founds: ClusterId | None = None
+    newest_version: Version = NEWEST
 
 
 class ClusterDescription(Message):

@@ -31,6 +31,7 @@ from protocol.protobuf.rpc_pb2 import (
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
 from protocol.v2 import V2_REMOVALS, decode_v2_command
 from protocol.varint import varint
+from protocol.versions import Version
 from storage.alarms import AlarmStore, has_put
 from storage.auth.apply import AUTH_COMMANDS
 from storage.auth.permissions import PermissionChecks
@@ -43,7 +44,7 @@ from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
 from storage.mvcc.encoding import header_frame, header_prefix, term_field, value_and_lease_fields
 from storage.mvcc.guarded_put import guarded_put, guarded_put_response
 from storage.mvcc.postponed import ROOM_BYTES, Encoded, Postponed, Room, joined
-from storage.mvcc.records import StoreState
+from storage.mvcc.records import VERSION_KEY, StoreState, unpack_cluster_version
 from storage.mvcc.txn import TxnRun, check_path, choose, read_only_txn
 from storage.mvcc.writer import KeyWriter, check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.v2.apply import V2Commands
@@ -88,6 +89,8 @@ class CommandHandlers:
         self.compacted: int = state.compacted
         self.finished: int = state.finished
         self.cursor: int = state.cursor
+        self.version: Version = unpack_cluster_version(engine.get(VERSION_KEY)).number
+        """The cluster version as of the applied entry, and so the same on all members."""
         self.pending_compactions: list[PendingPhysicalCompaction] = []
         self.counters = {"put": 0, "delete": 0, "txn": 0, "compacted_revisions": 0, "lease_upkeeps_ignored": 0}
         self._member = member

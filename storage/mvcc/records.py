@@ -13,7 +13,7 @@ Tables (prefix, key -> value):
 * ``u`` user name -> ``authpb.User``; ``p`` role name -> ``authpb.Role`` with its permissions.
 * ``y`` applied index (8), key of a row -> `REPLACED` and its value, or `NEW`: what an incomplete entry has replaced in
   a table without versions; see `storage.mvcc.undo`.
-* ``m`` name -> the store's own state: `StoreState`, applied batches, key counts, authentication state.
+* ``m`` name -> the store's own state: `StoreState`, applied batches, key counts, authentication, cluster version.
 
 A record is an ``mvccpb.KeyValue`` framed as protobuf field 2, then a trailer of `TRAILER_BYTES`: kind, main and
 sub-revision of this version, main and sub-revision of the previous live version (0, 0: none).
@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 from protocol.errors import Corruption
 from protocol.types import Index, LeaseId, Revision, Term
 from protocol.varint import read_varint, varint
+from protocol.versions import V0_1, ClusterVersion
 
 FORMAT_VERSION: Final = 2
 """Format 1 has all key counts in one row, which is also a valid first section."""
@@ -57,6 +58,7 @@ REPLACED_ROW_END: Final = b"z"
 STATE_KEY: Final = META + b"state"
 COUNTS_KEY: Final = META + b"counts"
 COUNTS_END: Final = META + b"countt"
+VERSION_KEY: Final = META + b"version"
 AUTH_KEY: Final = META + b"auth"
 WINDOW_PREFIX: Final = META + b"window/"
 WINDOW_END: Final = META + b"window0"
@@ -86,6 +88,7 @@ _TRAILER: Final = Struct(">BQIQI")
 _OLD_VERSION: Final = Struct(">BQ")
 _STATE: Final = Struct(">HQQQqqqQQ")
 _LEASE: Final = Struct(">BqQq")
+_CLUSTER_VERSION: Final = Struct(">H?")
 
 _pack_two_signed: Final = Struct(">qq").pack
 """`~n` with a sign has the bytes of `_U64 - n`, and needs no long integer."""
@@ -358,6 +361,19 @@ def unpack_lease(data: bytes) -> LeaseRecord:
     if len(data) != _LEASE.size or data[0] != _LEASE_FORMAT:
         raise Corruption(f"lease record of {len(data)} bytes and format {data[:1].hex()}")
     return LeaseRecord._make(_LEASE.unpack(data)[1:])
+
+
+def pack_cluster_version(version: ClusterVersion) -> bytes:
+    return _CLUSTER_VERSION.pack(*version)
+
+
+def unpack_cluster_version(data: bytes | None) -> ClusterVersion:
+    """Return the stored cluster version; version 0.1 stores none."""
+    if data is None:
+        return ClusterVersion(V0_1, is_held=False)
+    if len(data) != _CLUSTER_VERSION.size:
+        raise Corruption(f"cluster version of {len(data)} bytes")
+    return ClusterVersion._make(_CLUSTER_VERSION.unpack(data))
 
 
 def pack_state(state: StoreState) -> bytes:

@@ -13,13 +13,23 @@ from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption
 from protocol.types import ClusterId, MemberId, Revision
+from protocol.versions import V0_1, cluster_version_of
 from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
 from storage.mvcc.apply import CommandHandlers, Result
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.postponed import Postponed
-from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
+from storage.mvcc.records import (
+    STATE_KEY,
+    VERSION_KEY,
+    WINDOW_END,
+    WINDOW_PREFIX,
+    StoreState,
+    pack_cluster_version,
+    pack_state,
+    unpack_state,
+)
 from storage.mvcc.undo import EarlyWrites, undo_unfinished_entry
 from storage.mvcc.writer import PENDING_BYTES_MAX, KeyWriter
 from storage.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
@@ -110,7 +120,9 @@ class MvccStore(CommandHandlers):
                 applied = self._apply_commands(entry.data)
             elif entry.kind == EntryKind.LEASE_UPKEEP:
                 self._apply_lease_upkeep(entry)
-            elif entry.kind not in (EntryKind.NOOP, EntryKind.CONFIGURATION):
+            elif entry.kind == EntryKind.CONFIGURATION:
+                self._apply_configuration(entry)
+            elif entry.kind != EntryKind.NOOP:
                 raise Corruption("this build does not know what it is")
         except Exception as error:
             raise apply_error(entry, self.engine.classify_error(error)) from error
@@ -142,6 +154,12 @@ class MvccStore(CommandHandlers):
         """Record that the engine was rewritten, so `size` falls to `size_in_use`."""
         self._writer.defragmented()
         self._write_between_entries({})
+
+    def _apply_configuration(self, entry: Entry) -> None:
+        version = cluster_version_of(entry.data)
+        self.version = version.number
+        if version.number > V0_1:
+            self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:
         """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a

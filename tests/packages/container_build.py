@@ -83,7 +83,7 @@ def build(file: Path, context: Path, base: Path, directory: Path) -> Image:
         elif keyword == "ENTRYPOINT":
             image.entry_point = json.loads(value)
         else:
-            assert keyword in ("", "#", "VOLUME", "EXPOSE", "STOPSIGNAL"), line
+            assert keyword in ("", "#", "ARG", "VOLUME", "EXPOSE", "STOPSIGNAL"), line
     return image
 
 

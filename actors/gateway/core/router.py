@@ -48,6 +48,7 @@ from protocol.messages.membership import MemberView
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, MemberId, Millis, Revision, Term
+from protocol.versions import OLDEST, Version, too_new
 from storage.engine.disk import Disk
 from storage.mvcc.encoding import header_bytes
 from storage.spool import Body
@@ -55,6 +56,7 @@ from storage.spool import Body
 BARRIER: Final = linearizable(ReadKind.BARRIER)
 """A read of nothing: after its answer, this member has applied all that was committed before."""
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
+_AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
 
 
 class Core:
@@ -73,6 +75,9 @@ class Core:
         self.leader_since = Millis(0)
         self.members: tuple[MemberView, ...] = ()
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
+        self._version = OLDEST
+        """The cluster version in that table. It can be too high until this member has caught up."""
+        self._new_commands = {int(CommandKind[name]): name for name in too_new("command", OLDEST)}
         self._is_restricted = False
         """Whether this member is a learner that serves only what etcd's learners serve."""
         self._is_stopped = False
@@ -225,6 +230,8 @@ class Core:
     def _ask_log(self, call: Call, route: Route, body: bytes) -> None:
         if len(body) > self._request_bytes_max:
             raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
+        if self._new_commands and not self._version_allows(call, route.kind, body):
+            return
         sent = self.writes.batcher
         is_over_quota = route.grows_store and self._quota.would_exceed(
             sent.unanswered_bytes + len(body), sent.unanswered + 1
@@ -242,6 +249,18 @@ class Core:
             self._quota.refuse_after_alarm(call)
         else:
             self.writes.add(call, route.kind, body)
+
+    def _version_allows(self, call: Call, kind: int, body: bytes) -> bool:
+        """Return whether every member can apply a command; if that is not known yet, the call begins again later."""
+        name = self._new_commands.get(body[0] if kind == _AS_NODE_KIND else kind)
+        if name is None or name not in too_new("command", self.version):
+            return True
+        if not call.credentials.has_caught_up:
+            self._route_after_barrier(call)
+            return False
+        if name in too_new("command", self._version):
+            raise ClientError(ErrorCode.CLUSTER_VERSION_TOO_OLD)
+        return True
 
     def step(self, call: Call, route: Route, body: bytes) -> Steps:
         """`ask` as a part of `Steps`: return the answer, or raise `ClientError`."""
@@ -273,6 +292,11 @@ class Core:
     @property
     def is_leader(self) -> bool:
         return self.leader == self.identity.member
+
+    @property
+    def version(self) -> Version:
+        """The cluster version that this member may use."""
+        return self._version if self.watermark.is_caught_up else OLDEST
 
     def on_caught_up(self) -> None:
         """Serve from this member's own state from now on; called after a linearizable read of the member table."""
@@ -326,7 +350,7 @@ class Core:
             check()
 
     def _on_leadership_changed(self, message: LeadershipChanged) -> None:
-        self.members = message.members
+        self.members, self._version = message.members, message.version
         self._update_role()
         self.streams.require_leader.on_leader_changed(message.leader, self.scheduler.now)
         if (message.term, message.leader) != (self.term, self.leader):

@@ -47,6 +47,7 @@ from protocol.protobuf.rpc_pb2 import (
     StatusResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
@@ -232,7 +233,8 @@ def test_two_apply_messages_in_one_turn_give_one_report(node: Node) -> None:
 def test_noop_and_configuration_entries_only_advance_the_applied_index(node: Node) -> None:
     node.index += 2
     effects = node.apply(
-        Entry(Term(1), Index(1), EntryKind.NOOP, b""), Entry(Term(1), Index(2), EntryKind.CONFIGURATION, b"opaque")
+        Entry(Term(1), Index(1), EntryKind.NOOP, b""),
+        Entry(Term(1), Index(2), EntryKind.CONFIGURATION, Configuration((MemberId(1),)).encode()),
     )
     assert sent(effects, CommandsApplied) == []
     assert node.actor.store is not None

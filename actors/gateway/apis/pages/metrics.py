@@ -74,6 +74,13 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "etcd_server_id": Description(_G, "The member's id, in hex, as a label.", from_start=False),
     "etcd_server_version": Description(_G, "The version of etcd whose API is served.", from_start=False),
     "etcd_cluster_version": Description(_G, "The version that the whole cluster serves.", from_start=False),
+    "actd_build_info": Description(
+        _G, "Release and commit of this member, and the newest cluster version that it reads.", from_start=False
+    ),
+    "actd_cluster_version_info": Description(
+        _G, "The cluster version of actd, and whether the operator holds it.", from_start=False
+    ),
+    "actd_spare_info": Description(_G, "The learners that are marked as spares.", from_start=False),
     "etcd_server_leader_changes_seen_total": Description(_C, "Leader changes this member has seen."),
     "etcd_server_proposals_committed_total": Description(_G, "The last committed raft index."),
     "etcd_server_proposals_applied_total": Description(_G, "The last applied raft index."),

@@ -23,7 +23,9 @@ from config.feature_gates import FEATURE_GATES, LOCAL_ADDRESS_GATE
 from protocol.messages.lifecycle import MetricsReported
 from protocol.messages.membership import MemberView
 from protocol.node import ETCD_VERSION, NodeIdentity
+from protocol.release import commit
 from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.versions import NEWEST, RELEASE, version_text
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
@@ -48,6 +50,10 @@ def _shared_bytes(pid: int) -> int:
         if line.startswith("Pss:"):
             return int(line.split()[1]) * 1024
     return 0
+
+
+_BUILD: Final = {"release": RELEASE, "commit": commit(), "newest_version": version_text(NEWEST)}
+"""Read at the start, because a checkout can change while its node runs."""
 
 
 class _CpuTicks:
@@ -166,6 +172,7 @@ class NodeView:
 
     def _samples(self) -> Iterator[Sample]:
         yield "etcd_server_id", {"server_id": f"{self.identity.member:x}"}, 1
+        yield "actd_build_info", _BUILD, 1
         yield "etcd_server_version", {"server_version": ETCD_VERSION}, 1
         if self._core.leader != NO_MEMBER:
             yield "etcd_cluster_version", {"cluster_version": self.cluster_version.rpartition(".")[0]}, 1

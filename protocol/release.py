@@ -1,0 +1,29 @@
+"""Which build of actd this is: its release and its commit."""
+
+import subprocess
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from protocol.versions import RELEASE
+
+PACKAGED_COMMIT: Final = ""
+"""`tools.build_packages` fills this in."""
+COMMIT_DIGITS: Final = 8
+
+
+@cache
+def commit() -> str:
+    """Return the first digits of the commit of this package or checkout, or "unknown"."""
+    root = Path(__file__).parents[1]
+    if PACKAGED_COMMIT or not (root / ".git").exists():
+        return PACKAGED_COMMIT or "unknown"
+    try:
+        return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True)[:COMMIT_DIGITS]
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+
+
+def describe() -> str:
+    """Return release and commit, as in "0.2.0 (74c084af)"."""
+    return f"{RELEASE} ({commit()})"

@@ -1,0 +1,107 @@
+"""The release of this build, and the cluster version from which each command, message and format exists.
+
+The cluster version is in the raft configuration. A member sends and stores only what it allows, and the leader raises
+it when all members can read a newer one (`raft.upgrade`, docs/decisions/0040). To add something, list it in `ADDED`
+under a version that is not released yet. What is listed never changes: a message with another field is a new kind.
+
+| what | where a sender checks it |
+|---|---|
+| command | the gateway's `Core`, before it enters a batch |
+| entry | `MemberState.append` |
+| change of members | `raft.membership.MembershipChangeQueue` |
+| message between members | `MemberState.send`, and `RaftActor.send_peer` outside of consensus |
+| format | its writer, which asks `MemberState.version` or `MvccStore.version` |
+"""
+
+from typing import Final, NamedTuple, NewType
+
+import msgpack
+
+from protocol.errors import Corruption, NewerVersion
+
+RELEASE: Final = "0.2.0"
+
+Version = NewType("Version", int)
+"""A cluster version: 100 times the first number of the release that has introduced it, plus the second."""
+V0_1: Final = Version(1)
+V0_2: Final = Version(2)
+
+ADDED: Final[dict[Version, dict[str, str]]] = {
+    V0_1: {
+        "command": (
+            "PUT DELETE_RANGE TXN COMPACT LEASE_GRANT LEASE_REVOKE AS_USER AUTH_ENABLE AUTH_DISABLE ASSIGN_TOKEN "
+            "USER_ADD USER_DELETE USER_CHANGE_PASSWORD USER_GRANT_ROLE USER_REVOKE_ROLE ROLE_ADD ROLE_DELETE "
+            "ROLE_GRANT_PERMISSION ROLE_REVOKE_PERMISSION ALARM AS_NODE HASH_CHECK MEMBER_HASH DOWNGRADE V2"
+        ),
+        "entry": "NOOP COMMANDS CONFIGURATION LEASE_UPKEEP",
+        "change": "ADD REMOVE UPDATE PROMOTE PUBLISH",
+        "message": (
+            "RequestVote RequestVoteReply AppendEntries AppendEntriesReply Heartbeat HeartbeatReply ForwardProposal "
+            "ForwardProposalReply ProbeProposal ProposalMissing RequestReadIndex ReadIndexReply ForwardLeaseRequests "
+            "ForwardLeaseRequestsReply ForwardMemberChange ForwardMemberChangeReply TimeoutNow ConfirmMembership "
+            "PeerRefused JoinRequest ClusterDescription OfferSnapshot SnapshotChunk SnapshotProgress ProbeSnapshot "
+            "ProbeSnapshotReply"
+        ),
+        "format": (
+            "wal/2 store/2 lease/1 auth/1 v2-record/1 batch/1 upkeep/1 hash-check/1 v2-command/2 configuration/2"
+        ),
+    },
+    V0_2: {
+        "change": "HOLD_VERSION RESUME_VERSION MARK_SPARE UNMARK_SPARE",
+        "format": "configuration/3",
+    },
+}
+"""The names of what each version has added, by category."""
+OLDEST: Final = min(ADDED)
+NEWEST: Final = max(ADDED)
+
+FIRST_VERSIONED_CONFIGURATION: Final = 3
+"""From this format on, an encoded configuration begins `[format, version, is_held, ...]`, in all later releases."""
+
+
+class ClusterVersion(NamedTuple):
+    """The version of a cluster, and whether its operator keeps it from rising."""
+
+    number: Version
+    is_held: bool
+
+
+def version_text(version: int) -> str:
+    return f"{version // 100}.{version % 100}"
+
+
+def too_new(category: str, version: int) -> frozenset[str]:
+    """Return the names in a category of `ADDED` that a cluster of this version must not use."""
+    later = [added.get(category, "") for since, added in ADDED.items() if since > version]
+    return frozenset(" ".join(later).split())
+
+
+def cluster_version_of(configuration: bytes) -> ClusterVersion:
+    """Return the version in an encoded raft configuration, also if a later release has written it.
+
+    Raises:
+        Corruption: the bytes are no configuration.
+    """
+    try:
+        format_number, version, is_held, *_ = msgpack.unpackb(configuration, strict_map_key=False)
+        if format_number < FIRST_VERSIONED_CONFIGURATION:
+            return ClusterVersion(V0_1, is_held=False)
+        if type(version) is int and 0 < version < 1 << 16 and type(is_held) is bool:
+            return ClusterVersion(Version(version), is_held)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        pass
+    raise Corruption(f"undecodable configuration of {len(configuration)} bytes")
+
+
+def too_old_reason(version: int, newest: int) -> str:
+    """Return why a build that reads versions up to `newest` cannot take part in a cluster of `version`."""
+    return (
+        f"the cluster version is {version_text(version)}, and this build of actd reads only versions up to "
+        f"{version_text(newest)}. Start it with release {version_text(version)} or later"
+    )
+
+
+def require_readable(version: int, newest: int) -> None:
+    """Raise `NewerVersion` if a build that reads versions up to `newest` cannot read `version`."""
+    if version > newest:
+        raise NewerVersion(too_old_reason(version, newest))
