@@ -1,14 +1,16 @@
 """Creates the data directories of a new cluster from a snapshot of actd or etcd (`etcdctl snapshot save`).
 
-`actd restore SNAPSHOT CLUSTER_FILE [--node NAME]`. The cluster file defines the new cluster. Give it a new
-token, so that members of the old cluster cannot join. Restore every node from the same snapshot with the same options.
+`actd restore SNAPSHOT CLUSTER_FILE [--node NAME]`, or for one node with the flags of `etcdutl snapshot restore`, the
+variables `ETCD_*` or `--config-file`. They define the new cluster. Give it a new token, so that members of the old
+cluster cannot join. Restore every node from the same snapshot with the same options.
 Existing files are not changed.
 """
 
 import hashlib
 import mmap
+import os
 import shutil
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Mapping, Sized
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -18,10 +20,12 @@ import typer
 
 from actors.supervisor.data_dir import DataDirectory
 from config.cluster import ClusterConfig, StorageConfig
+from config.flags.sources import read_settings
+from config.flags.translation import parse_initial_cluster, plan
 from config.loader import load_config
-from config.node import NodeConfig
 from protocol.entries import HardState, LogMark
-from protocol.errors import Corruption, StartRefused
+from protocol.errors import ConfigError, Corruption, StartRefused
+from protocol.node import InitialCluster
 from protocol.types import NO_MEMBER, Index, Term
 from raft.configuration import founding_configuration
 from storage.bbolt import BoltFile
@@ -38,6 +42,7 @@ FIRST_POSITION: Final = (Term(1), Index(1))
 DIGEST_BYTES: Final = 32
 SECTOR_BYTES: Final = 512
 SUFFIX: Final = ".restoring"
+FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
 
@@ -76,21 +81,51 @@ def check_digest(data: mmap.mmap | memoryview, *, skip: bool) -> memoryview:
     return body
 
 
-def restore_node(
-    file: BoltFile, config: ClusterConfig, node: NodeConfig, target: Path, *, bump: int, mark_compacted: bool
-) -> Restored:
-    """Create the data directory of one node. After an error, `target` does not exist.
+class NewNode(NamedTuple):
+    """A node whose data directory is to be created."""
+
+    config: ClusterConfig
+    name: str
+    founding: InitialCluster
+    data_dir: Path
+
+
+def nodes_of_file(cluster_file: Path, names: list[str] | None, parent: Path | None) -> list[NewNode]:
+    config = load_config(cluster_file)
+    nodes = [config.node(name) for name in dict.fromkeys(names)] if names else config.nodes
+    return [
+        NewNode(config, node.name, config.founding(), parent / node.name if parent else Path(config.data_dir_of(node)))
+        for node in nodes
+    ]
+
+
+def node_of_flags(flags: Mapping[str, object]) -> NewNode:
+    """Return the node that `actd` starts with these flags and the variables of this process."""
+    arguments = [f"--{flag}={value}" for flag, value in flags.items() if value]
+    settings = read_settings(arguments, os.environ, lambda path: Path(path).read_text())
+    if not settings.given:
+        raise ConfigError("describe the new cluster: give a cluster file, or --name, --data-dir and --initial-cluster")
+    if "initial-cluster" in settings.given and "initial-advertise-peer-urls" not in settings.given:
+        own = parse_initial_cluster(settings.text("initial-cluster"), "--initial-cluster").get(settings.text("name"))
+        settings.given |= {"initial-advertise-peer-urls": ",".join(own)} if own else {}
+    node = plan(settings, lambda _name: frozenset(), has_data=False)
+    return NewNode(node.config, node.node.name, node.founding, node.data_dir)
+
+
+def restore_node(file: BoltFile, node: NewNode, *, bump: int, mark_compacted: bool) -> Restored:
+    """Create the data directory of one node. After an error, it does not exist.
 
     Raises:
-        StartRefused: `target` is not empty.
+        StartRefused: the directory is not empty.
         Corruption: the snapshot is damaged.
         DiskFailed: the directory cannot be written.
     """
+    target, config = node.data_dir, node.config
     if target.exists() and any(target.iterdir()):
         raise StartRefused(f"{target}: is not empty; restore into a new directory")
     fresh = target.with_name(target.name + SUFFIX)
     shutil.rmtree(fresh, ignore_errors=True)
-    directory = DataDirectory(fresh, config, node.name)
+    directory = DataDirectory(fresh, config, node.name, node.founding)
     restored = write_restored(file, directory, config.storage, bump=bump, mark_compacted=mark_compacted)
     if target.exists():
         target.rmdir()
@@ -156,9 +191,15 @@ def _hash(engine: RocksEngine, built: RestoredStore) -> int:
 @app.command()
 def main(
     snapshot: Annotated[Path, typer.Argument(help="file written by `etcdctl snapshot save`, from actd or etcd")],
-    cluster_file: Annotated[Path, typer.Argument(help="cluster file of the new cluster")],
-    data_dir: Annotated[Path | None, typer.Option(help="parent of the data directories, as for tools.launch")] = None,
+    cluster_file: Annotated[Path | None, typer.Argument(help="cluster file of the new cluster")] = None,
+    data_dir: Annotated[Path | None, typer.Option(help="the data directory; with a cluster file, their parent")] = None,
     node: Annotated[list[str] | None, typer.Option(help="restore only this node; can be repeated")] = None,
+    name: Annotated[str, FLAG] = "",
+    initial_cluster: Annotated[str, FLAG] = "",
+    initial_cluster_token: Annotated[str, FLAG] = "",
+    initial_advertise_peer_urls: Annotated[str, FLAG] = "",
+    wal_dir: Annotated[str, FLAG] = "",
+    config_file: Annotated[str, FLAG] = "",
     bump_revision: Annotated[
         int,
         typer.Option(
@@ -170,9 +211,17 @@ def main(
     ] = False,
     skip_hash_check: Annotated[bool, typer.Option(help="accept a file without a SHA-256 digest")] = False,
 ) -> None:
-    """Restore the nodes of a cluster file from a snapshot."""
-    config = load_config(cluster_file)
-    nodes = [config.node(name) for name in dict.fromkeys(node)] if node else config.nodes
+    """Restore the nodes of a cluster file, or the node that the flags describe, from a snapshot."""
+    flags = {"name": name, "wal-dir": wal_dir, "config-file": config_file, "initial-cluster": initial_cluster}
+    flags |= {
+        "initial-cluster-token": initial_cluster_token,
+        "initial-advertise-peer-urls": initial_advertise_peer_urls,
+    }
+    if any(flags.values()) if cluster_file else node:
+        raise ConfigError("give either a cluster file, with --node, or the flags of one node, with --name")
+    nodes = (
+        nodes_of_file(cluster_file, node, data_dir) if cluster_file else [node_of_flags(flags | {"data-dir": data_dir})]
+    )
     with snapshot.open("rb") as opened:
         if not snapshot.stat().st_size:
             raise Corruption(f"{snapshot}: is empty, or a pipe; give a file that `etcdctl snapshot save` has written")
@@ -180,11 +229,10 @@ def main(
         data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     file = BoltFile(check_digest(data, skip=skip_hash_check))
     for each in nodes:
-        target = data_dir / each.name if data_dir else Path(config.data_dir_of(each))
-        restored = restore_node(file, config, each, target, bump=bump_revision, mark_compacted=mark_compacted)
+        restored = restore_node(file, each, bump=bump_revision, mark_compacted=mark_compacted)
         built = restored.built
         typer.echo(
-            f"{target}: {each.name} of cluster {config.cluster_id:x}, revision {built.revision}, compacted "
+            f"{each.data_dir}: {each.name} of cluster {each.founding.cluster:x}, revision {built.revision}, compacted "
             f"{max(built.compacted, 0)}, keys {built.keys}, leases {built.leases}, users {built.users}, "
             f"hash {restored.hash_kv:x}"
         )

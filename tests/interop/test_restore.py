@@ -1,5 +1,6 @@
 """Backup and restore with `etcdctl snapshot save`, real etcd, and `tools.restore`."""
 
+import contextlib
 import hashlib
 import shutil
 import subprocess
@@ -9,8 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from clusters import STABLE_LEADER, Cluster, accessible_to_others, running
+from clusters import ROOT, STABLE_LEADER, Cluster, accessible_to_others, running
 from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from flag_nodes import ACTD, single_node
 from grpc_endpoint import GrpcEndpoint
 
 from actd import Client
@@ -135,6 +137,18 @@ def test_new_cluster_starts_with_the_snapshot(saved: Saved, tmp_path: Path) -> N
         cluster.start()
         assert endpoint.answer(rpc.RangeRequest(key=b"new"))[1].kvs[0].mod_revision == revision
         endpoint.channel.close()
+
+
+def test_node_with_flags_starts_with_the_snapshot(saved: Saved, tmp_path: Path) -> None:
+    """The flags are those of `etcdutl snapshot restore`. Without any, or beside a cluster file, nothing is written."""
+    node = single_node(tmp_path)
+    flags = [flag for flag in node.arguments if flag.startswith(("--name", "--data-dir", "--initial-cluster"))]
+    for options, status in (([], 2), ([str(ROOT / "cluster.toml"), *flags], 2), (flags, 0)):
+        done = subprocess.run([ACTD, "restore", saved.snapshot, *options], cwd=tmp_path, capture_output=True, check=False)
+        assert (done.returncode, bool(list(tmp_path.iterdir()))) == (status, not status), done.stderr
+    with contextlib.closing(node), Client(node.zmq, timeout_s=60) as client:
+        node.start()
+        assert client.range("k", "l", count_only=True).count == KEYS - 100
 
 
 def test_real_etcd_starts_with_the_snapshot(saved: Saved, tmp_path: Path) -> None:
