@@ -48,6 +48,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
     },
     V0_2: {
         "change": "HOLD_VERSION RESUME_VERSION MARK_SPARE UNMARK_SPARE",
+        "message": "Ping PingReply",
         "format": "configuration/3",
     },
 }

@@ -13,6 +13,7 @@ from actors.gateway.apis.app import build_app
 from actors.gateway.apis.json.api import JsonGateway
 from actors.gateway.apis.pages.node import NodeView
 from actors.gateway.apis.pages.routes import debug_routes, monitoring_routes
+from actors.gateway.apis.pages.symptoms import read_setup
 from actors.gateway.apis.rpc import GrpcServerState, all_methods
 from actors.gateway.apis.v2.calls import V2Calls
 from actors.gateway.apis.v2.routes import v2_routes
@@ -58,6 +59,7 @@ def run_gateway(context: ProcessContext) -> int:
 
     view = NodeView(shared, core, context.identity)
     view.request_metrics = gateway.request_metrics
+    view.read_setup = lambda: read_setup(context.config, context.node, context.data_dir, core.access.enabled)
     view.has_peer_source_address = bool(context.node.peer_source_address)
     memory = ClientMemory(context.config.limits.max_pending_bytes, core.metrics)
     for port in _client_ports(context, core, shared, view):

@@ -20,6 +20,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import LostData
 from actors.raft.members import MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
+from actors.raft.probes import PeerProbes
 from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source
@@ -161,6 +162,7 @@ class RaftActor(ActorEffects):
         self.removal = OwnRemoval(self)
         self.snapshots = SnapshotScheduler(self, self.addresses)
         self.health = NodeHealth(self)
+        self.probes = PeerProbes(self)
         self.lost_data = LostData(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
         self._trace = RaftTrace(identity)
@@ -210,6 +212,8 @@ class RaftActor(ActorEffects):
             due = min(due, snapshots.deadline)
         if self.addresses.announce_at < due:
             due = self.addresses.announce_at
+        if self.probes.due < due:
+            due = self.probes.due
         if self.members.publish_at is not None:
             due = min(due, self.members.publish_at)
         if self.removal.stop_at is not None:
@@ -249,6 +253,8 @@ class RaftActor(ActorEffects):
         self.removal.wake(core, now)
         self.addresses.wake(core, now)
         self.snapshots.wake(now)
+        if now >= self.probes.due:
+            self.probes.wake(core, now)
         if self._stopping_until is not None and now >= self._stopping_until:
             self.halt(Halt("stopped"))
         return self._take_effects()
@@ -348,6 +354,11 @@ class RaftActor(ActorEffects):
     def _on_peer(self, message: Message, source: Source, now: Millis) -> None:
         core = self.core
         if core is None:
+            return
+        if type(message) is peer.Ping or type(message) is peer.PingReply:
+            # Not through the admission, whose refusals have consequences.
+            if self.is_known_member(source.member, source.store):
+                self.probes.on_probe(source.member, message, now)
             return
         if type(message) is peer.ClusterDescription and message.store not in (NO_STORE, self.identity.store):
             # Before the admission: the only member with the data may have been added later, and be unknown here.

@@ -5,6 +5,7 @@ The gateway's entry point is in `actors.gateway`, which this module does not imp
 
 import os
 import random
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -73,6 +74,9 @@ class ProcessContext:
 
     def clock(self) -> Callable[[], Millis]:
         return now_ms
+
+    def unix_ms(self) -> int:
+        return time.time_ns() // 1_000_000
 
     def disk(
         self,
@@ -154,6 +158,7 @@ def run_raft(context: ProcessContext) -> int:
 
     rng = random.Random(os.urandom(16))
     actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
+    actor.probes.start(context.unix_ms)
     status = run_actor_loop(
         context,
         actor,

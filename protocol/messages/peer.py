@@ -209,6 +209,19 @@ class PeerRefused(Message):
     store: StoreId = NO_STORE
 
 
+class Ping(Message):
+    """Ask for a `PingReply`, to measure the link and the clocks. `sent_at` is of the sender's monotonic clock."""
+
+    sent_at: Count
+
+
+class PingReply(Message):
+    """Answers the `Ping` with this `sent_at`. `unix_ms` is the wall clock of the member that answers."""
+
+    sent_at: Count
+    unix_ms: Count
+
+
 class JoinRequest(Message):
     """A node without data asks for its cluster and its id; its packet header has zeros for both.
 
@@ -283,7 +296,7 @@ class ProbeSnapshotReply(Message):
 
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
-    | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "ProbeSnapshot"}
+    | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

@@ -92,6 +92,9 @@ class FaultInjectingContext(ProcessContext):
     def clock(self) -> Callable[[], Millis]:
         return JumpingClock(self.switches)
 
+    def unix_ms(self) -> int:
+        return super().unix_ms() + self.switches.get("clock_ahead_ms")
+
     def disk(
         self,
         observe_sync: Callable[[float], None] | None = None,

@@ -213,6 +213,22 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "etcd_network_snapshot_receive_total_duration_seconds": Description(
         _H, "Time to receive a snapshot.", from_start=False
     ),
+    **{
+        name: Description(_G, text, from_start=False)
+        for name, text in {
+            "actd_peer_silence_seconds": "Time since the last ping or reply of a member; it pings every second.",
+            "actd_peer_shortest_round_trip_seconds": "The shortest of the last five round trips of pings to a member.",
+            "actd_peer_clock_offset_seconds": "How far a member's clock is ahead, within half of that round trip.",
+            "actd_recent_leader_changes": "Leader changes in the last ten minutes.",
+            "actd_recent_fsync_seconds": "Median of the log's last syncs; absent if ten minutes had hardly any.",
+            "actd_election_timeout_seconds": "The election timeout of this member.",
+            "actd_auth_enabled": "Whether authentication is enabled: 1 is yes.",
+            "actd_auto_compaction_enabled": "Whether this member compacts the history when it leads: 1 is yes.",
+            "actd_disk_free_bytes": "Free space of the file system, by directory of the node.",
+            "actd_disk_size_bytes": "Size of the file system, by directory of the node.",
+            "actd_exposed_port_info": "Ports that other machines reach. `security` is none, encrypted or mutual.",
+        }.items()
+    },
     "grpc_server_started_total": Description(_C, "RPCs started on the server.", from_start=False),
     "grpc_server_handled_total": Description(_C, "RPCs completed on the server, by code.", from_start=False),
     "grpc_server_msg_received_total": Description(_C, "Messages received from clients.", from_start=False),

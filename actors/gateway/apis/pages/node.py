@@ -10,12 +10,13 @@ import os
 import platform
 import resource
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
 from actors.gateway.apis.pages.health import CheckFailed, HealthChecks
 from actors.gateway.apis.pages.metrics import MetricsPage
+from actors.gateway.apis.pages.symptoms import RecentPast
 from actors.gateway.apis.rpc import GrpcServerState
 from actors.gateway.core.dispatcher import CoreInterface
 from actors.runtime.actor import Sample
@@ -126,6 +127,9 @@ class NodeView:
         self.has_peer_source_address = False
         self.request_metrics: Callable[[int], frozenset[str]] = lambda _number: frozenset()
         """Asks the node's other actors, if there are any, and returns their names; `on_metrics` gets the answers."""
+        self.read_setup: Callable[[], Iterable[Sample]] = list
+        """Yields further metrics; another thread calls it."""
+        self._recent_past = RecentPast()
         self._scrapes = 0
         self._metrics_requests = 0
         self._missing_reports: set[str] = set()
@@ -183,11 +187,13 @@ class NodeView:
         yield "etcd_server_feature_enabled", labels, float(self.has_peer_source_address)
         yield "promhttp_metric_handler_requests_total", {"code": "200"}, self._scrapes
         yield "promhttp_metric_handler_requests_in_flight", {}, 1
+        yield from self._recent_past.samples(self._shared.dispatcher.now_ms())
         yield from self.health_checks.samples()
         yield from self._shared.samples()
 
     def on_metrics(self, report: MetricsReported) -> None:
         self._page.report(report)
+        self._recent_past.note(report, self._shared.dispatcher.now_ms())
         if report.request == self._metrics_requests:
             self._missing_reports.discard(report.actor)
             if not self._missing_reports:
@@ -209,7 +215,7 @@ class NodeView:
     async def metrics(self) -> bytes:
         await self._update_metrics()
         self._core.measure()
-        processes = await asyncio.to_thread(lambda: read_processes(node_pids()))
+        processes = await asyncio.to_thread(lambda: [*read_processes(node_pids()), *self.read_setup()])
         page = self._page.render(processes)
         self._scrapes += 1
         return page

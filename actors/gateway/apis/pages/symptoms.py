@@ -1,0 +1,76 @@
+"""The metrics that `actdctl doctor` needs besides etcd's: the recent past, free disk space, and how the node is set up.
+
+A counter shows neither when something has happened nor that it is over, and `doctor` looks for seconds only. So the
+node itself remembers the last ten minutes.
+"""
+
+import contextlib
+import shutil
+import statistics
+from collections import deque
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from actors.runtime.actor import Sample
+from config.cluster import ClusterConfig
+from config.node import NodeConfig
+from protocol.messages.lifecycle import MetricsReported
+
+RECENT_MS: Final = 600_000
+LEADER_CHANGES_MAX: Final = 1000
+SYNCS: Final = 15
+"""How many of the last syncs the median is of. One report counts for a fifth at most, and a third must be known."""
+_FSYNC: Final = "etcd_disk_wal_fsync_duration_seconds"
+_LEADER_CHANGES: Final = "etcd_server_leader_changes_seen_total"
+
+
+class RecentPast:
+    """The syncs and the changes of the leader in the last `RECENT_MS`, from the differences between reports."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, MetricsReported] = {}
+        self._syncs_s: deque[tuple[int, float]] = deque(maxlen=SYNCS)
+        self._leader_changes: deque[int] = deque(maxlen=LEADER_CHANGES_MAX)
+
+    def note(self, report: MetricsReported, now_ms: int) -> None:
+        last, self._last[report.actor] = self._last.get(report.actor), report
+        if last is None or last.incarnation != report.incarnation:
+            return
+        total_s, counts = report.histograms.get(_FSYNC, (0.0, ()))
+        before_s, before = last.histograms.get(_FSYNC, (0.0, ()))
+        if (syncs := sum(counts) - sum(before)) > 0:
+            self._syncs_s += [(now_ms, (total_s - before_s) / syncs)] * min(syncs, SYNCS // 5)
+        # The first leader that a process sees is no change.
+        changes = report.counters.get(_LEADER_CHANGES, 0) - max(1, last.counters.get(_LEADER_CHANGES, 0))
+        self._leader_changes += [now_ms] * int(changes)
+
+    def samples(self, now_ms: int) -> Iterator[Sample]:
+        since = now_ms - RECENT_MS
+        yield "actd_recent_leader_changes", {}, sum(at > since for at in self._leader_changes)
+        syncs_s = [took_s for at, took_s in self._syncs_s if at > since]
+        if len(syncs_s) >= SYNCS // 3:
+            yield "actd_recent_fsync_seconds", {}, statistics.median(syncs_s)
+
+
+def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, has_auth: bool) -> Iterator[Sample]:
+    """Yield the metrics of a node's settings and disks. This can wait for a disk."""
+    yield "actd_election_timeout_seconds", {}, config.raft.election_timeout_ms / 1000
+    yield "actd_auth_enabled", {}, has_auth
+    yield "actd_auto_compaction_enabled", {}, config.compaction.auto_mode != "off"
+    for directory in dict.fromkeys(filter(None, (str(data_dir), node.wal_dir))):
+        with contextlib.suppress(OSError):
+            usage = shutil.disk_usage(directory)
+            yield "actd_disk_free_bytes", {"directory": directory}, usage.free
+            yield "actd_disk_size_bytes", {"directory": directory}, usage.used + usage.free
+    for port, tls in (
+        ("client", node.client_transport_security),
+        ("peer", node.peer_transport_security),
+        ("zmq", None),
+    ):
+        for address in node.listeners()[port]:
+            if not address.is_local:
+                is_encrypted = node.curve.enabled if tls is None else address.secure
+                is_mutual = tls is None or tls.requires_client_certificates
+                security = "none" if not is_encrypted else "mutual" if is_mutual else "encrypted"
+                yield "actd_exposed_port_info", {"port": port, "address": address.host_port, "security": security}, 1

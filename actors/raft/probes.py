@@ -1,0 +1,80 @@
+"""Pings between all members, which show a link that is slow or works in one direction only, and clocks that differ.
+
+Raft's own messages do not: followers send each other nothing, without a leader hardly anybody does, and replies wait
+for the disk. A clock is compared as in NTP (RFC 5905): the reply is taken to be made in the middle of the round trip,
+and of the last round trips the shortest one counts, because it has waited least.
+
+Invariant: pings and their replies change nothing but metrics.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from actors.raft.effects import ActorEffects
+from protocol.messages import peer
+from protocol.types import MemberId, Millis
+from raft.core import Raft
+from raft.state import FAR_FUTURE
+
+PING_INTERVAL_MS: Final = 1000
+SAMPLES: Final = 5
+"""Round trips of which the shortest is reported. With fewer, a busy processor would look like a slow link."""
+SILENCE: Final = "actd_peer_silence_seconds"
+ROUND_TRIP: Final = "actd_peer_shortest_round_trip_seconds"
+CLOCK_OFFSET: Final = "actd_peer_clock_offset_seconds"
+
+
+class _Link:
+    def __init__(self, member: MemberId, now: Millis) -> None:
+        self.labels = f'{{member="{member:x}"}}'
+        self.heard_at = now
+        self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
+        """Round trips, each with how far the other clock was ahead, in milliseconds."""
+
+
+class PeerProbes:
+    """The pings of one member, and the gauges that come from them."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self._unix_ms: Callable[[], int] = lambda: 0
+        self._links: dict[MemberId, _Link] = {}
+        self.due = FAR_FUTURE
+
+    def start(self, unix_ms: Callable[[], int]) -> None:
+        """Begin to send pings. The process calls this, because an actor has no wall clock."""
+        self._unix_ms = unix_ms
+        self.due = Millis(0)
+
+    def wake(self, core: Raft, now: Millis) -> None:
+        """Ping the other members, and update their gauges."""
+        self.due = Millis(now + PING_INTERVAL_MS)
+        gauges = self._actor.metrics.gauges
+        for link in self._links.values():
+            for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET):
+                gauges.pop(name + link.labels, None)
+        ping = peer.Ping(sent_at=now)
+        others = sorted(core.configuration.members.keys() - {core.member}) if core.can_send(ping) else []
+        self._links = {member: self._links.get(member) or _Link(member, now) for member in others}
+        for member, link in self._links.items():
+            self._actor.send_peer(member, ping)
+            silence_ms = now - link.heard_at
+            gauges[SILENCE + link.labels] = silence_ms / 1000
+            if silence_ms > SAMPLES * PING_INTERVAL_MS:
+                link.samples.clear()
+            elif len(link.samples) == SAMPLES:
+                round_trip_ms, ahead_ms = min(link.samples)
+                gauges[ROUND_TRIP + link.labels] = round_trip_ms / 1000
+                gauges[CLOCK_OFFSET + link.labels] = ahead_ms / 1000
+
+    def on_probe(self, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
+        link = self._links.get(sender)
+        if link is None:
+            return
+        link.heard_at = now
+        if isinstance(message, peer.Ping):
+            self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self._unix_ms()))
+        elif message.sent_at <= now:  # otherwise it answers a ping from before a reboot
+            round_trip_ms = now - message.sent_at
+            link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self._unix_ms()))

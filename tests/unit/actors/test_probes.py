@@ -1,0 +1,58 @@
+"""Pings between members give the gauges of silence, round trip and clock, and change nothing else."""
+
+from test_peer_admission import bound_driver, protected_state
+from test_raft import N2, N3, RaftDriver
+
+from actors.raft.probes import CLOCK_OFFSET, ROUND_TRIP, SAMPLES, SILENCE
+from actors.runtime.effects import SendPeer
+from protocol import codec
+from protocol.messages import peer
+from protocol.types import MemberId, Millis, StoreId
+
+EPOCH_MS = 1_700_000_000_000
+
+
+def pinging_driver() -> RaftDriver:
+    driver = bound_driver()
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now)
+    driver.turn()
+    return driver
+
+
+def sent(driver: RaftDriver, to: MemberId, kind: type) -> list:
+    messages = [codec.decode(each.body) for each in driver.effects if isinstance(each, SendPeer) and each.to == to]
+    return [message for message in messages if isinstance(message, kind)]
+
+
+def gauges(driver: RaftDriver, member: MemberId) -> list[float | None]:
+    return [
+        driver.actor.metrics.gauges.get(f'{name}{{member="{member:x}"}}')
+        for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET)
+    ]
+
+
+def test_shortest_of_the_last_round_trips_gives_the_clock_until_the_member_is_silent() -> None:
+    driver = pinging_driver()
+    for there_ms, back_ms in ((10, 700), (20, 20), (500, 10), (30, 90), (90, 10)):
+        assert gauges(driver, N2)[1:] == [None, None]
+        at = sent(driver, N2, peer.Ping)[-1].sent_at
+        driver.now = Millis(at + there_ms + back_ms)
+        driver.turn(peer.PingReply(sent_at=at, unix_ms=EPOCH_MS + at + there_ms - 3000), sender=N2)
+        driver.wait(driver.actor.probes.due)
+    assert gauges(driver, N2) == [0.9, 0.04, -3.0]
+    assert gauges(driver, N3) == [5.0, None, None]
+    for _ in range(SAMPLES):
+        driver.wait(driver.actor.probes.due)
+    assert gauges(driver, N2) == [5.9, None, None]
+
+
+def test_only_a_member_with_its_own_directory_gets_a_reply() -> None:
+    driver = pinging_driver()
+    before = protected_state(driver)
+    driver.effects.clear()
+    driver.turn(peer.Ping(sent_at=7), sender=N3, store=StoreId(12345))
+    driver.turn(peer.Ping(sent_at=7), sender=MemberId(99))
+    assert not driver.effects
+    driver.turn(peer.Ping(sent_at=7), sender=N3)
+    assert sent(driver, N3, peer.PingReply) == [peer.PingReply(sent_at=7, unix_ms=EPOCH_MS + driver.now)]
+    assert protected_state(driver) == before
