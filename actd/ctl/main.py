@@ -22,6 +22,9 @@ COMMANDS: Final = {
     "del": "keys:delete",
     "ls": "keys:ls",
     "watch": "keys:watch",
+    "lock": "lock:lock",
+    "export": "transfer:export",
+    "import": "transfer:import_",
 }
 """The function or the `typer.Typer` of each command, in a module of this package. Only the one that runs is loaded."""
 

@@ -79,9 +79,9 @@ def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
 
 
 @contextlib.contextmanager
-def progress(what: str, total: int | None = None) -> Iterator[Callable[..., Any]]:
+def progress(what: str, total: int | None = None, *, is_wanted: bool = True) -> Iterator[Callable[..., Any]]:
     """Return a context with a function that takes the amount done so far. Only a terminal shows it."""
-    if not sys.stderr.isatty():
+    if not (is_wanted and sys.stderr.isatty()):
         yield lambda _done: None
         return
     from rich.console import Console

@@ -1,4 +1,4 @@
-"""The commands of `actdctl` for keys, against a real node."""
+"""The commands of `actdctl` for keys and locks, against a real node."""
 
 import contextlib
 import os
@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from clusters import Cluster, running
+from clusters import Cluster, running, wait_until
 from command_line import ctl, spawn
 
 from actd import Client
-from actd.ctl import keys
+from actd.ctl import keys, transfer
 from actd.ctl.connection import seconds
 from actd.ctl.failure import Exit
 
@@ -145,3 +145,120 @@ def test_missing_extra_is_named() -> None:
     program = "import sys; sys.modules['typer'] = None; from actd.ctl.__main__ import run; run()"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (2, "actdctl: typer or rich is missing: pip install 'actd[cli]'\n")
+
+
+# --- export and import -------------------------------------------------------------------------------
+
+
+def pairs_of(client: Client, prefix: bytes) -> dict[bytes, bytes]:
+    with client.range_stream(prefix) as pairs:
+        return {pair.key.removeprefix(prefix): pair.value for pair in pairs}
+
+
+def test_import_restores_any_bytes_and_sizes_under_another_prefix(client: Client) -> None:
+    largest = bytes(range(256)) * (6 * 1024 - 1) + bytes(230)  # a put can carry it, a transaction cannot
+    pairs = {b"": b"", HOSTILE: HOSTILE, b"large": largest} | {b"%03d" % at: b"x" * at * 40 for at in range(250)}
+    with client.pipeline() as pipeline:
+        for key, value in pairs.items():
+            pipeline.put(b"a/" + key, value)
+    client.put("a/leased", lease=client.lease_grant(600).lease)
+    exported = ctl("export", "a/").out
+    assert exported.isascii()
+    done = ctl("import", "-", "--to", "b/", stdin=exported)
+    assert done.lines == ["253 new, 0 to overwrite, 0 unchanged", "stored 253 keys"]
+    assert "1 key with a lease left out" in done.err
+    assert pairs_of(client, b"b/") == pairs
+    (again,) = ctl("import", "-", "--to", "b/", "--leased", "--json", stdin=exported).json
+    assert again == {"new": 1, "overwritten": 0, "unchanged": 253, "left_out": 0}
+    assert client.get("b/leased").lease == 0
+
+
+def test_export_has_one_revision_while_keys_change(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    revision = client.put("a/1", "old").revision
+    print_json = transfer.print_json
+    monkeypatch.setattr(transfer, "print_json", lambda line: (print_json(line), client.put("a/1"), client.put("a/2")))
+    header, pair, end = ctl("export", "a/").json
+    assert (header["revision"], pair["value"], end) == (revision, "old", {"keys": 1})
+
+
+def test_import_overwrites_only_what_its_plan_has_shown(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    client.put("a/1", "old")
+    client.put("a/2", "old")
+    exported = ctl("export", "a/").out
+    client.put("a/1", "new")
+    client.delete("a/2")
+    assert ctl("import", "-", "--dry-run", stdin=exported).lines == ["1 new, 1 to overwrite, 0 unchanged"]
+    assert "Overwrite 1 key (a/1)?" in ctl("import", "-", stdin=exported, code=Exit.USAGE).err
+    with monkeypatch.context() as patch:
+        patch.setattr(transfer, "confirm", lambda *_: client.put("a/2", "meanwhile"))
+        assert "0 of 2 keys are stored" in ctl("import", "-", stdin=exported, code=Exit.REFUSED).err
+    assert pairs_of(client, b"a/") == {b"1": b"new", b"2": b"meanwhile"}
+    ctl("import", "-", "--yes", stdin=exported)
+    assert pairs_of(client, b"a/") == {b"1": b"old", b"2": b"old"}
+
+
+def test_damaged_export_changes_nothing(client: Client) -> None:
+    client.put("a/1", "x")
+    client.put("a/2", "y")
+    whole = ctl("export", "a/").out
+    head, one, two, end = whole.splitlines(keepends=True)
+    client.delete_prefix("a/")
+    cut_off = [whole[:at] for at in range(0, len(whole) - 1, 23)]
+    odd = [b'{"key": 1}', b"[]", b'"keys"', b"7", b"\xff", b'{"key": "a/3", "value_base64": "!"}', b"[" * 100_000]
+    changed = [head + one + end, head + two + one + end, head + one + one + end, whole + whole]
+    for damaged in (*cut_off, *changed, *(head + one + line + b"\n" + end for line in odd)):
+        assert ctl("import", "-", stdin=damaged, code=Exit.USAGE).err.count("\n") == 1
+    assert not client.get_prefix("")
+
+
+# --- lock --------------------------------------------------------------------------------------------
+
+
+def test_lock_runs_one_command_at_a_time_and_passes_on_signals_and_the_status(client: Client) -> None:
+    script = "trap 'echo got TERM; exit 42' TERM; echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; while :; do sleep 0.1; done"
+    with spawn("lock", "job", "--ttl", 600, "--", "sh", "-c", script) as first:
+        key, token = first.stdout.readline().split()
+        assert client.get(key).create_revision == int(token)
+        with spawn("lock", "job", "--wait", "0s", "--", "true") as impatient:
+            assert impatient.wait() == Exit.LOCK_BUSY
+        with spawn("lock", "job", "--ttl", 600, "--", "true") as leaving:
+            wait_until(lambda: len(client.get_prefix("job/")) == 2, 60)
+            leaving.terminate()
+            assert (leaving.wait(), len(client.get_prefix("job/"))) == (128 + signal.SIGTERM, 1)
+        with spawn("lock", "job", "--ttl", 600, "--", "sh", "-c", "kill -KILL $$") as second:
+            wait_until(lambda: len(client.get_prefix("job/")) == 2, 60)
+            assert second.poll() is None
+            first.terminate()
+            assert (first.wait(), first.stdout.read()) == (42, b"got TERM\n")
+            assert second.wait() == 128 + signal.SIGKILL
+    with spawn("lock", "job", "--", "/missing") as missing:
+        assert (missing.wait(), missing.stderr.read()) == (127, b"actdctl: /missing: No such file or directory\n")
+    assert not client.get_prefix("job/")
+
+
+def test_lost_lock_ends_the_command_and_its_children_although_they_ignore_sigterm(client: Client) -> None:
+    script = "trap '' TERM; sleep 600 & echo $ETCD_LOCK_KEY; wait"
+    with spawn("lock", "job", "--ttl", 600, "--", "sh", "-c", script) as holder:
+        client.delete(holder.stdout.readline().strip())
+        # The pipes end only when `sleep` has ended, too.
+        assert holder.communicate(timeout=60) == (b"", b"actdctl: the lock job was lost while the command ran\n")
+        assert holder.returncode == Exit.LOCK_LOST
+
+
+@pytest.mark.usefixtures("client")
+def test_command_is_ended_when_the_cluster_is_silent_for_the_ttl(node: Cluster) -> None:
+    with spawn("lock", "job", "--ttl", 3, "--", "sh", "-c", "echo; exec sleep 600") as holder:
+        holder.stdout.readline()
+        node.launcher_of("n1").pause()
+        try:
+            assert holder.wait(60) == Exit.LOCK_LOST
+        finally:
+            node.launcher_of("n1").resume()
+
+
+@pytest.mark.usefixtures("client")
+def test_command_does_not_outlive_a_killed_holder() -> None:
+    with spawn("lock", "job", "--", "sh", "-c", "echo; exec sleep 600") as holder:
+        holder.stdout.readline()
+        holder.kill()
+        assert holder.communicate(timeout=60) == (b"", b"")
