@@ -1,9 +1,11 @@
 """The methods of `Client` and `AsyncClient`. Those that send one request are the functions of `actd.calls`."""
 
 import asyncio
+import contextlib
 import functools
 import inspect
 import os
+import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -13,13 +15,17 @@ from actd import calls
 from actd._driver import Asyncio, Blocking, Driver, Resource, outcome, shared
 from actd._failover import endpoint_filter
 from actd._session import Login, Session
+from actd._tls import File, TlsFiles
+from actd._transport import Connector
 from actd.cache import AsyncCache, Cache
 from actd.calls import Call, Key, prefix_range
 from actd.curve import CurveKeys
-from actd.endpoints import initial_endpoints
+from actd.endpoints import etcdctl_credentials, etcdctl_variable, initial_endpoints, is_zmq
+from actd.errors import ActdError, Unsupported
 from actd.leases import AsyncLease, Lease
+from actd.metrics import Metrics, fetch_metrics
 from actd.range_stream import AsyncRangeStream, RangeQueue, RangeStream
-from actd.results import SavedSnapshot
+from actd.results import Member, SavedSnapshot
 from actd.snapshot import SNAPSHOT_TIMEOUT_S, save_snapshot
 from actd.txn import Txn
 from actd.watch import AsyncWatch, Filter, Watch, WatchQueue
@@ -32,6 +38,8 @@ AnyCache = TypeVar("AnyCache", bound=Cache | AsyncCache)
 AnyRangeStream = TypeVar("AnyRangeStream", bound=RangeStream | AsyncRangeStream)
 AnyTxnResult = TypeVar("AnyTxnResult")
 DEFAULT_TIMEOUT_S: Final = 10.0
+IDENTIFY_TIMEOUT_S: Final = 2.0
+"""How long `by_member` waits for a ZeroMQ endpoint to say which member it is."""
 
 
 class CallMethod(Protocol[P, R]):
@@ -45,7 +53,7 @@ class CallMethod(Protocol[P, R]):
     def __get__(self, instance: None, owner: type, /) -> Callable[Concatenate[Any, P], Any]: ...
 
 
-def _method(make: Callable[P, Call[R]]) -> CallMethod[P, R]:
+def call_method(make: Callable[P, Call[R]]) -> CallMethod[P, R]:
     """Return the method that sends the call of `make`, with its arguments and its docstring.
 
     It is no coroutine, because the asyncio client starts a call at once, also if nobody awaits it.
@@ -79,34 +87,57 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         cluster: int = 0,
         name: str = "",
         curve: CurveKeys | None = None,
-        user: str = "",
-        password: str = "",
+        ca: File | None = None,
+        cert: File | None = None,
+        key: File | None = None,
+        user: str | None = None,
+        password: str | None = None,
         discover: bool = True,
     ) -> None:
         """Make a client. It connects at its first call.
 
+        With gRPC, `ca`, `cert`, `key`, `user` and `password` default to etcdctl's variables `ETCDCTL_CACERT`,
+        `ETCDCTL_CERT`, `ETCDCTL_KEY`, `ETCDCTL_USER` and `ETCDCTL_PASSWORD`.
+
         Args:
-            endpoints: client endpoints of the cluster, each `host:port` or `tcp://host:port`, as a list or separated
-                by commas. The first one that answers names the others. Without them, the client uses the environment
-                variable `ACTD_ENDPOINTS`, or the cluster of `cluster.toml` on this machine.
+            endpoints: client endpoints of the cluster, as a list or separated by commas. `http://host:port` and
+                `https://host:port` speak gRPC, with actd or etcd. `tcp://host:port` speaks ZeroMQ, and so does
+                `host:port` unless `ca` or `cert` is given. The first one that answers names the others. Without
+                them, the client uses `ACTD_ENDPOINTS`, `ETCDCTL_ENDPOINTS`, or the cluster of `cluster.toml` on this
+                machine.
             timeout_s: default time limit of a call in seconds.
             cluster: the expected cluster id, or 0 for any.
-            name: the name of this client in the server's log.
+            name: the name of this client in the server's log; only ZeroMQ sends it.
             curve: keys, if the servers require CURVE.
-            user, password: credentials, if the cluster has authentication enabled. The client renews its token.
+            ca: PEM file of the CA that has signed the servers' certificates; by default the CAs of the system.
+            cert: PEM file with the client's certificate, if the servers require one.
+            key: PEM file with the key of that certificate.
+            user: the user, if the cluster has authentication enabled. The client renews its token.
+            password: the user's password.
             discover: whether to use the other members' endpoints, too. Without it, the client stays at `endpoints`.
 
         Raises:
-            ValueError: an endpoint has another form.
+            ValueError: an endpoint has another form, or a file cannot be used.
+            ImportError: an endpoint speaks gRPC, and the extra `actd[grpc]` is not installed.
         """
-        first = self._endpoints = initial_endpoints(endpoints)
+        first = self._endpoints = initial_endpoints(endpoints, has_tls=bool(ca or cert))
+        if any(endpoint.startswith("https") for endpoint in first):
+            ca = ca or etcdctl_variable("CACERT")
+            cert, key = cert or etcdctl_variable("CERT"), key or etcdctl_variable("KEY")
+        if user is None and not is_zmq(first[0]):
+            user, default_password = etcdctl_credentials()
+            password = password or default_password
+        tls = self._tls = TlsFiles(ca or None, cert or None, key or None)
+        tls.check()
+        connector = Connector(is_zmq(first[0]), curve, tls)
         is_usable = endpoint_filter(curve, first, discover=discover)
-        self._options: dict[str, Any] = {"cluster": cluster, "name": name, "user": user, "password": password}
-        self._options |= {"timeout_s": timeout_s, "curve": curve}
-        self._set_up(lambda: Session(first, cluster, name, is_usable, Login(user, password)), curve, timeout_s)
+        login = functools.partial(Login, user or "", password or "", has_certificate=bool(cert))
+        self._options: dict[str, Any] = {"cluster": cluster, "name": name, "user": user or "", "password": password}
+        self._options |= {"timeout_s": timeout_s, "curve": curve, **vars(tls)}
+        self._set_up(lambda: Session(first, cluster, name, is_usable, login()), connector, timeout_s)
 
     @abstractmethod
-    def _set_up(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
+    def _set_up(self, make_session: Callable[[], Session], connector: Connector, timeout_s: float) -> None:
         """Set `_driver` and `auth`."""
 
     @abstractmethod
@@ -132,34 +163,101 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
 
     def at(self, endpoint: str) -> Self:
         """Return another client with the same credentials that uses only `endpoint`."""
-        return type(self)(endpoint, discover=False, **self._options)
+        return self._only_at(endpoint)
 
-    put = _method(calls.put)
-    get = _method(calls.get)
-    range = _method(calls.range_)
-    get_prefix = _method(calls.get_prefix)
-    delete = _method(calls.delete)
-    delete_prefix = _method(calls.delete_prefix)
-    compact = _method(calls.compact)
-    lease_grant = _method(calls.lease_grant)
-    lease_revoke = _method(calls.lease_revoke)
-    lease_keep_alive = _method(calls.lease_keep_alive)
-    lease_time_to_live = _method(calls.lease_time_to_live)
-    leases = _method(calls.leases)
-    status = _method(calls.status)
-    hash_kv = _method(calls.hash_kv)
-    hash = _method(calls.hash_all)
-    alarms = _method(calls.alarms)
-    arm = _method(calls.arm)
-    disarm = _method(calls.disarm)
-    downgrade = _method(calls.downgrade)
-    defragment = _method(calls.defragment)
-    members = _method(calls.members)
-    member_add = _method(calls.member_add)
-    member_remove = _method(calls.member_remove)
-    member_update = _method(calls.member_update)
-    member_promote = _method(calls.member_promote)
-    move_leader = _method(calls.move_leader)
+    @shared
+    async def by_member(self, *, timeout_s: float | None = None) -> dict[Member, Self]:
+        """Return a new client for each member, which uses only that member. The caller closes them.
+
+        It needs no quorum, unless this client has to log in first. A member is left out if it has no endpoint with
+        the scheme of this client, for example before its first start. With ZeroMQ it is left out while it is down,
+        because only its endpoint can tell whose it is.
+        """
+        members = await self._driver.call(calls.members(linearizable=False, timeout_s=timeout_s))
+        own, endpoint = self._connected_member()
+        if is_zmq(endpoint):
+            endpoints = {await self._member_at(other): other for other in self.endpoints if other != endpoint}
+        else:
+            is_usable = endpoint_filter(None, self._endpoints)
+            endpoints = {each.id: url for each in members for url in reversed(each.client_urls) if is_usable(url)}
+        endpoints[own] = endpoint  # its own URL may be `localhost`, or behind a forwarded port
+        cluster = cast("Session", self._driver.session).endpoints.cluster
+        return {each: self._only_at(endpoints[each.id], cluster=cluster) for each in members if each.id in endpoints}
+
+    def _only_at(self, endpoint: str, **changes: Any) -> Self:
+        return type(self)(endpoint, discover=False, **self._options | changes)
+
+    def _connected_member(self) -> tuple[int, str]:
+        """Return the id of the member in use, or 0, and its endpoint."""
+        session = self._driver.session
+        if session is None:
+            return 0, self._endpoints[0]
+        hello = session.hello
+        return hello.member if hello else 0, session.endpoint
+
+    async def _member_at(self, endpoint: str) -> int:
+        client = self._only_at(endpoint, user="")
+        try:
+            with contextlib.suppress(ActdError):  # the reply to the hello is enough
+                await client._driver.call(calls.status(timeout_s=IDENTIFY_TIMEOUT_S))
+            return client._connected_member()[0]
+        finally:
+            client._driver.close()
+
+    @shared
+    async def metrics(self, *, timeout_s: float | None = None) -> Metrics:
+        """Return the metrics of the member in use. It needs no quorum, and with gRPC no user.
+
+        They come from /metrics at the member's client port. If that has TLS, a ZeroMQ client needs `ca` too.
+
+        Raises:
+            Unavailable: the page did not arrive in time; the text has the reason.
+            Unsupported: the member has no such page.
+        """
+        timeout_s = self._driver.timeout_s if timeout_s is None else timeout_s
+        until = time.monotonic() + timeout_s
+        self._driver.open()
+        own, url = self._connected_member()
+        if is_zmq(url):
+            members = await self._driver.call(calls.members(linearizable=False, timeout_s=timeout_s))
+            own, _ = self._connected_member()
+            urls = [url for each in members if each.id == own for url in each.client_urls if url.startswith("http")]
+            if not urls:
+                raise Unsupported("the member has no client URL with http or https, where its metrics would be")
+            url = urls[0]
+        elif len(self.endpoints) > 1:
+            with contextlib.suppress(ActdError):  # it makes the session leave a member that is down
+                await self._driver.call(calls.status(timeout_s=timeout_s / 2))
+            _, url = self._connected_member()
+        left_s = max(0.001, until - time.monotonic())
+        return await self._driver.run_blocking(lambda: fetch_metrics(url, self._tls, left_s))
+
+    put = call_method(calls.put)
+    get = call_method(calls.get)
+    range = call_method(calls.range_)
+    get_prefix = call_method(calls.get_prefix)
+    delete = call_method(calls.delete)
+    delete_prefix = call_method(calls.delete_prefix)
+    compact = call_method(calls.compact)
+    lease_grant = call_method(calls.lease_grant)
+    lease_revoke = call_method(calls.lease_revoke)
+    lease_keep_alive = call_method(calls.lease_keep_alive)
+    lease_time_to_live = call_method(calls.lease_time_to_live)
+    leases = call_method(calls.leases)
+    status = call_method(calls.status)
+    hash_kv = call_method(calls.hash_kv)
+    hash = call_method(calls.hash_all)
+    alarms = call_method(calls.alarms)
+    arm = call_method(calls.arm)
+    disarm = call_method(calls.disarm)
+    downgrade = call_method(calls.downgrade)
+    defragment = call_method(calls.defragment)
+    members = call_method(calls.members)
+    member_add = call_method(calls.member_add)
+    member_remove = call_method(calls.member_remove)
+    member_update = call_method(calls.member_update)
+    member_promote = call_method(calls.member_promote)
+    move_leader = call_method(calls.move_leader)
 
     def txn(self) -> Txn[AnyTxnResult]:
         """Return a transaction to build: `.if_(…).then(…).else_(…).commit()`."""
@@ -171,29 +269,43 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
 
     def watch(
         self,
-        prefix: Key,
-        range_end: Key | None = None,
+        key: Key,
+        range_end: Key = b"",
         *,
         start_revision: int = 0,
         prev_kv: bool = False,
         without: Filter | None = None,
         timeout_s: float | None = None,
     ) -> AnyWatch:
-        """Return an iterator over the events of all keys that begin with `prefix`.
+        """Return an iterator over the events of exactly this key, or of `[key, range_end)`.
 
         The blocking client returns once the watch has started; with asyncio, `async with` waits for that.
 
         Args:
-            prefix: prefix of the keys, or the first key if `range_end` is given.
-            range_end: end of the range, as in `range`; b"" watches the single key.
+            key: the key, or the first key if `range_end` is given.
+            range_end: end of the range, as in `range`.
             start_revision: first revision to report; 0 is the next one.
             prev_kv: add the previous pair to each event.
             without: omit "put" or "delete" events.
             timeout_s: time limit for the start of the watch, in seconds. With asyncio there is none by default.
         """
-        key, end = prefix_range(prefix, range_end)
-        queue = WatchQueue(key, end, start_revision=start_revision, prev_kv=prev_kv, without=without)
+        queue = WatchQueue(key, range_end, start_revision=start_revision, prev_kv=prev_kv, without=without)
         return self._watch_class(self._driver, queue, timeout_s)
+
+    def watch_prefix(
+        self,
+        prefix: Key,
+        *,
+        start_revision: int = 0,
+        prev_kv: bool = False,
+        without: Filter | None = None,
+        timeout_s: float | None = None,
+    ) -> AnyWatch:
+        """Return an iterator over the events of all keys that begin with `prefix`. Options as for `watch`."""
+        key, end = prefix_range(prefix)
+        return self.watch(
+            key, end, start_revision=start_revision, prev_kv=prev_kv, without=without, timeout_s=timeout_s
+        )
 
     def cache(self, prefix: Key, *, timeout_s: float | None = None) -> AnyCache:
         """Return a local copy of all keys that begin with `prefix`. A watch keeps it up to date.

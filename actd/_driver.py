@@ -15,6 +15,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, o
 
 from actd._session import Session
 from actd.calls import Call
+from actd.errors import CallTimedOut
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -59,13 +60,19 @@ class Driver(Protocol):
         """Send a call and return its result."""
 
     async def run_blocking(self, function: Callable[[], R]) -> R:
-        """Call a function that waits for the disk."""
+        """Call a function that waits for the disk or the network."""
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], Awaitable[None]]:
         """Run a coroutine in the background. Return what waits for its end, after the caller has told it to end."""
 
     def monitor(self) -> Monitor:
         """Return a new monitor."""
+
+
+def timed_out(driver: Driver, what: str) -> CallTimedOut:
+    """Return the error for a stream that is late, with the last reason of each endpoint."""
+    session = driver.session
+    return CallTimedOut(f"{what} ({session.endpoints.describe()})" if session else what, retryable=True)
 
 
 def run(coroutine: Coroutine[Any, Any, R]) -> R:

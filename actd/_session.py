@@ -1,12 +1,12 @@
 """A client's connection without a socket: its hello and login, its open calls and streams, and their retries.
 
-Time is an argument; a transport sends and receives the frames, and `actd._failover` chooses the endpoint.
+Time is an argument; a transport (`actd._transport`) carries the messages, and `actd._failover` chooses the endpoint.
 
 Calls wait in a queue until the endpoint has answered a hello, and during a login. The reply to the hello contains a
 session number. When this number changes, the server has lost the state of the connection and will not answer earlier
 calls. If no frame arrives while calls wait, the session sends another hello. It switches to the next endpoint if that
 hello is not answered, or if the endpoint answers but cannot serve. There it reopens each stream with the request that
-its `StreamHandler` returns.
+its `StreamHandler` returns. With only one endpoint it waits for the answers to writes until they time out.
 
 Invariants:
 - A call ends exactly once.
@@ -34,9 +34,20 @@ from actd._failover import (
     Endpoints,
 )
 from actd.calls import WATCH_METHOD, Call
-from actd.errors import ActdError, CallTimedOut, ClientClosed, ProtocolFault, RequestRefused, Unavailable, error_of
+from actd.endpoints import is_zmq
+from actd.errors import (
+    ActdError,
+    CallTimedOut,
+    ClientClosed,
+    ProtocolFault,
+    RequestRefused,
+    Unavailable,
+    code_of_text,
+    error_of,
+)
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode, PeerFault
+from protocol.message import Message
 from protocol.messages.client import (
     CALLS_PER_BATCH_MAX,
     CLIENT_MESSAGE_BYTES_MAX,
@@ -60,6 +71,7 @@ from protocol.messages.client import (
 )
 from protocol.types import ClusterId
 
+AUTHENTICATE_METHOD: Final = 23
 LOGIN_TIMEOUT_S: Final = 10.0
 """Time limit for the response to a password."""
 LOGINS_PER_CALL_MAX: Final = 3
@@ -68,7 +80,6 @@ LOGIN_RETRY_DELAY_S: Final = 0.1
 TOKEN_ERRORS: Final = frozenset({ErrorCode.INVALID_AUTH_TOKEN, ErrorCode.AUTH_OLD_REVISION, ErrorCode.USER_EMPTY})
 """Errors that a new token may resolve."""
 _REFUSAL_BYTES_MAX: Final = 1024
-_TOKEN_ERROR_TEXTS: Final = tuple(WIRE_ERRORS[code].text for code in TOKEN_ERRORS)
 
 RETRY_DELAY_S: Final = 0.05
 OPEN_BYTES_SENT_MAX: Final = 32 * 1024 * 1024
@@ -88,16 +99,20 @@ WAIT_S_MAX: Final = 3600.0
 class Login:
     """The credentials and the token of one client. Without a user it needs neither."""
 
-    def __init__(self, user: str = "", password: str = "") -> None:
+    def __init__(self, user: str = "", password: str = "", *, has_certificate: bool = False) -> None:
         self.user = user
         self.token = ""
         self.is_logging_in = False
         """Whether a password was sent and not answered."""
-        self.is_token_sent = False
-        """Whether the server in use has the token."""
+        self.sent_token = ""
+        """The token that the server in use has."""
         self.retry_at = 0.0
         """The next password is not sent earlier."""
         self._password = password
+        self._stand_in = "none" if has_certificate else ""
+        """The token while authentication is off. Once it is on, a call without any token would have the rights of the
+        certificate; one with an invalid token is refused, and the client logs in."""
+        self._was_auth_disabled = False
         self._is_auth_disabled = False
         """Whether the cluster has authentication disabled."""
 
@@ -119,7 +134,7 @@ class Login:
         """Return the call that sends the password. It is not repeatable: `due` starts a new attempt instead."""
         self.is_logging_in = True
         body = protobuf.blob(1, self.user.encode()) + protobuf.blob(2, self._password.encode())
-        return Call(23, body, lambda reply: protobuf.decode(protobuf.AUTHENTICATED, reply).get("token", ""), False)
+        return Call(AUTHENTICATE_METHOD, body, _read_token, False)
 
     def discard_token(self, token: str) -> None:
         """Forget `token` after a call was refused because of it, unless there is a newer token."""
@@ -130,27 +145,33 @@ class Login:
     def on_login_reply(self, token: str | None, error: ActdError | None, now: float) -> ActdError | None:
         """Process the response to a password. Return the error if a retry cannot help."""
         self.is_logging_in = False
-        self.is_token_sent = False
         if error is None:
+            self._was_auth_disabled = False
             self.token = token or ""
             return None
         if error.code == ErrorCode.AUTH_NOT_ENABLED:
-            self._is_auth_disabled = True
+            # Twice in a row: this is etcd 3.4, which checks tokens also while authentication is off.
+            self.token = "" if self._was_auth_disabled else self._stand_in
+            self._is_auth_disabled = self._was_auth_disabled = True
             return None
         self.retry_at = now + LOGIN_RETRY_DELAY_S
         return None if error.retryable else error
 
 
-def is_watch_refused_for_token(method: int, messages: Sequence[bytes]) -> bool:
-    """Return whether a watch was refused because of its token."""
+def _read_token(body: bytes) -> str:
+    token: str = protobuf.decode(protobuf.AUTHENTICATED, body).get("token", "")
+    return token
+
+
+def _watch_refusal(method: int, messages: Sequence[bytes]) -> int:
+    """Return the code with which a watch was refused, or 0."""
     if method != WATCH_METHOD or len(messages) != 1 or len(messages[0]) > _REFUSAL_BYTES_MAX:
-        return False
+        return 0
     try:
         fields = protobuf.decode(protobuf.WATCH, messages[0])
     except protobuf.MalformedMessage:
-        return False
-    reason: str = fields.get("cancel_reason", "")
-    return bool(fields.get("created") and fields.get("canceled")) and reason.endswith(_TOKEN_ERROR_TEXTS)
+        return 0
+    return code_of_text(fields.get("cancel_reason", "")) if fields.get("created") and fields.get("canceled") else 0
 
 
 @dataclass(slots=True, eq=False)
@@ -198,6 +219,11 @@ class OpenCalls:
         self._last_id += 1
         return self._last_id
 
+    @property
+    def has_sent_write(self) -> bool:
+        """Whether leaving the endpoint would end a call with an unknown outcome."""
+        return any(open_call.number and not open_call.call.repeatable for open_call in self.sent.values())
+
     # --- sending -----------------------------------------------------------------------------------
 
     def add(self, call: Call[Any], until: float, done: DoneCallback) -> None:
@@ -223,7 +249,6 @@ class OpenCalls:
         self, now: float, *, sent_max: int, body_bytes_max: int, token: str
     ) -> list[tuple[int, int, int, bytes]]:
         """Return the next queued calls to send now, in the form of `CallBatch`. Calls that are too large end."""
-        body_bytes_max = min(body_bytes_max, BATCH_BYTES_MAX)
         calls: list[tuple[int, int, int, bytes]] = []
         too_large: list[OpenCall] = []
         size = taken = 0
@@ -286,15 +311,15 @@ class OpenCalls:
         """Send calls again that the server reports as not started."""
         self._requeue([open_call for call_id in call_ids if (open_call := self.pop_sent(call_id)) is not None])
 
-    def retry_unanswered(self) -> None:
+    def retry_unanswered(self, call_ids: Iterable[int] | None = None) -> None:
         """Send the repeatable calls again that the server will not answer. End the others with an unknown outcome."""
-        lost, self.sent, self._sent_bytes = self.sent, {}, 0
-        self.pieces = {}
-        for open_call in lost.values():
+        call_ids = list(self.sent) if call_ids is None else call_ids
+        lost = [open_call for call_id in call_ids if (open_call := self.pop_sent(call_id)) is not None]
+        for open_call in lost:
             if not open_call.call.repeatable:
                 text = "the connection was lost before an answer came"
                 open_call.done(None, Unavailable(text, retryable=True, outcome_unknown=True))
-        self._requeue([open_call for open_call in lost.values() if open_call.call.repeatable])
+        self._requeue([open_call for open_call in lost if open_call.call.repeatable])
 
     def _requeue(self, again: list[OpenCall]) -> None:
         """Queue calls again, in the order of submission."""
@@ -319,30 +344,30 @@ class OpenCalls:
         """The latest time for the next call of `tick`."""
         return min([self._next_timeout, *(retry_at for retry_at, _ in self._delayed)])
 
-    def tick(self, now: float, describe_endpoint: Callable[[], str]) -> None:
-        """Queue delayed calls, and end calls that timed out; their error text describes the endpoint in use."""
+    def tick(self, now: float, describe_endpoints: Callable[[], str]) -> None:
+        """Queue delayed calls, and end calls that timed out; their error text describes the endpoints."""
         if self._delayed:
             self.queued += [open_call for retry_at, open_call in self._delayed if retry_at <= now]
             self._delayed = [(retry_at, open_call) for retry_at, open_call in self._delayed if retry_at > now]
         if now < self._next_timeout:
             return
-        endpoint = describe_endpoint()
+        endpoints = describe_endpoints()
         for call_id in [call_id for call_id, open_call in self.sent.items() if open_call.until <= now]:
             open_call = self.pop_sent(call_id)
             assert open_call is not None, "the call id comes from this dict"
-            _time_out(open_call, endpoint)
+            _time_out(open_call, endpoints)
         late = [open_call for open_call in self._all() if open_call.until <= now]
         self.queued = [open_call for open_call in self.queued if open_call.until > now]
         self._delayed = [(retry_at, open_call) for retry_at, open_call in self._delayed if open_call.until > now]
         for open_call in late:
-            _time_out(open_call, endpoint)
+            _time_out(open_call, endpoints)
         self._next_timeout = min((open_call.until for open_call in self._all()), default=float("inf"))
 
 
-def _time_out(open_call: OpenCall, endpoint: str) -> None:
+def _time_out(open_call: OpenCall, endpoints: str) -> None:
     unknown = open_call.sent and not open_call.call.repeatable
-    where = "no answer from" if open_call.sent else "no endpoint accepted it, last tried"
-    open_call.done(None, CallTimedOut(f"call timed out: {where} {endpoint}", retryable=True, outcome_unknown=unknown))
+    text = f"call timed out{'' if open_call.sent else ', no endpoint accepted it'} ({endpoints})"
+    open_call.done(None, CallTimedOut(text, retryable=True, outcome_unknown=unknown))
 
 
 class StreamHandler(Protocol):
@@ -539,7 +564,7 @@ class Session:
         self._hello_deadline = 0.0
         self._drain_until = 0.0
         self._last_received_at = 0.0
-        self._frames: list[bytes] = []
+        self._outbox: list[ClientMessage] = []
         self._bytes_taken = 0
         self._bytes_reported = 0
         self.calls = OpenCalls()
@@ -563,16 +588,16 @@ class Session:
         else:
             self.calls.add(call, until, done)
 
-    def close(self) -> list[bytes]:
-        """End all calls and streams with `ClientClosed`. Return the last frames to send.
+    def close(self) -> list[ClientMessage]:
+        """End all calls and streams with `ClientClosed`. Return the last messages to send.
 
         They cancel the streams, because ZeroMQ does not tell the server that a client has disconnected.
         """
         self.closed = True
         self.calls.fail_all(lambda unknown: ClientClosed("the client was closed", outcome_unknown=unknown))
         self.streams.fail_all(lambda: ClientClosed("the client was closed"))
-        frames, self._frames = self._frames, []
-        return frames
+        messages, self._outbox = self._outbox, []
+        return messages
 
     # --- time --------------------------------------------------------------------------------------
 
@@ -600,7 +625,7 @@ class Session:
             return
         if self.state is ConnectionState.HELLO_SENT:
             if now >= self._hello_deadline:
-                self._switch_endpoint(now)
+                self._on_silence(now)
         elif self.state is ConnectionState.DRAINING:
             if now >= self._drain_until or not self.calls.sent:
                 self._switch_endpoint(now)
@@ -619,25 +644,49 @@ class Session:
         """The transport has opened a new socket to `endpoint`: send a hello."""
         self.needs_reconnect = False
         self.hello = None
-        self._frames = []
+        self._outbox = []
         self._send_hello(now)
+        self._hello_deadline = now + self.endpoints.connect_timeout_s
+
+    def _on_silence(self, now: float) -> None:
+        if len(self.endpoints.known) == 1 and self.calls.has_sent_write:
+            self._send_hello(now)  # a new connection to the same server could only lose the answer
+        else:
+            self.endpoints.failed("no answer")
+            self._switch_endpoint(now)
+
+    def on_broken(self, call_id: int, is_started: bool, reason: str, now: float) -> None:
+        """The connection of a call, of a stream or (0) of a hello has failed. Only gRPC reports this.
+
+        Others may still be answered, because a server that stops refuses new calls first.
+        """
+        is_open = not call_id or call_id in self.calls.sent or self.streams.method_of(call_id)
+        if self.state is ConnectionState.DISCONNECTED or not is_open:
+            return
+        self.endpoints.failed(f"the connection failed ({reason})")
+        self.streams.lost((call_id,))
+        (self.calls.retry_unanswered if is_started else self.calls.retry_unstarted)((call_id,))
+        if self.hello is None:
+            self._switch_endpoint(now, self.endpoints.pause_s)
+        elif self.state is not ConnectionState.DRAINING:
+            self.state = ConnectionState.DRAINING
+            self._drain_until = now + DRAIN_TIMEOUT_S
 
     def _send_hello(self, now: float) -> None:
         self.state = ConnectionState.HELLO_SENT
         self._hello_deadline = now + HELLO_TIMEOUT_S
-        self._queue_message(
-            ClientHello(protocol_version=CLIENT_PROTOCOL_VERSION, client=self._name, cluster=ClusterId(self._cluster))
-        )
+        cluster = ClusterId(self._cluster or self.endpoints.expected_cluster)
+        self._queue_message(ClientHello(protocol_version=CLIENT_PROTOCOL_VERSION, client=self._name, cluster=cluster))
 
     def _queue_message(self, message: ClientMessage) -> None:
-        self._frames.append(codec.encode(message))
+        self._outbox.append(message)
 
     def _switch_endpoint(self, now: float, pause_s: float = 0.0) -> None:
         """Switch to the next endpoint."""
         self.endpoints.switch()
         self.state = ConnectionState.DISCONNECTED
         self._reconnect_at = now + pause_s
-        self._frames = []
+        self._outbox = []
         self._on_answers_lost()
 
     def _on_answers_lost(self) -> None:
@@ -651,26 +700,27 @@ class Session:
             self.state = ConnectionState.DRAINING
             self._drain_until = now + DRAIN_TIMEOUT_S
 
-    def take_frames(self, now: float) -> list[bytes]:
-        """Return the frames to send now."""
+    def take_messages(self, now: float) -> list[ClientMessage]:
+        """Return the messages to send now."""
         if self.login.can_log_in and self.state is ConnectionState.READY:
             self._continue_login(now)
         takes = self.state is ConnectionState.READY and self.login.ready
         if takes and self.calls.queued:
             self._send_calls(now)
         self.streams.open_waiting(takes, now, self.calls.new_id)
-        frames, self._frames = self._frames, []
-        return frames
+        messages, self._outbox = self._outbox, []
+        return messages
 
     def _send_calls(self, now: float) -> None:
         assert self.hello is not None, "the server has answered a hello"
         sent_max = min(OPEN_CALLS_SENT_MAX, self.hello.max_open_calls)
+        body_bytes_max = self.hello.max_request_bytes
+        if is_zmq(self.endpoint):
+            body_bytes_max = min(body_bytes_max, BATCH_BYTES_MAX)
         while self.calls.can_send(sent_max):
             if not self.calls.sent:
                 self._last_received_at = now
-            batch = self.calls.take_batch(
-                now, sent_max=sent_max, body_bytes_max=self.hello.max_request_bytes, token=self.login.token
-            )
+            batch = self.calls.take_batch(now, sent_max=sent_max, body_bytes_max=body_bytes_max, token=self.login.token)
             if batch:
                 self._queue_message(CallBatch.make(calls=tuple(batch)))
 
@@ -684,8 +734,8 @@ class Session:
                 OpenCall(0, call, until, self._on_login, sent=True, logins=LOGINS_PER_CALL_MAX)
             )
             self._queue_message(CallBatch.make(calls=((call_id, call.method, int(LOGIN_TIMEOUT_S * 1000), call.body),)))
-        elif login.token and not login.is_token_sent:
-            login.is_token_sent = True
+        elif login.ready and login.token != login.sent_token:
+            login.sent_token = login.token
             self._queue_message(UseToken(token=login.token))
 
     def _on_login(self, token: str | None, error: ActdError | None) -> None:
@@ -698,37 +748,46 @@ class Session:
     # --- received messages -------------------------------------------------------------------------
 
     def received(self, frame: bytes, now: float) -> None:
-        """Process one frame from the server."""
-        if self.state is ConnectionState.DISCONNECTED:
-            return  # from an endpoint that is no longer in use
+        """Process one frame of ZeroMQ."""
         try:
             message = codec.decode(frame, REPLY_KINDS)
         except PeerFault as error:
-            self._on_endpoint_refused(ProtocolFault(f"{self.endpoint} sent an invalid message: {error}"), now)
-            return
+            if self.state is not ConnectionState.DISCONNECTED:
+                self._on_endpoint_refused(ProtocolFault, f"it sent an invalid message: {error}", now)
+        else:
+            self.on_message(message, len(frame), now)
+
+    def on_message(self, message: Message, frame_bytes: int, now: float) -> None:
+        """Process one message from the server. `frame_bytes` count for the flow control of ZeroMQ."""
+        if self.state is ConnectionState.DISCONNECTED:
+            return  # from an endpoint that is no longer in use
         self._last_received_at = now
         if self.state is ConnectionState.HELLO_SENT:
             self._hello_deadline = now + HELLO_TIMEOUT_S
         if isinstance(message, ReplyBatch):
-            self._on_replies(message, len(frame), now)
+            self._on_replies(message, frame_bytes, now)
         elif isinstance(message, ReplyPiece):
             self.calls.add_piece(message.call_id, message.piece)
-            self._count_bytes_taken(len(frame))
+            self._count_bytes_taken(frame_bytes)
         elif isinstance(message, ClientHelloReply):
             self._on_hello_reply(message, now)
         elif isinstance(message, ClientRefused):
             self._on_refused(message, now)
         elif isinstance(message, StreamMessages):
             self.endpoints.served_at = now
-            if self.login.can_log_in and is_watch_refused_for_token(
-                self.streams.method_of(message.call_id), message.messages
-            ):
+            if self.login.can_log_in and self._is_refused_for_token(message):
                 self.login.discard_token(self.login.token)
                 self.streams.reopen_later(message.call_id, now + RETRY_DELAY_S)
             self.streams.on_messages(message.call_id, message.messages)
-            self._count_bytes_taken(len(frame))
+            self._count_bytes_taken(frame_bytes)
         elif isinstance(message, StreamEnded):
-            self._on_stream_ended(message, len(frame), now)
+            self._on_stream_ended(message, frame_bytes, now)
+
+    def _is_refused_for_token(self, message: StreamMessages) -> bool:
+        code = _watch_refusal(self.streams.method_of(message.call_id), message.messages)
+        if code == ErrorCode.PERMISSION_DENIED and not is_zmq(self.endpoint):
+            return self.streams.count_refusal(message.call_id) == 1  # what etcd 3.4 says about an expired token
+        return code in TOKEN_ERRORS
 
     def _on_stream_ended(self, message: StreamEnded, frame_bytes: int, now: float) -> None:
         self._count_bytes_taken(frame_bytes)
@@ -746,9 +805,9 @@ class Session:
             self._bytes_taken = self._bytes_reported = 0
             self.endpoints.served_at = now
             self._on_answers_lost()
-            self.login.is_token_sent = False
+            self.login.sent_token = ""
         self.hello = hello
-        self.endpoints.accepted(hello.endpoints)
+        self.endpoints.accepted(hello.cluster, hello.endpoints)
         if self.state is ConnectionState.HELLO_SENT:
             self.state = ConnectionState.READY
             # The server may wait for this report before it sends more.
@@ -757,7 +816,6 @@ class Session:
     def _on_refused(self, refused: ClientRefused, now: float) -> None:
         self.streams.lost(refused.call_ids)
         self.calls.retry_unstarted(refused.call_ids)
-        text = f"{self.endpoint} refused: {refused.reason}"
         if refused.code == "hello_first":
             if self.state is not ConnectionState.HELLO_SENT:
                 self._send_hello(now)
@@ -767,14 +825,14 @@ class Session:
             else:
                 self._drain(now)
         elif refused.code == "too_many_clients":
-            self._on_endpoint_refused(Unavailable(text, retryable=True), now)
+            self._on_endpoint_refused(Unavailable, refused.reason, now)
         else:
-            self._on_endpoint_refused(ProtocolFault(text), now)
+            self._on_endpoint_refused(ProtocolFault, refused.reason, now)
 
-    def _on_endpoint_refused(self, error: ActdError, now: float) -> None:
-        """Switch to the next endpoint. If all endpoints have refused this client, end all calls with `error`."""
-        if self.endpoints.refused(error):
-            kind, text, retryable = type(error), str(error), error.retryable
+    def _on_endpoint_refused(self, kind: type[ActdError], reason: str, now: float) -> None:
+        """Switch to the next endpoint. If all endpoints have refused this client, end all calls with a `kind`."""
+        if self.endpoints.refused(reason):
+            text, retryable = f"every endpoint refuses this client ({self.endpoints.describe()})", kind is Unavailable
             self.calls.fail_all(lambda unknown: kind(text, retryable=retryable, outcome_unknown=unknown))
             if not retryable:
                 self.streams.fail_all(lambda: kind(text))
@@ -806,6 +864,9 @@ class Session:
         if not code:
             self.endpoints.served_at = now
             try:
+                if open_call.call.then is not None:
+                    self.calls.add(open_call.call.then(body), open_call.until, open_call.done)
+                    return
                 result = open_call.call.read(body)
             except ValueError as fault:
                 # The response code is OK: a write took effect.

@@ -1,17 +1,18 @@
 """The client's ZeroMQ socket: one DEALER, connected to one endpoint at a time.
 
-Not thread-safe. No other module of this package uses ZeroMQ.
+It is a `Transport`. No other module of this package uses ZeroMQ.
 """
 
-import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 import zmq
 
+from actd._session import Session
 from actd.curve import CurveKeys
-from protocol.codec import MESSAGE_BYTES_MAX
+from protocol.codec import MESSAGE_BYTES_MAX, encode
+from protocol.messages.client import ClientMessage
 
 RECEIVES_MAX: Final = 64
 SEND_QUEUE_MESSAGES_MAX: Final = 10_000
@@ -52,11 +53,6 @@ class DealerSocket:
             socket.connect(endpoint)
 
     @property
-    def connected(self) -> bool:
-        """Whether there is a socket."""
-        return self._socket is not None
-
-    @property
     def socket(self) -> "zmq.Socket[bytes]":
         """The socket in use."""
         assert self._socket is not None, "connected first"
@@ -73,47 +69,26 @@ class DealerSocket:
         """Return whether a message can be read."""
         return self._socket is not None and bool(int(self._socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
-    def send(self, frame: bytes) -> None:
+    def send(self, message: ClientMessage) -> None:
         """Send one frame. If the queue is full, drop the frame; its calls time out."""
         try:
-            self.socket.send(frame, zmq.NOBLOCK)
+            self.socket.send(encode(message), zmq.NOBLOCK)
         except zmq.Again:
             return
 
-    def receive(self) -> list[bytes]:
-        """Return at most `RECEIVES_MAX` received frames. Messages with several frames are invalid and dropped."""
-        frames: list[bytes] = []
-        if self._socket is None:
-            return frames
-        try:
-            for _ in range(RECEIVES_MAX):
-                parts = self._socket.recv_multipart(zmq.NOBLOCK)
+    def deliver(self, session: Session, now: float) -> None:
+        """Pass on at most `RECEIVES_MAX` frames. Messages with several frames are invalid and dropped."""
+        with suppress(zmq.Again):
+            for _ in range(RECEIVES_MAX if self._socket is not None else 0):
+                parts = self.socket.recv_multipart(zmq.NOBLOCK)
                 if len(parts) == 1:
-                    frames.append(parts[0])
-        except zmq.Again:
-            pass
-        return frames
+                    session.received(parts[0], now)
 
-    def close(self, last_frames: Sequence[bytes] = ()) -> None:
-        """Close the socket and its context. Wait at most `LINGER_MS` until `last_frames` are sent."""
+    def close(self, last_messages: Sequence[ClientMessage] = ()) -> None:
+        """Close the socket and its context. Wait at most `LINGER_MS` until `last_messages` are sent."""
         if self._socket is not None:
-            for frame in last_frames:
-                self.send(frame)
-            self._socket.close(linger=LINGER_MS if last_frames else 0)
+            for message in last_messages:
+                self.send(message)
+            self._socket.close(linger=LINGER_MS if last_messages else 0)
             self._socket = None
         self._context.term()
-
-
-class SocketPoller:
-    """Waits for a message or for a wake-up by another thread."""
-
-    def __init__(self, wake_fd: int) -> None:
-        self._wake_fd = wake_fd
-
-    def wait(self, transport: DealerSocket, timeout_s: float) -> None:
-        """Return when the socket or the wake-up pipe is readable, or after `timeout_s`."""
-        poller = zmq.Poller()
-        if transport.connected:
-            poller.register(transport.socket, zmq.POLLIN)
-        poller.register(self._wake_fd, zmq.POLLIN)
-        poller.poll(max(0, math.ceil(timeout_s * 1000)))

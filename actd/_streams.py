@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import ClassVar, Generic, Self, TypeVar
 
 from actd import protobuf
-from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run
-from actd.errors import ActdError, CallTimedOut
+from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, timed_out
+from actd.errors import ActdError
 
 T = TypeVar("T")
 
@@ -23,6 +23,8 @@ class ReceiveQueue(ABC, Generic[T]):
     """The number of the streaming RPC."""
     requires_leader: ClassVar[bool] = True
     """Whether to continue at another endpoint when the member loses its leader."""
+    subject = ""
+    """What is read, for people."""
 
     def __init__(self) -> None:
         self.items: deque[tuple[T, int, int]] = deque()
@@ -101,6 +103,10 @@ class Reader(Resource, Generic[T]):
         driver.open()
         driver.run_soon(lambda session: session.streams.add(self))
 
+    def __repr__(self) -> str:
+        state = "closed" if self._closed else "ended" if self._queue.is_finished else "open"
+        return f"{type(self).__name__}({self._queue.subject}; {state})"
+
     # --- called on the session's thread ------------------------------------------------------------
 
     def opening(self) -> tuple[bytes, ...]:
@@ -149,7 +155,7 @@ class Reader(Resource, Generic[T]):
     async def _next(self) -> T | None:
         """Wait for the next item and return it, or None at the end."""
         if not self._queue.items and not await self._wait(lambda: self._queue.items, self._timeout_s):
-            raise CallTimedOut("no more of the response arrived in time", retryable=True)
+            raise timed_out(self._driver, "no more of the response arrived in time")
         return self._pop()
 
     async def _exit(self) -> None:

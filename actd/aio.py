@@ -2,7 +2,7 @@
 
 `async with AsyncClient("tcp://127.0.0.1:2381") as client: await client.put("k", "v")`
 
-Calls that several tasks start at the same time are sent in one batch.
+With ZeroMQ, calls that several tasks start at the same time are sent in one batch.
 """
 
 import asyncio
@@ -15,11 +15,10 @@ from typing import Any, TypeVar
 from actd._base_client import BaseClient
 from actd._driver import AsyncResource, Monitor
 from actd._session import DoneCallback, Session
-from actd._socket import DealerSocket
+from actd._transport import Connector, Transport
 from actd.auth import AsyncAuth
 from actd.cache import AsyncCache
 from actd.calls import Call
-from actd.curve import CurveKeys
 from actd.documents import AsyncDocuments
 from actd.errors import ActdError, ClientClosed
 from actd.leases import AsyncLease
@@ -54,12 +53,12 @@ class _LoopMonitor(contextlib.nullcontext[None]):
 class _LoopDriver:
     """A `Driver` on the event loop of its first call."""
 
-    def __init__(self, session: Session, curve: CurveKeys | None, timeout_s: float) -> None:
+    def __init__(self, session: Session, connector: Connector, timeout_s: float) -> None:
         self.session = session
         self.timeout_s = timeout_s
         self.closed = False
-        self._curve = curve
-        self._transport: DealerSocket | None = None
+        self._connector = connector
+        self._transport: Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._descriptor = -1
         self._tasks: list[Callable[[Session], None]] = []
@@ -82,12 +81,12 @@ class _LoopDriver:
 
     def close(self) -> None:
         self.closed = True
-        last_frames = self.session.close()
+        last_messages = self.session.close()
         if self._timer is not None:
             self._timer.cancel()
         if self._transport is not None and self._loop is not None and self._pid == os.getpid():
             self._loop.remove_reader(self._descriptor)
-            self._transport.close(last_frames)
+            self._transport.close(last_messages)
             self._transport = None
 
     def run_soon(self, task: Callable[[Session], None]) -> None:
@@ -134,31 +133,29 @@ class _LoopDriver:
         now = time.monotonic()
         transport = self._transport
         if transport is None:
-            transport = self._transport = DealerSocket(self._curve)
+            transport = self._transport = self._connector.transport()
         else:
-            for frame in transport.receive():
-                session.received(frame, now)
+            transport.deliver(session, now)
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task(session)
         session.tick(now)
         if session.needs_reconnect:
             self._reconnect(transport, now)
-        for frame in session.take_frames(now):
-            transport.send(frame)
+        for message in session.take_messages(now):
+            transport.send(message)
         if transport.readable():
             self._schedule_run()
         if session.needs_endpoint:
             self._schedule_timer(session.deadline(now), now)
 
-    def _reconnect(self, transport: DealerSocket, now: float) -> None:
+    def _reconnect(self, transport: Transport, now: float) -> None:
         assert self._loop is not None, "a loop runs this"
         if self._descriptor >= 0:
             self._loop.remove_reader(self._descriptor)
-        transport.connect(self.session.endpoint)
+        self._connector.reconnect(self.session, transport, now)
         self._descriptor = transport.fileno()
         self._loop.add_reader(self._descriptor, self._schedule_run)
-        self.session.connected(now)
 
     def _schedule_timer(self, due: float, now: float) -> None:
         """Run at `due` at the latest. An earlier timer is enough, because each run sets the next timer."""
@@ -195,8 +192,8 @@ class AsyncClient(
     _driver: _LoopDriver
     _lease_class, _watch_class, _cache_class, _range_stream_class = AsyncLease, AsyncWatch, AsyncCache, AsyncRangeStream
 
-    def _set_up(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
-        self._driver = _LoopDriver(make_session(), curve, timeout_s)
+    def _set_up(self, make_session: Callable[[], Session], connector: Connector, timeout_s: float) -> None:
+        self._driver = _LoopDriver(make_session(), connector, timeout_s)
         self.auth = AsyncAuth(self._driver)
         """Users, roles, permissions."""
 

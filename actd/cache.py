@@ -5,19 +5,21 @@ Lists the prefix at one revision and watches from the next one. Lists again if t
 Invariants: `pairs` is the state of the prefix at `revision`. `revision` never decreases.
 """
 
+import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Final
+from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from typing import Final, TypeVar, overload
 
 from actd import calls
-from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, shared
+from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, shared, timed_out
 from actd._session import Session
-from actd.calls import WATCH_METHOD, Key, as_bytes, prefix_range
-from actd.errors import ActdError, CallTimedOut, ClientClosed, WatchCompacted
+from actd.calls import WATCH_METHOD, Key, as_bytes, describe_range, prefix_range
+from actd.errors import ActdError, ClientClosed, WatchCompacted
 from actd.results import KeyValue, RangeResult
 from actd.watch import WatchQueue
 from protocol.errors import ErrorCode
 
+T = TypeVar("T")
 PAGE_KEYS: Final = 1000
 PAGE_TIMEOUT_S: Final = 30.0
 
@@ -135,7 +137,7 @@ class CacheState:
         return again
 
 
-class _Cache(Resource):
+class _Cache(Resource, Mapping[bytes, KeyValue]):
     """A cache of either kind of client."""
 
     def __init__(self, driver: Driver, prefix: Key, start_timeout_s: float | None) -> None:
@@ -144,13 +146,20 @@ class _Cache(Resource):
         self._changed = driver.monitor()
         self._state = CacheState(prefix, self._changed)
         self._closed = False
+        self._subject = describe_range(*prefix_range(prefix))
+        self._listed = threading.local()
+        """The pairs whose keys `keys` has given to this thread, and that it has not read yet."""
         driver.open()
         driver.run_soon(self._state.start)
+
+    def __repr__(self) -> str:
+        state = "closed" if self._closed else "ended" if self._state.error else "open"
+        return f"{type(self).__name__}({self._subject}, {len(self)} keys at revision {self.revision}; {state})"
 
     async def _enter(self) -> None:
         if not await self._wait(lambda: self._state.revision > 0, self._start_timeout_s):
             await self._exit()
-            raise CallTimedOut("the prefix was not listed in time", retryable=True)
+            raise timed_out(self._driver, "the prefix was not listed in time")
 
     async def _exit(self) -> None:
         with self._changed:
@@ -181,17 +190,41 @@ class _Cache(Resource):
         """
         return await self._wait(lambda: self._state.revision >= revision, timeout_s)
 
-    def get(self, key: Key) -> KeyValue | None:
-        """Return the pair of `key`, or None."""
+    @overload
+    def get(self, key: Key, /) -> KeyValue | None: ...
+    @overload
+    def get(self, key: Key, /, default: KeyValue | T) -> KeyValue | T: ...
+    def get(self, key: Key, /, default: object = None) -> object:
+        """Return the pair of `key`, or `default`."""
         with self._changed:
-            return self._state.pairs.get(as_bytes(key))
+            return self._state.pairs.get(as_bytes(key), default)
 
     def __getitem__(self, key: Key) -> KeyValue:
-        with self._changed:
-            return self._state.pairs[as_bytes(key)]
+        # `dict(cache)` reads each of `keys()`, and must not fail if the client's thread deletes one meanwhile.
+        listed = getattr(self._listed, "pairs", {}).pop(as_bytes(key), None)
+        if (pair := self.get(key, listed)) is None:
+            raise KeyError(key)
+        return pair
 
-    def __contains__(self, key: Key) -> bool:
-        return self.get(key) is not None
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, str | bytes) and self.get(key) is not None
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.snapshot())
+
+    def keys(self) -> KeysView[bytes]:
+        """Return the keys of `snapshot()`. This thread can read each of them once, also if it is deleted meanwhile."""
+        pairs = self.snapshot()
+        self._listed.pairs = dict(pairs)
+        return pairs.keys()
+
+    def values(self) -> ValuesView[KeyValue]:
+        """Return the pairs of `snapshot()`."""
+        return self.snapshot().values()
+
+    def items(self) -> ItemsView[bytes, KeyValue]:
+        """Return the items of `snapshot()`."""
+        return self.snapshot().items()
 
     def __len__(self) -> int:
         with self._changed:
@@ -215,7 +248,10 @@ class _Cache(Resource):
 
 
 class Cache(_Cache, BlockingResource):
-    """A local copy of the keys with a prefix, at `revision`. A watch keeps it up to date; reads never wait."""
+    """A local copy of the keys with a prefix, at `revision`. A watch keeps it up to date; reads never wait.
+
+    It is a `Mapping` from keys to their pairs. A key can be looked up as text too.
+    """
 
     def __init__(self, driver: Driver, prefix: Key, start_timeout_s: float | None) -> None:
         super().__init__(driver, prefix, driver.timeout_s if start_timeout_s is None else start_timeout_s)

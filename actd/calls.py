@@ -1,7 +1,7 @@
 """One function per RPC, which returns a `Call`: the encoded request with the decoder of its response. No IO."""
 
-from collections.abc import Callable, Iterable
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
 
 from actd import protobuf
 from actd.results import (
@@ -18,6 +18,7 @@ from actd.results import (
     StatusResult,
     TxnResult,
     construct_unchecked,
+    printable,
 )
 
 Key = str | bytes
@@ -46,11 +47,89 @@ class Call(NamedTuple, Generic[R]):
     """Whether sending it twice does no harm."""
     timeout_s: float | None = None
     """Its time limit; None is that of the client."""
+    then: "Callable[[bytes], Call[Any]] | None" = None
+    """Makes a second call from the response. The result is then that of the second call, within the same time limit."""
 
 
-def as_bytes(value: Key) -> bytes:
+class LeaseHandle:
+    """Base class of `Lease` and `AsyncLease`."""
+
+    id: int
+
+
+LeaseLike = int | LeaseHandle | LeaseResult
+"""A lease, or its id."""
+
+
+class RangeOptions(TypedDict, total=False):
+    """The options of a range.
+
+    Attributes:
+        limit: maximum number of pairs; 0 is no limit.
+        revision: revision to read at; 0 is the current one.
+        order: "none", "ascend" or "descend".
+        sort_by: "key", "version", "create", "mod" or "value".
+        serializable: read the member's own state, which needs no quorum and may be stale.
+        keys_only: omit the values.
+        count_only: omit the pairs.
+        min_mod_revision: omit pairs that were last written before this revision; the other three likewise.
+    """
+
+    limit: int
+    revision: int
+    order: Order
+    sort_by: Target
+    serializable: bool
+    keys_only: bool
+    count_only: bool
+    min_mod_revision: int
+    max_mod_revision: int
+    min_create_revision: int
+    max_create_revision: int
+
+
+# --- arguments: each function raises a TypeError or ValueError that names the argument ---------------
+
+
+def as_bytes(value: Key, name: str = "key") -> bytes:
     """Return text as UTF-8 and bytes as they are."""
-    return value.encode() if isinstance(value, str) else value
+    if isinstance(value, str):
+        return value.encode()
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise TypeError(f"{name} must be str or bytes, not {type(value).__name__}")
+    return bytes(value)
+
+
+def as_int(value: int, name: str) -> int:
+    """Return a number that protobuf can carry."""
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise TypeError(f"{name} must be an int, not {type(value).__name__}")
+    if not -(1 << 63) <= value < 1 << 64:
+        raise ValueError(f"{name} has more than 64 bits")
+    return value
+
+
+def as_ttl(seconds: int, name: str) -> int:
+    """Return the time to live of a lease."""
+    if as_int(seconds, name) < 1:
+        raise ValueError(f"{name} must be at least 1 second, not {seconds}")
+    return seconds
+
+
+def as_choice(value: Any, choices: Mapping[str, int], name: str) -> int:
+    """Return the number of one of `choices`."""
+    if value not in choices:
+        raise ValueError(f"{name} must be one of {', '.join(map(repr, choices))}, not {value!r}")
+    return choices[value]
+
+
+def lease_id(lease: LeaseLike) -> int:
+    """Return the id of a lease."""
+    if isinstance(lease, LeaseHandle):
+        if not lease.id:  # the key would stay for ever
+            raise ValueError("lease is not granted yet: use it inside `with client.lease(...) as lease`")
+        return lease.id
+    return lease.lease if isinstance(lease, LeaseResult) else as_int(lease, "lease")
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -61,10 +140,17 @@ def prefix_end(prefix: bytes) -> bytes:
 
 def prefix_range(prefix: Key, range_end: Key | None = None) -> tuple[bytes, bytes]:
     """Return the key and the range end that select all keys with this prefix, or from it up to `range_end`."""
-    first = as_bytes(prefix)
+    first = as_bytes(prefix, "prefix")
     if range_end is not None:
-        return first, as_bytes(range_end)
+        return first, as_bytes(range_end, "range_end")
     return first or FROM_KEY, prefix_end(first)
+
+
+def describe_range(key: bytes, range_end: bytes) -> str:
+    """Return a key, a prefix or a range for people."""
+    if range_end == prefix_end(key) or key == range_end == FROM_KEY:
+        return f"prefix {printable(key.removeprefix(FROM_KEY))!r}"
+    return f"{printable(key)!r} to {printable(range_end)!r}" if range_end else repr(printable(key))
 
 
 def revision_of(fields: dict[str, Any]) -> int:
@@ -81,41 +167,39 @@ def without_header(fields: dict[str, Any]) -> dict[str, Any]:
 # --- requests --------------------------------------------------------------------------------------
 
 
-def put_body(key: Key, value: Key, lease: int, *, prev_kv: bool, ignore_value: bool, ignore_lease: bool) -> bytes:
+def put_body(key: Key, value: Key, lease: LeaseLike, *, prev_kv: bool, ignore_value: bool, ignore_lease: bool) -> bytes:
     """Return a PutRequest."""
-    body = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(value))
-    if lease or prev_kv or ignore_value or ignore_lease:
-        body += protobuf.integer(3, lease) + protobuf.integer(4, prev_kv)
+    body = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(value, "value"))
+    if lease != 0 or prev_kv or ignore_value or ignore_lease:
+        body += protobuf.integer(3, lease_id(lease)) + protobuf.integer(4, prev_kv)
         body += protobuf.integer(5, ignore_value) + protobuf.integer(6, ignore_lease)
     return body
 
 
-def range_body(
-    key: Key,
-    range_end: Key = b"",
-    *,
-    limit: int = 0,
-    revision: int = 0,
-    order: Order = "none",
-    sort_by: Target = "key",
-    serializable: bool = False,
-    keys_only: bool = False,
-    count_only: bool = False,
-    min_mod_revision: int = 0,
-    max_mod_revision: int = 0,
-    min_create_revision: int = 0,
-    max_create_revision: int = 0,
-) -> bytes:
+_RANGE_FIELDS: Final = {name: number for number, name in enumerate(RangeOptions.__annotations__, 3)}
+"""`RangeOptions` has the order of a RangeRequest."""
+
+
+def range_body(key: Key, range_end: Key = b"", **options: Unpack[RangeOptions]) -> bytes:
     """Return a RangeRequest."""
-    numbers: tuple[int, ...] = (limit, revision, ORDERS[order], TARGETS[sort_by], serializable, keys_only, count_only)
-    numbers += (min_mod_revision, max_mod_revision, min_create_revision, max_create_revision)
-    body = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end))
-    return body + b"".join(protobuf.integer(number, value) for number, value in enumerate(numbers, 3) if value)
+    body = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end, "range_end"))
+    value: Any
+    for name, value in options.items():
+        if name not in _RANGE_FIELDS:
+            raise TypeError(f"a range has no option {name!r}, only {', '.join(_RANGE_FIELDS)}")
+        if name in ("order", "sort_by"):
+            value = as_choice(value, ORDERS if name == "order" else TARGETS, name)
+        body += protobuf.integer(_RANGE_FIELDS[name], value if isinstance(value, bool) else as_int(value, name))
+    return body
 
 
 def delete_body(key: Key, range_end: Key = b"", *, prev_kv: bool = False) -> bytes:
     """Return a DeleteRangeRequest."""
-    return protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end)) + protobuf.integer(3, prev_kv)
+    return (
+        protobuf.blob(1, as_bytes(key))
+        + protobuf.blob(2, as_bytes(range_end, "range_end"))
+        + protobuf.integer(3, prev_kv)
+    )
 
 
 # --- responses -------------------------------------------------------------------------------------
@@ -203,15 +287,35 @@ def put(
     key: Key,
     value: Key = b"",
     *,
-    lease: int = 0,
+    lease: LeaseLike = 0,
+    ttl: int | None = None,
     prev_kv: bool = False,
     ignore_value: bool = False,
     ignore_lease: bool = False,
     timeout_s: float | None = None,
 ) -> Call[PutResult]:
-    """Store a key and its value."""
+    """Store a key and its value.
+
+    Args:
+        key: text or bytes.
+        value: text or bytes.
+        lease: a lease or its id. The key is deleted when the lease ends.
+        ttl: delete the key after this many seconds. It gets a lease of its own, which costs one more request.
+        prev_kv: return the previous pair.
+        ignore_value: keep the value of the existing key.
+        ignore_lease: keep the lease of the existing key.
+        timeout_s: time limit in seconds.
+    """
     body = put_body(key, value, lease, prev_kv=prev_kv, ignore_value=ignore_value, ignore_lease=ignore_lease)
-    return Call(1, body, read_put, False, timeout_s)
+    if ttl is None:
+        return Call(1, body, read_put, False, timeout_s)
+    if lease or ignore_lease:
+        raise ValueError("ttl gives the key a new lease, so it cannot be combined with lease or ignore_lease")
+
+    def put_with_lease(granted: bytes) -> Call[PutResult]:
+        return Call(1, body + protobuf.integer(3, _read_lease(granted).lease), read_put, False)
+
+    return Call(9, lease_grant(as_ttl(ttl, "ttl")).body, read_put, True, timeout_s, put_with_lease)
 
 
 def get(
@@ -221,16 +325,14 @@ def get(
     return Call(2, range_body(key, revision=revision, serializable=serializable), read_first, True, timeout_s)
 
 
-def range_(key: Key, range_end: Key = b"", *, timeout_s: float | None = None, **options: Any) -> Call[RangeResult]:
-    """Return the pairs in `[key, range_end)`.
-
-    Options: limit, revision, order, sort_by, serializable, keys_only, count_only, min_mod_revision,
-    max_mod_revision, min_create_revision, max_create_revision.
-    """
+def range_(
+    key: Key, range_end: Key = b"", *, timeout_s: float | None = None, **options: Unpack[RangeOptions]
+) -> Call[RangeResult]:
+    """Return the pairs in `[key, range_end)`. `RangeOptions` describes the options."""
     return Call(2, range_body(key, range_end, **options), read_range, True, timeout_s)
 
 
-def get_prefix(prefix: Key, *, timeout_s: float | None = None, **options: Any) -> Call[RangeResult]:
+def get_prefix(prefix: Key, *, timeout_s: float | None = None, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
     """Return the pairs whose keys begin with `prefix`. Options as for `range`."""
     return range_(*prefix_range(prefix), timeout_s=timeout_s, **options)
 
@@ -249,7 +351,8 @@ def delete_prefix(prefix: Key, *, prev_kv: bool = False, timeout_s: float | None
 
 def compact(revision: int, *, physical: bool = False, timeout_s: float | None = None) -> Call[CompactResult]:
     """Delete the history before `revision`. With `physical`, return after its space is free."""
-    return Call(5, protobuf.integer(1, revision) + protobuf.integer(2, physical), _read_compact, False, timeout_s)
+    body = protobuf.integer(1, as_int(revision, "revision")) + protobuf.integer(2, physical)
+    return Call(5, body, _read_compact, False, timeout_s)
 
 
 def _read_lease(body: bytes) -> LeaseResult:
@@ -271,23 +374,26 @@ def lease_grant(ttl_s: int, lease: int = 0, *, timeout_s: float | None = None) -
 
     Without an id the grant is repeated after an unknown outcome: at worst, a lease without keys remains for `ttl_s`.
     """
-    return Call(9, protobuf.integer(1, ttl_s) + protobuf.integer(2, lease), _read_lease, not lease, timeout_s)
+    body = protobuf.integer(1, as_int(ttl_s, "ttl_s")) + protobuf.integer(2, as_int(lease, "lease"))
+    return Call(9, body, _read_lease, not lease, timeout_s)
 
 
-def lease_revoke(lease: int, *, timeout_s: float | None = None) -> Call[int]:
+def lease_revoke(lease: LeaseLike, *, timeout_s: float | None = None) -> Call[int]:
     """Revoke a lease and delete its keys. Return the revision."""
     read = lambda body: revision_of(protobuf.decode(protobuf.COMPACT, body))  # noqa: E731 - the response has only a header
-    return Call(10, protobuf.integer(1, lease), read, False, timeout_s)
+    return Call(10, protobuf.integer(1, lease_id(lease)), read, False, timeout_s)
 
 
-def lease_keep_alive(lease: int, *, timeout_s: float | None = None) -> Call[LeaseResult]:
+def lease_keep_alive(lease: LeaseLike, *, timeout_s: float | None = None) -> Call[LeaseResult]:
     """Renew a lease. `ttl_s` of the result is 0 if the lease does not exist."""
-    return Call(11, protobuf.integer(1, lease), _read_lease, True, timeout_s)
+    return Call(11, protobuf.integer(1, lease_id(lease)), _read_lease, True, timeout_s)
 
 
-def lease_time_to_live(lease: int, *, keys: bool = False, timeout_s: float | None = None) -> Call[LeaseTimeResult]:
+def lease_time_to_live(
+    lease: LeaseLike, *, keys: bool = False, timeout_s: float | None = None
+) -> Call[LeaseTimeResult]:
     """Return the remaining time of a lease and, with `keys`, the keys attached to it."""
-    return Call(12, protobuf.integer(1, lease) + protobuf.integer(2, keys), _read_lease_time, True, timeout_s)
+    return Call(12, protobuf.integer(1, lease_id(lease)) + protobuf.integer(2, keys), _read_lease_time, True, timeout_s)
 
 
 def leases(*, timeout_s: float | None = None) -> Call[tuple[int, ...]]:
@@ -325,7 +431,7 @@ def status(*, timeout_s: float | None = None) -> Call[StatusResult]:
 
 def hash_kv(revision: int = 0, *, timeout_s: float | None = None) -> Call[HashResult]:
     """Return the hash of the connected member's key-value data."""
-    return Call(7, protobuf.integer(1, revision), _read_hash, True, timeout_s)
+    return Call(7, protobuf.integer(1, as_int(revision, "revision")), _read_hash, True, timeout_s)
 
 
 def alarms(*, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
@@ -351,7 +457,7 @@ def downgrade(action: DowngradeAction, version: str = "", *, timeout_s: float | 
     Raises:
         RequestRefused: `version` is malformed or not one minor version lower, or a downgrade is in progress.
     """
-    body = protobuf.integer(1, DOWNGRADE_ACTIONS[action]) + protobuf.blob(2, version.encode())
+    body = protobuf.integer(1, as_choice(action, DOWNGRADE_ACTIONS, "action")) + protobuf.blob(2, version.encode())
     return Call(63, body, _read_downgrade, action == "validate", timeout_s)
 
 
@@ -367,7 +473,7 @@ def hash_all(*, timeout_s: float | None = None) -> Call[int]:
 
 def move_leader(member: int, *, timeout_s: float | None = None) -> Call[None]:
     """Transfer leadership from the connected member, which must be the leader, to `member`."""
-    return Call(45, protobuf.integer(1, member), lambda _body: None, False, timeout_s)
+    return Call(45, protobuf.integer(1, as_int(member, "member")), lambda _body: None, False, timeout_s)
 
 
 def _read_members(body: bytes) -> tuple[Member, ...]:
@@ -391,18 +497,21 @@ def member_add(peer_urls: Iterable[str], *, learner: bool = False, timeout_s: fl
 
 def member_remove(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
     """Remove a member permanently; its node stops. Return the remaining members."""
-    return Call(42, protobuf.integer(1, member), _read_members, False, timeout_s)
+    return Call(42, protobuf.integer(1, as_int(member, "member")), _read_members, False, timeout_s)
 
 
 def member_update(member: int, peer_urls: Iterable[str], *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
     """Change the peer URLs of a member. Return the members."""
-    return Call(43, protobuf.integer(1, member) + _texts(2, peer_urls), _read_members, False, timeout_s)
+    return Call(
+        43, protobuf.integer(1, as_int(member, "member")) + _texts(2, peer_urls), _read_members, False, timeout_s
+    )
 
 
 def member_promote(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
     """Make a learner a voting member, once its log is up to date. Return the members."""
-    return Call(44, protobuf.integer(1, member), _read_members, False, timeout_s)
+    return Call(44, protobuf.integer(1, as_int(member, "member")), _read_members, False, timeout_s)
 
 
 def _texts(number: int, values: Iterable[str]) -> bytes:
+    values = [values] if isinstance(values, str) else values
     return b"".join(protobuf.message(number, value.encode()) for value in values)

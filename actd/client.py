@@ -2,38 +2,40 @@
 
 `with Client() as client: client.put("k", "v")`
 
-Calls that several threads start at the same time are sent in one batch.
+With ZeroMQ, calls that several threads start at the same time are sent in one batch.
 
 After its first call a client has a thread, so since Python 3.12 `os.fork` gives a `DeprecationWarning`. The child makes
 a thread, a socket and locks of its own, and uses none of the parent's.
 """
 
 import contextlib
+import math
 import os
+import select
 import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 from actd import calls
-from actd._base_client import BaseClient
+from actd._base_client import BaseClient, call_method
 from actd._driver import BlockingResource, Monitor, run
 from actd._session import DoneCallback, Session
-from actd._socket import DealerSocket, SocketPoller
+from actd._transport import Connector, Transport
 from actd.auth import Auth
 from actd.cache import Cache
-from actd.calls import Call, Key
-from actd.curve import CurveKeys
+from actd.calls import Call
 from actd.documents import Documents
 from actd.errors import ActdError, ClientClosed
 from actd.leases import Lease
 from actd.range_stream import RangeStream
-from actd.results import DeleteResult, KeyValue, PutResult, TxnResult
+from actd.results import TxnResult
 from actd.watch import Watch
 from protocol.documents.rpc import D, Document, Rpc
 
+P = ParamSpec("P")
 R = TypeVar("R")
 PIPELINE_CALLS_MAX: Final = 10_000
 
@@ -41,9 +43,9 @@ PIPELINE_CALLS_MAX: Final = 10_000
 class _Worker:
     """One background thread that owns the socket and the session. It belongs to one process."""
 
-    def __init__(self, session: Session, curve: CurveKeys | None) -> None:
+    def __init__(self, session: Session, connector: Connector) -> None:
         self.pid = os.getpid()
-        self._curve = curve
+        self._connector = connector
         self.session = session
         self._lock = threading.Lock()
         self._new_calls: list[tuple[Call[Any], float, Future[Any]]] = []
@@ -89,7 +91,7 @@ class _Worker:
             self._thread.join()
 
     def _run(self) -> None:
-        transport = DealerSocket(self._curve)
+        transport = self._connector.transport()
         try:
             self._run_until_closed(transport)
         finally:
@@ -101,21 +103,26 @@ class _Worker:
             os.close(self._wake_read_fd)
             transport.close(self.session.close())
 
-    def _run_until_closed(self, transport: DealerSocket) -> None:
-        waiter = SocketPoller(self._wake_read_fd)
+    def _run_until_closed(self, transport: Transport) -> None:
+        poller = self._poller()
         session = self.session
         while self._take_new_work():
             now = time.monotonic()
             session.tick(now)
             if session.needs_reconnect:
-                transport.connect(session.endpoint)
-                session.connected(now)
-            for frame in session.take_frames(now):
-                transport.send(frame)
-            waiter.wait(transport, session.deadline(now) - time.monotonic())
-            now = time.monotonic()
-            for frame in transport.receive():
-                session.received(frame, now)
+                self._connector.reconnect(session, transport, now)
+                poller = self._poller(transport.fileno())
+            for message in session.take_messages(now):
+                transport.send(message)
+            if not transport.readable():
+                poller.poll(max(0, math.ceil((session.deadline(now) - time.monotonic()) * 1000)))
+            transport.deliver(session, time.monotonic())
+
+    def _poller(self, *descriptors: int) -> "select.poll":
+        poller = select.poll()
+        for descriptor in (self._wake_read_fd, *descriptors):
+            poller.register(descriptor, select.POLLIN)
+        return poller
 
     def _take_new_work(self) -> bool:
         """Pass new calls to the session. Return False once the client is being closed."""
@@ -157,11 +164,11 @@ class _ThreadMonitor(threading.Condition):
 class _ThreadDriver:
     """A `Driver` that blocks. It starts one worker in each process that uses it."""
 
-    def __init__(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
+    def __init__(self, make_session: Callable[[], Session], connector: Connector, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self.closed = False
         self._make_session = make_session
-        self._curve = curve
+        self._connector = connector
         self._worker: _Worker | None = None
         self._lock = threading.Lock()
         self._pid = os.getpid()
@@ -188,7 +195,7 @@ class _ThreadDriver:
             with self._lock:
                 worker = self._worker
                 if worker is None:
-                    worker = self._worker = _Worker(self._make_session(), self._curve)
+                    worker = self._worker = _Worker(self._make_session(), self._connector)
         return worker
 
     def close(self) -> None:
@@ -227,8 +234,8 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult], BlockingRe
     _driver: _ThreadDriver
     _lease_class, _watch_class, _cache_class, _range_stream_class = Lease, Watch, Cache, RangeStream
 
-    def _set_up(self, make_session: Callable[[], Session], curve: CurveKeys | None, timeout_s: float) -> None:
-        self._driver = _ThreadDriver(make_session, curve, timeout_s)
+    def _set_up(self, make_session: Callable[[], Session], connector: Connector, timeout_s: float) -> None:
+        self._driver = _ThreadDriver(make_session, connector, timeout_s)
         self.auth = Auth(self._driver)
         """Users, roles, permissions."""
 
@@ -261,8 +268,13 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult], BlockingRe
         return Documents(self._driver, rpc, request, timeout_s)
 
 
+def _started(make: Callable[P, Call[R]]) -> Callable[Concatenate["Pipeline", P], Future[R]]:
+    """Return the method that starts the call of `make`."""
+    return cast("Callable[Concatenate[Pipeline, P], Future[R]]", call_method(make))
+
+
 class Pipeline:
-    """Calls that are sent in batches. Each method returns a future."""
+    """Calls that are sent in batches. Each method takes the arguments of the client's, and returns a future."""
 
     def __init__(self, client: Client, max_open_calls: int) -> None:
         self._client = client
@@ -270,7 +282,7 @@ class Pipeline:
         self._futures: deque[Future[Any]] = deque()
         self._failed: BaseException | None = None
 
-    def _start(self, call: Call[R]) -> "Future[R]":
+    def _send(self, call: Call[R]) -> "Future[R]":
         while len(self._futures) >= self._max_open_calls:
             self._wait_for_oldest()
         future = self._client.submit(call)
@@ -282,17 +294,9 @@ class Pipeline:
         if self._failed is None:
             self._failed = error
 
-    def put(self, key: Key, value: Key = b"", **options: Any) -> "Future[PutResult]":
-        """Start a put."""
-        return self._start(calls.put(key, value, **options))
-
-    def get(self, key: Key, **options: Any) -> "Future[KeyValue | None]":
-        """Start a get."""
-        return self._start(calls.get(key, **options))
-
-    def delete(self, key: Key, range_end: Key = b"") -> "Future[DeleteResult]":
-        """Start a delete."""
-        return self._start(calls.delete(key, range_end))
+    put = _started(calls.put)
+    get = _started(calls.get)
+    delete = _started(calls.delete)
 
     def wait(self) -> None:
         """Wait for all calls. Raise the first error."""

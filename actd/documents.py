@@ -1,6 +1,7 @@
 """Iterators over the responses of the RPCs that only actd has; `protocol.documents` declares them."""
 
 from actd._driver import Driver
+from actd._methods import GRPC_PATHS
 from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
 from actd.errors import ActdError
 from protocol.documents.rpc import D, Document, Rpc, decode, encode
@@ -13,7 +14,8 @@ class _Queue(ReceiveQueue[D]):
 
     def __init__(self, rpc: Rpc[D], request: Document) -> None:
         super().__init__()
-        self.method = rpc.number
+        self.method, self.subject = rpc.number, rpc.name
+        GRPC_PATHS[rpc.number] = f"/{rpc.service}/{rpc.name}"
         self._rpc = rpc
         self._body = encode(request)
         self._has_begun = False

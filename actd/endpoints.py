@@ -1,4 +1,4 @@
-"""The endpoints that a client connects to first."""
+"""The endpoints that a client connects to first, and what the environment says about them."""
 
 import os
 import re
@@ -9,37 +9,64 @@ ENDPOINTS_VARIABLE: Final = "ACTD_ENDPOINTS"
 """Environment variable with endpoints for clients that are created without any, separated by commas."""
 LOCAL_ENDPOINTS: Final = ("tcp://127.0.0.1:2381", "tcp://127.0.0.1:22381", "tcp://127.0.0.1:32381")
 """The nodes of the shipped `cluster.toml`. A single node with default settings has the first one."""
-_ENDPOINT: Final = re.compile(r"(?:tcp://)?((?:[a-zA-Z0-9][\w.-]*|\[[0-9a-fA-F.]*:[\w:.%]*\]):(\d{1,5}))", re.ASCII)
+_ENDPOINT: Final = re.compile(
+    r"(?:(tcp|https?)://)?((?:[a-zA-Z0-9][\w.-]*|\[[0-9a-fA-F.]*:[\w:.%]*\]):(\d{1,5}))(?(1)/?)", re.ASCII
+)
 
 
-def parse_endpoint(text: str) -> str:
-    """Return an endpoint in the form `tcp://host:port`, as servers name it.
+def is_zmq(endpoint: str) -> bool:
+    """Return whether an endpoint speaks ZeroMQ; the others speak gRPC."""
+    return endpoint.startswith("tcp://")
+
+
+def parse_endpoint(text: str, default_scheme: str = "tcp") -> str:
+    """Return an endpoint in the form `scheme://host:port`, as servers name it.
 
     Raises:
         ValueError: `text` has none of the accepted forms, which the message names.
     """
     found = _ENDPOINT.fullmatch(text.strip()) if isinstance(text, str) else None
-    if found is None or not 0 < int(found[2]) < 1 << 16:
+    if found is None or not 0 < int(found[3]) < 1 << 16:
         raise ValueError(
-            f"{text!r} is not an endpoint: write host:port, [IPv6 address]:port or tcp://host:port, with the member's "
-            "port for ZeroMQ clients (2381 by default)"
+            f"{text!r} is not an endpoint: write http://host:2379 or https://host:2379 for gRPC, or tcp://host:2381 "
+            "for ZeroMQ, with an IPv6 address in brackets"
         )
-    return f"tcp://{found[1]}"
+    return f"{found[1] or default_scheme}://{found[2]}"
 
 
-def initial_endpoints(endpoints: str | Sequence[str] | None) -> tuple[str, ...]:
-    """Return the given endpoints; for None, those of the environment variable or of the local cluster.
+def initial_endpoints(endpoints: str | Sequence[str] | None, *, has_tls: bool = False) -> tuple[str, ...]:
+    """Return the given endpoints; for None, those of `ACTD_ENDPOINTS`, of `ETCDCTL_ENDPOINTS`, or of this machine.
 
-    A string can contain several endpoints, separated by commas.
+    A string can contain several endpoints, separated by commas. With `has_tls`, `host:port` means `https://host:port`.
 
     Raises:
-        ValueError: there is no endpoint, or one is invalid.
+        ValueError: there is no endpoint, one is invalid, or they are of both transports.
     """
+    scheme = "https" if has_tls else "tcp"
     if endpoints is None:
-        endpoints = os.environ.get(ENDPOINTS_VARIABLE, LOCAL_ENDPOINTS)
+        endpoints = os.environ.get(ENDPOINTS_VARIABLE)
+    if endpoints is None and (endpoints := etcdctl_variable("ENDPOINTS")):
+        scheme = "https" if has_tls or etcdctl_variable("CACERT") or etcdctl_variable("CERT") else "http"
+    if endpoints is None:
+        endpoints = "127.0.0.1:2379" if has_tls else LOCAL_ENDPOINTS
     if isinstance(endpoints, str):
         endpoints = [entry for entry in endpoints.split(",") if entry.strip()]
-    found = tuple(map(parse_endpoint, endpoints))
+    found = tuple(dict.fromkeys(parse_endpoint(endpoint, scheme) for endpoint in endpoints))
     if not found:
         raise ValueError("a client needs at least one endpoint")
+    if len(set(map(is_zmq, found))) > 1:
+        raise ValueError(f"a client speaks either ZeroMQ (tcp://) or gRPC (http://, https://): {', '.join(found)}")
     return found
+
+
+def etcdctl_variable(name: str) -> str | None:
+    """Return the value of `ETCDCTL_<name>`, or None if it is missing or empty."""
+    return os.environ.get(f"ETCDCTL_{name}") or None
+
+
+def etcdctl_credentials() -> tuple[str, str]:
+    """Return user and password as etcdctl reads them: `ETCDCTL_USER` is `name:password` without `ETCDCTL_PASSWORD`."""
+    user, password = etcdctl_variable("USER") or "", etcdctl_variable("PASSWORD")
+    if password is None:
+        user, _, password = user.partition(":")
+    return user, password

@@ -1,5 +1,7 @@
 """The errors that a client raises, grouped by what the caller can do about them."""
 
+from typing import Final
+
 from protocol.errors import WIRE_ERRORS, ErrorCode
 
 
@@ -27,11 +29,47 @@ class Unsupported(RequestRefused):
     """The server does not have this call: it is etcd, or an older release."""
 
 
+class AuthenticationFailed(RequestRefused):
+    """The user or the password is wrong, or the cluster requires one and the client has none."""
+
+
+class PermissionDenied(RequestRefused):
+    """No role of the user allows the request."""
+
+
+class NotFound(RequestRefused):
+    """The lease, member, user or role does not exist. A `get` of a missing key returns None instead."""
+
+
+class LeaseNotFound(NotFound):
+    """The lease has expired, was revoked, or was never granted."""
+
+
+class AlreadyExists(RequestRefused):
+    """A lease, member, user or role with this id or name exists."""
+
+
+class Compacted(RequestRefused):
+    """The revision is older than the last compaction. Read the current state."""
+
+
+class FutureRevision(RequestRefused):
+    """The store has not reached this revision."""
+
+
+class NoSpace(RequestRefused):
+    """The store has reached its quota. It refuses writes until an operator frees space and clears the alarm."""
+
+
+class TooLarge(RequestRefused):
+    """The request has too many bytes or operations, or its response too many bytes. Divide it."""
+
+
 class Unavailable(ActdError):
     """No member could serve the call."""
 
 
-class WatchCompacted(ActdError):
+class WatchCompacted(Compacted):
     """Events that the watch has not delivered yet are compacted. Read the current state and watch from its revision.
 
     Attributes:
@@ -39,7 +77,7 @@ class WatchCompacted(ActdError):
     """
 
     def __init__(self, compact_revision: int) -> None:
-        super().__init__(f"history before revision {compact_revision} is compacted")
+        super().__init__(f"history before revision {compact_revision} is compacted", code=ErrorCode.COMPACTED)
         self.compact_revision = compact_revision
 
 
@@ -55,14 +93,41 @@ class ClientClosed(ActdError):
     """The client was closed while the call was open."""
 
 
+_C: Final = ErrorCode
+_CODES_BY_CLASS: Final[dict[type[ActdError], tuple[ErrorCode, ...]]] = {
+    CallTimedOut: (_C.TIMEOUT, _C.DEADLINE_EXCEEDED),
+    Unsupported: (_C.UNIMPLEMENTED,),
+    AuthenticationFailed: (_C.AUTH_FAILED, _C.USER_EMPTY, _C.INVALID_AUTH_TOKEN, _C.NO_PASSWORD_USER),
+    PermissionDenied: (_C.PERMISSION_DENIED,),
+    NotFound: (_C.KEY_NOT_FOUND, _C.MEMBER_NOT_FOUND, _C.USER_NOT_FOUND, _C.ROLE_NOT_FOUND),
+    LeaseNotFound: (_C.LEASE_NOT_FOUND,),
+    AlreadyExists: (
+        *(_C.LEASE_EXISTS, _C.MEMBER_EXISTS, _C.PEER_URL_EXISTS),
+        *(_C.USER_ALREADY_EXISTS, _C.ROLE_ALREADY_EXISTS),
+    ),
+    Compacted: (_C.COMPACTED,),
+    FutureRevision: (_C.FUTURE_REVISION,),
+    NoSpace: (_C.NO_SPACE,),
+    TooLarge: (_C.REQUEST_TOO_LARGE, _C.TOO_MANY_OPERATIONS, _C.RESPONSE_TOO_LARGE),
+}
+_CLASSES: Final[dict[int, type[ActdError]]] = {code: kind for kind, codes in _CODES_BY_CLASS.items() for code in codes}
+_CODES_BY_TEXT: Final = {
+    **{error.text: code for code, error in reversed(WIRE_ERRORS.items())},  # of two equal texts the first counts
+    "auth: revision in header is old": _C.AUTH_OLD_REVISION,  # etcd 3.4
+    "auth: invalid auth token": _C.INVALID_AUTH_TOKEN,
+    "raft proposal dropped": _C.NO_LEADER,
+}
+
+
+def code_of_text(text: str) -> int:
+    """Return the code of one of etcd's error texts, or 0. The reason for which a watch ends has a prefix."""
+    return _CODES_BY_TEXT.get(text.rpartition(" desc = ")[2], 0)
+
+
 def error_of(code: int, text: str) -> ActdError:
     """Return the exception for a response with `code` and etcd's `text`."""
     known = WIRE_ERRORS.get(ErrorCode(code)) if code in ErrorCode.__members__.values() else None
     if known is None:
         return ActdError(text, code=code)
-    kind = Unavailable if known.retryable else RequestRefused
-    if code in (ErrorCode.TIMEOUT, ErrorCode.DEADLINE_EXCEEDED):
-        kind = CallTimedOut
-    elif code == ErrorCode.UNIMPLEMENTED:
-        kind = Unsupported
+    kind = _CLASSES.get(code, Unavailable if known.retryable else RequestRefused)
     return kind(text, code=code, retryable=known.retryable, outcome_unknown=known.outcome_unknown)

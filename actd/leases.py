@@ -64,14 +64,14 @@ class KeepAlivePlan:
         return max(0.001, self.expires_at - now)
 
 
-class BaseLease(Resource):
+class BaseLease(Resource, calls.LeaseHandle):
     """A lease of either kind of client."""
 
     def __init__(self, client: _Client, ttl_s: int, lease: int = 0) -> None:
         """Entering the context grants the lease and keeps it alive. Leaving revokes it, unless it is lost.
 
         Attributes:
-            id: the lease id for puts; 0 before the context is entered.
+            id: the lease id; 0 before the context is entered.
             ttl_s: the granted time; at least the requested one.
             lost: an event that is set once the lease has expired or may have.
         """
@@ -79,7 +79,7 @@ class BaseLease(Resource):
         self.ttl_s = 0
         self.lost = threading.Event() if isinstance(self, Blocking) else asyncio.Event()
         self._driver = client._driver
-        self._grant = calls.lease_grant(ttl_s, lease)
+        self._grant = calls.lease_grant(calls.as_ttl(ttl_s, "ttl_s"), lease)
         self._changed = self._driver.monitor()
         """Notified when the lease is lost or left."""
 
@@ -127,7 +127,7 @@ class BaseLease(Resource):
 
 
 class Lease(BaseLease, BlockingResource):
-    """A lease that a thread keeps alive: ``with client.lease(10) as lease: client.put("k", lease=lease.id)``."""
+    """A lease that a thread keeps alive: ``with client.lease(10) as lease: client.put("k", lease=lease)``."""
 
     lost: threading.Event
 

@@ -145,6 +145,11 @@ MEMBER: Final[Spec] = {
     5: Field("is_learner", "bool"),
 }
 MEMBERS: Final[Spec] = {1: _HEADER_FIELD, 2: Field("members", "message", repeated=True, inner=MEMBER)}
+IDENTITY: Final[Spec] = {
+    **MEMBERS,
+    1: Field("header", "message", inner={1: Field("cluster_id", "uint"), 2: Field("member_id", "uint")}),
+}
+"""The list of members with the ids of the cluster and of the member that answers."""
 MEMBER_ADDED: Final[Spec] = {1: _HEADER_FIELD, 2: Field("member", "message", inner=MEMBER)}
 ALARMS: Final[Spec] = {
     1: _HEADER_FIELD,

@@ -1,5 +1,6 @@
 """The results of calls: immutable and typed."""
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -59,6 +60,13 @@ class KeyValue(BaseModel):
         """The key as UTF-8 text."""
         return self.key.decode()
 
+    def json(self) -> Any:  # type: ignore[override]  # pydantic's is deprecated, and dumps the whole pair
+        """Return the value parsed as JSON, or raise a `ValueError` that names the key."""
+        try:
+            return json.loads(self.value)
+        except ValueError as error:
+            raise ValueError(f"the value of {printable(self.key)} is not JSON: {error}") from None
+
     def __str__(self) -> str:
         return f"{printable(self.key)}: {printable(self.value)}"
 
@@ -90,6 +98,10 @@ class WatchEvent(BaseModel):
     def revision(self) -> int:
         """The revision of the change."""
         return self.pair.mod_revision
+
+    def json(self) -> Any:  # type: ignore[override]  # as in `KeyValue`
+        """Return the new value parsed as JSON; None for a deletion."""
+        return self.pair.json() if self.kind == "put" else None
 
     def __str__(self) -> str:
         return f"put {self.pair}" if self.kind == "put" else f"delete {printable(self.key)}"

@@ -5,10 +5,10 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar, Unpack
 
 from actd import calls, protobuf
-from actd.calls import Call, Key, as_bytes
+from actd.calls import Call, Key, LeaseLike, RangeOptions, as_bytes, as_int, lease_id
 from actd.results import TxnResult
 from protocol.varint import varint
 
@@ -50,9 +50,12 @@ class Subject(_Unevaluated):
         code, number = _TARGETS[self.target]
         body = protobuf.integer(1, result) + protobuf.integer(2, code) + protobuf.blob(3, self.key)
         if self.target == "value":
-            body += protobuf.message(number, as_bytes(operand))
+            body += protobuf.message(number, as_bytes(operand, "the value to compare with"))
         else:
-            body += varint(number << 3) + varint(int(operand))
+            operand = (
+                lease_id(operand) if self.target == "lease" else as_int(operand, f"the {self.target} to compare with")
+            )
+            body += varint(number << 3) + varint(operand)
         return Condition(body + protobuf.blob(64, self.range_end))
 
     def __eq__(self, operand: object) -> Condition:  # type: ignore[override]  # returns a condition, not a bool
@@ -72,27 +75,27 @@ class Subject(_Unevaluated):
 
 def value(key: Key, range_end: Key = b"") -> Subject:
     """Return the value of `key`, for comparisons. A missing key matches no comparison."""
-    return Subject("value", as_bytes(key), as_bytes(range_end))
+    return Subject("value", as_bytes(key), as_bytes(range_end, "range_end"))
 
 
 def version(key: Key, range_end: Key = b"") -> Subject:
     """Return the version of `key`: the number of writes since its creation; 0 if it does not exist."""
-    return Subject("version", as_bytes(key), as_bytes(range_end))
+    return Subject("version", as_bytes(key), as_bytes(range_end, "range_end"))
 
 
 def create_revision(key: Key, range_end: Key = b"") -> Subject:
     """Return the revision that created `key`; 0 if it does not exist."""
-    return Subject("create_revision", as_bytes(key), as_bytes(range_end))
+    return Subject("create_revision", as_bytes(key), as_bytes(range_end, "range_end"))
 
 
 def mod_revision(key: Key, range_end: Key = b"") -> Subject:
     """Return the revision of the last write to `key`; 0 if it does not exist."""
-    return Subject("mod_revision", as_bytes(key), as_bytes(range_end))
+    return Subject("mod_revision", as_bytes(key), as_bytes(range_end, "range_end"))
 
 
 def lease(key: Key, range_end: Key = b"") -> Subject:
     """Return the lease of `key`; 0 if it has none."""
-    return Subject("lease", as_bytes(key), as_bytes(range_end))
+    return Subject("lease", as_bytes(key), as_bytes(range_end, "range_end"))
 
 
 class Operation:
@@ -105,7 +108,7 @@ class Operation:
 class Put(Operation):
     """Store a key and its value."""
 
-    def __init__(self, key: Key, value: Key = b"", *, lease: int = 0, prev_kv: bool = False) -> None:
+    def __init__(self, key: Key, value: Key = b"", *, lease: LeaseLike = 0, prev_kv: bool = False) -> None:
         body = calls.put_body(key, value, lease, prev_kv=prev_kv, ignore_value=False, ignore_lease=False)
         super().__init__(2, body)
 
@@ -113,7 +116,7 @@ class Put(Operation):
 class Get(Operation):
     """Read a key or a range. Options as for `Client.range`."""
 
-    def __init__(self, key: Key, range_end: Key = b"", **options: Any) -> None:
+    def __init__(self, key: Key, range_end: Key = b"", **options: Unpack[RangeOptions]) -> None:
         super().__init__(1, calls.range_body(key, range_end, **options))
 
 
@@ -159,6 +162,13 @@ class TxnParts(_Unevaluated):
         return Call(4, self.body(), calls.read_txn, False, timeout_s)
 
 
+def _all_of(kind: type[R], arguments: tuple[R, ...], expected: str) -> tuple[R, ...]:
+    for argument in arguments:
+        if not isinstance(argument, kind):
+            raise TypeError(f"{expected}, not {type(argument).__name__}")
+    return arguments
+
+
 class Txn(TxnParts, Generic[R]):
     """A transaction to build; `commit` sends it."""
 
@@ -168,17 +178,17 @@ class Txn(TxnParts, Generic[R]):
 
     def if_(self, *conditions: Condition) -> "Txn[R]":
         """Add conditions. The branch `then` runs if all of them are true."""
-        self._conditions += conditions
+        self._conditions += _all_of(Condition, conditions, 'if_ takes conditions such as version("k") == 0')
         return self
 
     def then(self, *operations: Operation) -> "Txn[R]":
         """Add operations to run if all conditions are true."""
-        self._then += operations
+        self._then += _all_of(Operation, operations, "then takes Put, Get, Delete or Nested")
         return self
 
     def else_(self, *operations: Operation) -> "Txn[R]":
         """Add operations to run if a condition is false."""
-        self._else += operations
+        self._else += _all_of(Operation, operations, "else_ takes Put, Get, Delete or Nested")
         return self
 
     def commit(self, *, timeout_s: float | None = None) -> R:

@@ -7,15 +7,20 @@ first revision that was not received completely. No event follows an error.
 from typing import Any, Final, Literal
 
 from actd import protobuf
-from actd._driver import Driver, run
+from actd._driver import Driver, run, timed_out
 from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
-from actd.calls import WATCH_METHOD, Key, as_bytes
-from actd.errors import CallTimedOut, RequestRefused, WatchCompacted
+from actd.calls import WATCH_METHOD, Key, as_bytes, as_choice, as_int, describe_range
+from actd.errors import ActdError, RequestRefused, WatchCompacted, code_of_text, error_of
 from actd.results import KeyValue, WatchEvent
 from protocol.varint import varint
 
 FILTERS: Final = {"put": 0, "delete": 1}
 Filter = Literal["put", "delete"]
+
+
+def _refusal(reason: str) -> ActdError:
+    code = code_of_text(reason)
+    return error_of(code, reason.rpartition(" desc = ")[2]) if code else RequestRefused(reason)
 
 
 class WatchQueue(ReceiveQueue[WatchEvent]):
@@ -37,13 +42,15 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         """Whether the server has confirmed the watch: no later event is missed."""
         self.revision = 0
         """All events up to this revision are in `items` or were consumed."""
-        self._next = start_revision
-        self._range = protobuf.blob(1, as_bytes(key)) + protobuf.blob(2, as_bytes(range_end))
+        self._next = as_int(start_revision, "start_revision")
+        key, range_end = as_bytes(key), as_bytes(range_end, "range_end")
+        self.subject = describe_range(key, range_end)
+        self._range = protobuf.blob(1, key) + protobuf.blob(2, range_end)
         self._options = protobuf.integer(4, 1) + protobuf.integer(6, prev_kv) + protobuf.integer(8, 1)
         self._fragments: list[WatchEvent] = []
         """The events of a large revision until its last part arrives. Without fragments it could exceed a message."""
         if without is not None:
-            self._options += varint(5 << 3) + varint(FILTERS[without])
+            self._options += varint(5 << 3) + varint(as_choice(without, FILTERS, "without"))
 
     def _request(self) -> bytes:
         self._fragments = []
@@ -55,7 +62,7 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         if fields.get("canceled"):
             compacted = fields.get("compact_revision", 0)
             reason = fields.get("cancel_reason") or "the watch was canceled"
-            self.error = WatchCompacted(compacted) if compacted else RequestRefused(reason)
+            self.error = WatchCompacted(compacted) if compacted else _refusal(reason)
             return
         if fields.get("created"):
             self.started = True
@@ -70,8 +77,9 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
             return
         events, self._fragments = self._fragments, []
         self._add(events, len(message))
-        # A response contains complete revisions, and its header is not ahead of the events sent to this watch.
-        self._next = max(self._next, revision + 1)
+        # A response contains complete revisions. While etcd sends history, its header is ahead of the events.
+        if events or "events" not in fields:
+            self._next = max(self._next, (events[-1].revision if events else revision) + 1)
         self.revision = self._next - 1
 
     def _events(self, fields: dict[str, Any]) -> list[WatchEvent]:
@@ -93,7 +101,7 @@ class _Watch(Reader[WatchEvent]):
     async def _start(self, timeout_s: float | None) -> None:
         if not await self._wait(lambda: self._queue.started, timeout_s):
             await self._exit()
-            raise CallTimedOut("the watch did not start in time", retryable=True)
+            raise timed_out(self._driver, "the watch did not start in time")
 
     @property
     def revision(self) -> int:

@@ -10,10 +10,11 @@ from typing import Generic, TypeVar
 from actd._driver import Blocking, Driver
 from actd._streams import Reader
 from actd.aio import AsyncClient
+from actd.calls import Key, as_bytes
 from actd.client import Client
 from actd.errors import ActdError, CallTimedOut, WatchCompacted
 from actd.leases import BaseLease
-from actd.results import TxnResult, WatchEvent
+from actd.results import TxnResult, WatchEvent, printable
 from actd.txn import Condition, Operation, TxnParts
 from actd.watch import Filter, WatchQueue
 
@@ -27,11 +28,19 @@ class NotHeld(ActdError):
 class Recipe(Generic[AnyClient]):
     """Base class of the recipes."""
 
-    def __init__(self, client: AnyClient) -> None:
+    def __init__(self, client: AnyClient, name: Key = b"") -> None:
         if isinstance(self, Blocking) != isinstance(client, Blocking):
             raise TypeError(f"{type(self).__name__} does not work with {type(client).__name__}")
         self._client = client
         self._driver: Driver = client._driver
+        self._name = as_bytes(name, "name")
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({printable(self._name)!r}{self._state()})"
+
+    def _state(self) -> str:
+        """Return what `repr` shows after the name."""
+        return ""
 
 
 async def repeatable_txn(

@@ -9,9 +9,9 @@ from typing import Any, Final, Generic, cast
 
 from actd import calls
 from actd._base_client import AnyLease
-from actd._driver import Asyncio, AsyncResource, Blocking, BlockingResource, Driver, Resource, outcome, run, shared
+from actd._driver import AsyncResource, BlockingResource, Driver, Resource, outcome, run, shared
 from actd.aio import AsyncClient
-from actd.calls import Key, as_bytes, prefix_end
+from actd.calls import Key, as_bytes, as_int, as_ttl, prefix_end
 from actd.client import Client
 from actd.errors import ActdError, CallTimedOut
 from actd.leases import AsyncLease, Lease, LeaseLost
@@ -78,12 +78,17 @@ class _Holder(Recipe[AnyClient], Generic[AnyClient, AnyLease]):
     _places = 1
 
     def __init__(self, client: AnyClient, name: Key, *, ttl_s: int = DEFAULT_TTL_S) -> None:
-        super().__init__(client)
+        super().__init__(client, name)
         self._queue = LockQueue(self._driver, name)
-        self._ttl_s = ttl_s
+        self._ttl_s = as_ttl(ttl_s, "ttl_s")
         self._lease: AnyLease | None = None
         self._lease_id = 0
         self._token = 0
+
+    def _state(self) -> str:
+        if not self._token:
+            return "; not held" if self._lease is None else "; waiting"
+        return f"; {'lost' if self.lost else 'held'}, token {self._token}"
 
     @property
     def token(self) -> int:
@@ -196,7 +201,7 @@ class _Semaphore(_Lock[AnyClient, AnyLease]):
     """A semaphore of either kind of client."""
 
     def __init__(self, client: AnyClient, name: Key, limit: int, *, ttl_s: int = DEFAULT_TTL_S) -> None:
-        if limit < 1:
+        if as_int(limit, "limit") < 1:
             raise ValueError("limit must be at least 1")
         super().__init__(client, name, ttl_s=ttl_s)
         self._places = limit
@@ -210,18 +215,29 @@ class AsyncSemaphore(_Semaphore[AsyncClient, AsyncLease], AsyncLock):
     """`Semaphore` for asyncio."""
 
 
-class _Election(_Holder[AnyClient, AnyLease]):
+class _Election(_Holder[AnyClient, AnyLease], Resource):
     """An election of either kind of client."""
 
+    def __init__(self, client: AnyClient, name: Key, value: Key = b"", *, ttl_s: int = DEFAULT_TTL_S) -> None:
+        """`value` is what this client proclaims when it is elected, for example its address."""
+        super().__init__(client, name, ttl_s=ttl_s)
+        self._value = as_bytes(value, "value")
+
+    async def _enter(self) -> None:
+        await outcome(cast("Any", self).campaign)
+
+    async def _exit(self) -> None:
+        await outcome(cast("Any", self).resign)
+
     @shared
-    async def campaign(self, value: Key = b"", *, timeout_s: float | None = None) -> int:
-        """Wait to be elected, proclaim `value` and return the fencing token.
+    async def campaign(self, value: Key | None = None, *, timeout_s: float | None = None) -> int:
+        """Wait to be elected, proclaim `value` or that of the constructor, and return the fencing token.
 
         Raises:
             CallTimedOut: other clients led for longer than `timeout_s`.
             LeaseLost: the lease was lost while waiting.
         """
-        return await self._acquire(value, timeout_s)
+        return await self._acquire(self._value if value is None else as_bytes(value, "value"), timeout_s)
 
     @shared
     async def proclaim(self, value: Key) -> int:
@@ -257,8 +273,11 @@ class _Election(_Holder[AnyClient, AnyLease]):
         return found.pairs[0]
 
 
-class Election(_Election[Client, Lease], Blocking):
-    """An election: one leader at a time, whose value all clients can read."""
+class Election(_Election[Client, Lease], BlockingResource):
+    """An election: one leader at a time, whose value all clients can read.
+
+    ``with Election(client, "scheduler", "host-a") as election:`` campaigns, and resigns at the end of the block.
+    """
 
     def observe(self, *, timeout_s: float | None = None) -> Iterator[KeyValue]:
         """Yield each leader and each value it proclaims, unless compacted. End after `timeout_s` without a change."""
@@ -267,7 +286,7 @@ class Election(_Election[Client, Lease], Blocking):
             yield leader
 
 
-class AsyncElection(_Election[AsyncClient, AsyncLease], Asyncio):
+class AsyncElection(_Election[AsyncClient, AsyncLease], AsyncResource):
     """`Election` for asyncio."""
 
     async def observe(self, *, timeout_s: float | None = None) -> AsyncIterator[KeyValue]:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from actd import calls
 from actd._driver import Asyncio, Blocking, shared
 from actd.aio import AsyncClient
-from actd.calls import Key, as_bytes, prefix_end
+from actd.calls import Key, LeaseLike, as_int, as_ttl, prefix_end
 from actd.client import Client
 from actd.errors import ActdError
 from actd.leases import BaseLease
@@ -24,29 +24,30 @@ class _Barrier(Recipe[AnyClient]):
     """A barrier is closed while its key exists."""
 
     def __init__(self, client: AnyClient, name: Key) -> None:
-        super().__init__(client)
-        self._key = as_bytes(name)
+        super().__init__(client, name)
 
     @shared
-    async def hold(self, lease: int = 0) -> bool:
+    async def hold(self, lease: LeaseLike = 0) -> bool:
         """Close the barrier. Return False if it was already closed.
 
         With a lease, the barrier opens when the lease ends.
         """
-        done = await repeatable_txn(self._driver, create_revision(self._key) == 0, then=(Put(self._key, lease=lease),))
+        done = await repeatable_txn(
+            self._driver, create_revision(self._name) == 0, then=(Put(self._name, lease=lease),)
+        )
         return done.succeeded
 
     @shared
     async def release(self) -> bool:
         """Open the barrier. Return False if it was already open."""
-        return bool((await self._driver.call(calls.delete(self._key)._replace(repeatable=True))).deleted)
+        return bool((await self._driver.call(calls.delete(self._name)._replace(repeatable=True))).deleted)
 
     @shared
     async def wait(self, *, timeout_s: float | None = None) -> int:
         """Return a revision at which the barrier was open, or raise `CallTimedOut` after `timeout_s`."""
         waiter = Waiter(self._driver, timeout_s)
-        while found := await self._driver.call(calls.range_(self._key)):
-            await waiter.event(self._key, b"", found.revision + 1, "put")
+        while found := await self._driver.call(calls.range_(self._name)):
+            await waiter.event(self._name, b"", found.revision + 1, "put")
         return found.revision
 
 
@@ -66,14 +67,14 @@ class _DoubleBarrier(Recipe[AnyClient]):
     """
 
     def __init__(self, client: AnyClient, name: Key, count: int, *, ttl_s: int = DEFAULT_TTL_S) -> None:
-        if count < 1:
+        if as_int(count, "count") < 1:
             raise ValueError("count must be at least 1")
-        super().__init__(client)
-        self._prefix = as_bytes(name) + b"/"
+        super().__init__(client, name)
+        self._prefix = self._name + b"/"
         self._ready = self._prefix + b"ready"
         self._queue = LockQueue(self._driver, self._prefix + b"waiters")
         self._count = count
-        self._ttl_s = ttl_s
+        self._ttl_s = as_ttl(ttl_s, "ttl_s")
         self._lease: BaseLease | None = None
         self._created = 0
         self._last = 0
@@ -158,15 +159,15 @@ class _Queue(Recipe[AnyClient]):
     _has_priorities = True
 
     def __init__(self, client: AnyClient, name: Key) -> None:
-        super().__init__(client)
-        self._prefix = as_bytes(name) + b"/"
+        super().__init__(client, name)
+        self._prefix = self._name + b"/"
 
     @shared
-    async def enqueue(self, value: Key, priority: int = 0, *, lease: int = 0) -> int:
+    async def enqueue(self, value: Key, priority: int = 0, *, lease: LeaseLike = 0) -> int:
         """Add an element and return its revision. With a lease, the element is deleted when the lease ends."""
         if priority and not self._has_priorities:
             raise ValueError("a queue has no priorities")
-        if not 0 <= priority <= 0xFFFF:
+        if not 0 <= as_int(priority, "priority") <= 0xFFFF:
             raise ValueError("a priority is between 0 and 65535")
         key = self._prefix + f"{priority:04x}/{uuid.uuid4().hex}".encode()
         done = await repeatable_txn(

@@ -49,7 +49,7 @@ class _Memory(Recipe[AnyClient]):
 
     def put(self, key: Key, value: Key) -> None:
         """Write `key` at the commit."""
-        self._writes[as_bytes(key)] = as_bytes(value)
+        self._writes[as_bytes(key)] = as_bytes(value, "value")
 
     def delete(self, key: Key) -> None:
         """Delete `key` at the commit."""
@@ -78,6 +78,10 @@ class AsyncMemory(_Memory[AsyncClient], Asyncio):
     """The keys that a function passed to `transact_async` reads and writes."""
 
 
+class _Stopped(Exception):
+    """Carries a `StopIteration` of the user's function, which a coroutine would turn into a `RuntimeError`."""
+
+
 async def _transact(
     make_memory: Callable[[], AnyMemory], function: Callable[[AnyMemory], Awaitable[T]], attempts_max: int
 ) -> T:
@@ -103,9 +107,16 @@ def transact(
     """
 
     async def attempt(memory: Memory) -> T:
-        return function(memory)
+        try:
+            return function(memory)
+        except StopIteration as error:
+            raise _Stopped(error) from None
 
-    return run(_transact(lambda: Memory(client, isolation), attempt, attempts_max))
+    try:
+        return run(_transact(lambda: Memory(client, isolation), attempt, attempts_max))
+    except _Stopped as stopped:
+        (error,) = stopped.args
+    raise error
 
 
 async def transact_async(

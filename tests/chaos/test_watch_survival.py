@@ -28,7 +28,7 @@ def test_watch_and_cache_survive_death_of_every_member(cluster: Cluster) -> None
     """Each member in turn is killed and restarted; watch and cache get every key once and in order."""
     received: list[WatchEvent] = []
     with cluster.client() as writer, cluster.client() as reader:
-        watch = reader.watch("w/")
+        watch = reader.watch_prefix("w/")
         cache = reader.cache("w/")
 
         def listen() -> None:

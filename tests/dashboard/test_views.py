@@ -247,7 +247,7 @@ def test_names_and_values_are_never_markup(page: Page, cluster: Cluster) -> None
 
 
 def test_clients_view_shows_who_uses_the_cluster(page: Page, cluster: Cluster, tmp_path: Path) -> None:
-    with cluster.client() as client, client.watch("/shop/config/"):
+    with cluster.client() as client, client.watch_prefix("/shop/config/"):
         page.show("/clients")
         page.wait_for_text("/shop/config/*")
         page.wait_for_text("up to date")

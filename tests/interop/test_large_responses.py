@@ -99,7 +99,7 @@ def test_deletion_answers_and_notifies_with_all_previous_values(node: Cluster) -
     watch.cancel()
     with (
         node.client(timeout_s=CALL_S) as client,
-        client.watch("/large/", start_revision=deleted.header.revision, prev_kv=True) as events,
+        client.watch_prefix("/large/", start_revision=deleted.header.revision, prev_kv=True) as events,
     ):
         assert pairs(next(events).previous for _ in PAIRS) == PAIRS
     load(node)
@@ -119,7 +119,7 @@ def test_many_watchers_of_a_large_revision_do_not_each_have_it_in_memory(node: C
         assert len(json.loads(pages[0].readline())["result"]["events"]) == 40
     with node.client(timeout_s=CALL_S) as client, pytest.MonkeyPatch.context() as patch:
         patch.setattr(WatchQueue, "_request", lambda _: create.SerializeToString())
-        with client.watch("/large/") as events, pytest.raises(RequestRefused, match="over the byte budget"):
+        with client.watch_prefix("/large/") as events, pytest.raises(RequestRefused, match="over the byte budget"):
             next(events)
     websocket = WebSocket(address, "/v3/watch")
     websocket.send(json.loads(text))

@@ -144,7 +144,9 @@ def test_node_with_flags_starts_with_the_snapshot(saved: Saved, tmp_path: Path) 
     node = single_node(tmp_path)
     flags = [flag for flag in node.arguments if flag.startswith(("--name", "--data-dir", "--initial-cluster"))]
     for options, status in (([], 2), ([str(ROOT / "cluster.toml"), *flags], 2), (flags, 0)):
-        done = subprocess.run([ACTD, "restore", saved.snapshot, *options], cwd=tmp_path, capture_output=True, check=False)
+        done = subprocess.run(
+            [ACTD, "restore", saved.snapshot, *options], cwd=tmp_path, capture_output=True, check=False
+        )
         assert (done.returncode, bool(list(tmp_path.iterdir()))) == (status, not status), done.stderr
     with contextlib.closing(node), Client(node.zmq, timeout_s=60) as client:
         node.start()

@@ -193,7 +193,7 @@ def test_etcdctl_and_client_watch_for_longer_than_a_token_is_valid(signed: Signe
     with (
         subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as etcdctl_watch,
         Client(addresses, user="u", password="upw", timeout_s=WAIT_S) as client,
-        client.watch("own/", timeout_s=WAIT_S) as ours,
+        client.watch_prefix("own/", timeout_s=WAIT_S) as ours,
     ):
         try:
             assert etcdctl_watch.stdout is not None

@@ -34,7 +34,7 @@ from actd import (
     value,
     version,
 )
-from actd._socket import DealerSocket
+from actd._failover import endpoint_filter
 from actd.recipes import Lock
 from actd.txn import TxnParts
 from config.loader import load_config
@@ -112,7 +112,7 @@ def test_results_are_printed_as_text(client: Client) -> None:
     client.put("a/2", b"\xff")
     assert str(client.get("a/1")) == "a/1: ä"
     assert str(client.get_prefix("a/")) == "a/1: ä\na/2: \\xff"
-    with client.watch("a/", start_revision=2) as watch:
+    with client.watch_prefix("a/", start_revision=2) as watch:
         client.delete("a/1")
         assert [str(next(watch)) for _ in range(3)] == ["put a/1: ä", "put a/2: \\xff", "delete a/1"]
 
@@ -588,17 +588,25 @@ def test_both_clients_take_host_and_port_and_return_txn_results_that_are_true_if
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_invalid_endpoint_raises_at_once_and_names_the_forms(kind: Any) -> None:
     without_port = ("localhost", "tcp://localhost", "localhost:", "localhost:http", "localhost:0", "localhost:65536")
-    for wrong in (*without_port, "http://localhost:2379", ":2381", "::1:2381", "tcp://*:2381", "a b:1", "a:1/", 2381):
-        with pytest.raises(ValueError, match=r"is not an endpoint: write host:port, .* or tcp://host:port"):
+    for wrong in (
+        *without_port,
+        "ftp://localhost:2379",
+        "http://a",
+        ":2381",
+        "::1:2381",
+        "tcp://*:2381",
+        "a b:1",
+        "a:1/",
+        2381,
+    ):
+        with pytest.raises(ValueError, match=r"is not an endpoint: write http://host:2379 .* or tcp://host:2381"):
             kind(["localhost:2381", wrong])
 
 
-def test_invalid_endpoint_that_a_server_has_named_is_like_one_that_does_not_answer() -> None:
-    transport = DealerSocket()
-    transport.connect("tcp://no port")
-    transport.send(b"hello")
-    assert transport.receive() == []
-    transport.close()
+def test_endpoints_that_a_server_names_are_used_only_if_valid_and_of_the_same_scheme() -> None:
+    is_usable = endpoint_filter(None, ["https://a:1"])
+    named = ["https://b:2", "http://b:2", "tcp://b:2", "https://no port", "unixs://b:2"]
+    assert list(filter(is_usable, named)) == ["https://b:2"]
 
 
 def test_subclass_keeps_its_coroutines_and_with_calls_its_overrides(node: SingleNode) -> None:

@@ -10,7 +10,7 @@ from test_session import FOUND, GET, PUT, STORED, SessionHarness
 from actd._session import LOGIN_RETRY_DELAY_S, LOGINS_PER_CALL_MAX, RETRY_DELAY_S, Login
 from actd.auth import Auth
 from actd.calls import Call
-from actd.errors import ActdError, RequestRefused
+from actd.errors import ActdError, AuthenticationFailed, RequestRefused
 from actd.range_stream import RangeQueue
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
@@ -119,7 +119,7 @@ def test_wrong_password_ends_waiting_calls() -> None:
     harness = LoginHarness()
     harness.ask(GET)
     harness.answer(harness.login_call_id(harness.turn()), ErrorCode.AUTH_FAILED)
-    assert [type(error) for _, error in harness.ended] == [RequestRefused, RequestRefused]
+    assert [type(error) for _, error in harness.ended] == [AuthenticationFailed] * 2
     assert "invalid user ID or password" in str(harness.ended[0][1])
     harness.ask(GET)
     harness.login_call_id(harness.turn(LOGIN_RETRY_DELAY_S))

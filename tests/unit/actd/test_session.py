@@ -52,7 +52,7 @@ class SessionHarness:
         if self.session.needs_reconnect:
             self.connections.append(self.session.endpoint)
             self.session.connected(self.now)
-        return [codec.decode(frame) for frame in self.session.take_frames(self.now)]
+        return [codec.decode(codec.encode(message)) for message in self.session.take_messages(self.now)]
 
     def receive(self, message: Message) -> None:
         self.session.received(codec.encode(message), self.now)

@@ -52,7 +52,7 @@ def created(key: bytes = b"k", **fields: int) -> bytes:
 
 def test_watch_of_prefix_returns_its_events(client: Client) -> None:
     """Puts and deletions come in order. Events of other keys are omitted."""
-    with client.watch("a/") as watch:
+    with client.watch_prefix("a/") as watch:
         client.put("a/1", "x")
         client.put("b", "elsewhere")
         client.delete("a/1")
@@ -70,7 +70,7 @@ def test_watch_from_revision_returns_history_with_previous_pairs(client: Client)
     first = client.put("k", "1").revision
     client.put("k", "2")
     client.put("kk", "no")
-    with client.watch("k", b"", start_revision=first, prev_kv=True) as watch:
+    with client.watch("k", start_revision=first, prev_kv=True) as watch:
         one, two = watch.next(TIMEOUT_S), watch.next(TIMEOUT_S)
 
     assert one is not None

@@ -1,4 +1,4 @@
-"""Recipes of both clients with a real gateway and store: contention, lost leases, and remaining keys."""
+"""Recipes of both clients on both transports and with etcd: contention, lost leases, and remaining keys."""
 
 import asyncio
 import random
@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
 import pytest
+from client_servers import GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
 from clusters import wait_until
-from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import AsyncClient, CallTimedOut, Client, LeaseLost, Put
 from actd.recipes import (
@@ -38,26 +38,26 @@ from actd.recipes import (
 )
 from actd.results import KeyValue
 
+pytestmark = pytest.mark.processes
 TTL_S = 60
 LOSING_TTL_S = 6
 """For leases that are revoked: the client notices after a third of it. No machine pauses for the whole time."""
 
 
-@pytest.fixture(scope="module")
-def node() -> Iterator[SingleNode]:
+@pytest.fixture(scope="module", params=kinds(ZMQ, GRPC))
+def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
     """A running node. Each test uses its own names."""
-    made = SingleNode().start()
-    yield made
-    made.close()
+    with running(request.param, tmp_path_factory.mktemp("node")) as made:
+        yield made
 
 
 @pytest.fixture
-def client(node: SingleNode) -> Iterator[Client]:
+def client(node: Servers) -> Iterator[Client]:
     with Client(node.endpoint, timeout_s=TIMEOUT_S) as made:
         yield made
 
 
-def run_in_threads(node: SingleNode, count: int, work: Callable[[Client, int], object]) -> list[object]:
+def run_in_threads(node: Servers, count: int, work: Callable[[Client, int], object]) -> list[object]:
     """Run `work` in `count` threads, each with its own client. Return the results."""
 
     def one(number: int) -> object:
@@ -75,7 +75,7 @@ def queue_has_length(client: Client, name: str, count: int) -> bool:
 # --- locks -----------------------------------------------------------------------------------------
 
 
-def test_lock_has_one_holder_and_increasing_tokens(node: SingleNode, client: Client) -> None:
+def test_lock_has_one_holder_and_increasing_tokens(node: Servers, client: Client) -> None:
     """The clients increment a number in two steps, which needs the lock."""
     client.put("sum", "0")
 
@@ -138,7 +138,7 @@ def test_abandoned_wait_for_lock_leaves_no_key(client: Client) -> None:
         late.held()
 
 
-def test_ctrl_c_ends_wait_for_lock_and_leaves_no_key(node: SingleNode, client: Client) -> None:
+def test_ctrl_c_ends_wait_for_lock_and_leaves_no_key(node: Servers, client: Client) -> None:
     program = f"""
 import signal
 from actd import Client, recipes
@@ -159,7 +159,7 @@ except KeyboardInterrupt:
             waiting.kill()
 
 
-def test_cancelled_wait_for_lock_leaves_no_key(node: SingleNode) -> None:
+def test_cancelled_wait_for_lock_leaves_no_key(node: Servers) -> None:
     async def scenario() -> None:
         async with (
             AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client,
@@ -176,7 +176,7 @@ def test_cancelled_wait_for_lock_leaves_no_key(node: SingleNode) -> None:
     asyncio.run(asyncio.wait_for(scenario(), TIMEOUT_S))
 
 
-def test_semaphore_never_exceeds_its_limit(node: SingleNode) -> None:
+def test_semaphore_never_exceeds_its_limit(node: Servers) -> None:
     """Eight clients compete for three places. At some time three hold one."""
     inside: list[int] = []
     most = [0]
@@ -232,7 +232,7 @@ def test_observer_gets_all_leaders_and_values_in_order(client: Client) -> None:
 # --- barriers --------------------------------------------------------------------------------------
 
 
-def test_barrier_blocks_until_release_or_end_of_lease(node: SingleNode, client: Client) -> None:
+def test_barrier_blocks_until_release_or_end_of_lease(node: Servers, client: Client) -> None:
     """The lease of the barrier is revoked in the second case."""
     barrier = Barrier(client, "gate")
     for open_it in (lambda _lease: barrier.release(), client.lease_revoke):
@@ -250,7 +250,7 @@ def test_barrier_blocks_until_release_or_end_of_lease(node: SingleNode, client: 
     assert barrier.release() is False
 
 
-def test_double_barrier_starts_and_ends_rounds_together(node: SingleNode) -> None:
+def test_double_barrier_starts_and_ends_rounds_together(node: Servers) -> None:
     """Four clients run five rounds. No client enters a round before all have left the previous one."""
     guard = threading.Lock()
     inside = [0] * 5
@@ -272,7 +272,7 @@ def test_double_barrier_starts_and_ends_rounds_together(node: SingleNode) -> Non
     assert inside == left == [4] * 5
 
 
-def test_client_that_left_double_barrier_does_not_count(node: SingleNode, client: Client) -> None:
+def test_client_that_left_double_barrier_does_not_count(node: Servers, client: Client) -> None:
     """Two clients are needed. One that left and a later one do not complete the round."""
     early = DoubleBarrier(client, "pair", 2, ttl_s=TTL_S)
     with pytest.raises(CallTimedOut):
@@ -285,7 +285,7 @@ def test_client_that_left_double_barrier_does_not_count(node: SingleNode, client
 # --- queues ----------------------------------------------------------------------------------------
 
 
-def test_queue_gives_each_element_to_one_consumer_in_order(node: SingleNode, client: Client) -> None:
+def test_queue_gives_each_element_to_one_consumer_in_order(node: Servers, client: Client) -> None:
     count = 40
 
     def consume(own: Client, _number: int) -> list[tuple[int, bytes]]:
@@ -325,7 +325,7 @@ def test_priority_queue_orders_by_priority_and_age(client: Client) -> None:
 # --- transactional memory --------------------------------------------------------------------------
 
 
-def test_concurrent_transfers_keep_total_balance(node: SingleNode, client: Client) -> None:
+def test_concurrent_transfers_keep_total_balance(node: Servers, client: Client) -> None:
     """Four clients transfer between five accounts. The total is constant in every transaction."""
     accounts = [f"account {number}" for number in range(5)]
     for account in accounts:
@@ -390,7 +390,7 @@ def test_isolation_decides_whether_unread_writes_conflict(client: Client) -> Non
 # --- asyncio ---------------------------------------------------------------------------------------
 
 
-def test_asyncio_recipes_work_under_contention(node: SingleNode) -> None:
+def test_asyncio_recipes_work_under_contention(node: Servers) -> None:
     async def everything() -> None:
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
             await asyncio.gather(_locks(client), _elections(client), _barriers(client), _queues(client), _stm(client))

@@ -1,0 +1,314 @@
+"""The transport for `http://` and `https://`: a session's messages as calls of grpcio.
+
+| the session sends | here it is |
+|---|---|
+| the first `ClientHello` | MemberList, which names the cluster and its endpoints. An error is an answer too. |
+| later ones | a health check |
+| `UseToken` | metadata of later calls |
+| `OpenStream`, `StreamTaken` | a call whose thread reads only while the user keeps up |
+
+It uses grpcio's blocking API for both clients, because `grpc.aio` does not work reliably with several event loops in
+one process. Callbacks run on grpcio's threads, and only append to the inbox.
+"""
+
+import os
+import ssl
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import grpc
+
+from actd import protobuf
+from actd._methods import GRPC_PATHS, needs_leader
+from actd._session import AUTHENTICATE_METHOD, Session
+from actd._tls import TlsFiles
+from actd.errors import code_of_text
+from protocol.errors import ErrorCode
+from protocol.messages.client import (
+    CLIENT_PROTOCOL_VERSION,
+    CallBatch,
+    CancelCalls,
+    ClientHello,
+    ClientHelloReply,
+    ClientMessage,
+    ClientRefused,
+    EndpointMessage,
+    OpenStream,
+    ReplyBatch,
+    StreamEnded,
+    StreamMessages,
+    StreamTaken,
+    UseToken,
+)
+
+OPEN_CALLS_MAX: Final = 500
+"""More calls wait in the session. Beyond the server's limit of streams they would delay the hello."""
+STREAM_WINDOW_BYTES: Final = 1024 * 1024
+"""A stream is read while its user has less than this to consume. HTTP/2 holds as much again, and one message."""
+MESSAGE_BYTES_MAX: Final = 2**31 - 1
+"""The limit of protobuf. The server has its own for requests."""
+DEADLINE_MARGIN_S: Final = 0.1
+"""The session ends a call that is late, with the better text; gRPC's deadline only frees the server."""
+_MEMBER_LIST: Final = GRPC_PATHS[8]
+_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.use_local_subchannel_pool", 1),  # otherwise clients share a connection, and its pauses after failures
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.service_config_disable_resolution", 1),  # a DNS record could make grpcio repeat writes
+    ("grpc.http2.bdp_probe", 0),  # it would enlarge the window without a limit
+    ("grpc.http2.lookahead_bytes", STREAM_WINDOW_BYTES),
+)
+_CODES_OF_STATUS: Final = {
+    grpc.StatusCode.UNIMPLEMENTED: ErrorCode.UNIMPLEMENTED,
+    grpc.StatusCode.DEADLINE_EXCEEDED: ErrorCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.PERMISSION_DENIED: ErrorCode.PERMISSION_DENIED,
+    grpc.StatusCode.INVALID_ARGUMENT: ErrorCode.MALFORMED,
+    grpc.StatusCode.FAILED_PRECONDITION: ErrorCode.MALFORMED,
+}
+"""For texts that are not etcd's. Any other status leaves the outcome unknown."""
+_NEVER_SENT_TEXTS: Final = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
+Event = Callable[[Session, float], None]
+
+
+def _code_of(call: Any) -> int | None:
+    """Return the `ErrorCode` of an ended call, or None if its connection has failed."""
+    status, text = call.code(), call.details() or ""
+    if status is grpc.StatusCode.OK:
+        return ErrorCode.OK
+    if code := code_of_text(text):
+        return None if code == ErrorCode.CANCELED else code
+    if status in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
+        return None
+    if status is grpc.StatusCode.RESOURCE_EXHAUSTED and text.startswith("grpc: received message larger than max"):
+        return ErrorCode.REQUEST_TOO_LARGE
+    return _CODES_OF_STATUS.get(status, ErrorCode.INTERNAL)
+
+
+def _credentials(tls: TlsFiles) -> Any:
+    files = (tls.ca or ssl.get_default_verify_paths().cafile, tls.key, tls.cert)
+    return grpc.ssl_channel_credentials(*(Path(file).read_bytes() if file else None for file in files))
+
+
+class _Stream:
+    """A streaming call, and how much of it the user has consumed."""
+
+    def __init__(self, call: Any) -> None:
+        self.call = call
+        self.taken = 0
+        self.changed = threading.Condition()
+        call.add_callback(self.report_taken)
+
+    def report_taken(self, taken: int = 0) -> None:
+        with self.changed:
+            self.taken = max(self.taken, taken)
+            self.changed.notify()
+
+    def wait_for_room(self, received: int) -> None:
+        with self.changed:
+            self.changed.wait_for(lambda: received - self.taken < STREAM_WINDOW_BYTES or self.call.done())
+
+
+class _Connection:
+    """One channel, with its calls and streams."""
+
+    def __init__(self, channel: Any, post: Callable[["_Connection", Event], None]) -> None:
+        self.channel = channel
+        self._post = partial(post, self)
+        self._token = ""
+        self._cluster = 0
+        """The expected one, or 0."""
+        self._hello: ClientHelloReply | None = None
+        self._streams: dict[int, _Stream] = {}
+        self._calls: set[Any] = set()
+        """grpcio cancels a call that nobody refers to."""
+
+    def send(self, message: ClientMessage) -> None:
+        if isinstance(message, CallBatch):
+            for call_id, method, timeout_ms, body in message.calls:
+                # etcd 3.4 refuses a password that comes with an expired token.
+                token = "" if method == AUTHENTICATE_METHOD else self._token
+                metadata = _metadata(token, needs_leader(method, body))
+                on_done = partial(self._on_reply, call_id, method)
+                self._call(GRPC_PATHS[method], body, metadata, on_done, timeout_ms / 1000 + DEADLINE_MARGIN_S)
+        elif isinstance(message, ClientHello):
+            self._cluster = message.cluster
+            self._call(_HEALTH_CHECK if self._hello else _MEMBER_LIST, b"", (), self._on_hello_reply)
+        elif isinstance(message, UseToken):
+            self._token = message.token
+            if self._hello and not self._hello.cluster:  # the members are shown to users only
+                self._call(_MEMBER_LIST, b"", _metadata(self._token, False), self._on_hello_reply)
+        elif isinstance(message, OpenStream):
+            self._open_stream(message)
+        elif isinstance(message, StreamTaken):
+            if stream := self._streams.get(message.call_id):
+                stream.report_taken(message.bytes_taken)
+        elif isinstance(message, CancelCalls):
+            for stream in filter(None, map(self._streams.get, message.call_ids)):
+                stream.call.cancel()
+
+    def _call(
+        self, path: str, body: bytes, metadata: Any, on_done: Callable[[Any], None], timeout_s: float | None = None
+    ) -> None:
+        call = self.channel.unary_unary(path).future(body, timeout=timeout_s, metadata=metadata)
+        self._calls.add(call)
+        call.add_done_callback(self._calls.discard)
+        call.add_done_callback(on_done)
+
+    def _open_stream(self, message: OpenStream) -> None:
+        (request,) = message.messages
+        metadata = _metadata(self._token, message.require_leader)
+        call = self.channel.unary_stream(GRPC_PATHS[message.method])(request, metadata=metadata)
+        stream = self._streams[message.call_id] = _Stream(call)
+        threading.Thread(target=self._read, args=(message.call_id, stream), name="actd stream", daemon=True).start()
+
+    # --- on other threads --------------------------------------------------------------------------
+
+    def _receive(self, message: EndpointMessage) -> None:
+        self._post(lambda session, now: session.on_message(message, 0, now))
+
+    def _on_broken(self, call_id: int, call: Any) -> None:
+        text = call.details() or ""
+        self._post(lambda session, now: session.on_broken(call_id, not text.startswith(_NEVER_SENT_TEXTS), text, now))
+
+    def _is_other_cluster(self, header: dict[str, int]) -> bool:
+        found = header.get("cluster_id", 0)
+        if not found or self._cluster in (0, found):
+            return False
+        reason = f"this is cluster {found:x}, not {self._cluster:x}"
+        self._receive(ClientRefused(code="cluster", reason=reason, call_ids=()))
+        return True
+
+    def _on_hello_reply(self, call: Any) -> None:
+        code = _code_of(call)
+        if code is None or (code == ErrorCode.UNIMPLEMENTED and not self._hello):
+            self._on_broken(0, call)
+            return
+        fields = _decoded(protobuf.IDENTITY, call) if code == ErrorCode.OK else {}
+        header = fields.get("header", {})
+        if self._is_other_cluster(header):
+            return
+        if header or not self._hello:
+            member = header.get("member_id", 0)
+            others = [each for each in fields.get("members", ()) if each.get("id") != member]
+            self._hello = ClientHelloReply.make(
+                protocol_version=CLIENT_PROTOCOL_VERSION,
+                cluster=header.get("cluster_id", 0),
+                member=member,
+                name="",
+                session=0,
+                endpoints=[url for each in others if not each.get("is_learner") for url in each.get("client_urls", ())],
+                max_open_calls=OPEN_CALLS_MAX,
+                max_request_bytes=MESSAGE_BYTES_MAX,
+                max_unread_bytes=STREAM_WINDOW_BYTES,
+            )
+        self._receive(self._hello)
+
+    def _on_reply(self, call_id: int, method: int, call: Any) -> None:
+        code = _code_of(call)
+        if code is None:
+            self._on_broken(call_id, call)
+        elif code:
+            self._receive(ReplyBatch.make(replies=((call_id, code, (call.details() or "").encode()),)))
+        elif method != AUTHENTICATE_METHOD or not self._is_other_cluster(_decoded(_HEADER, call).get("header", {})):
+            self._receive(ReplyBatch.make(replies=((call_id, code, call.result() or b""),)))
+
+    def _read(self, call_id: int, stream: _Stream) -> None:
+        received = 0
+        try:
+            for body in stream.call:
+                self._receive(StreamMessages.make(call_id=call_id, messages=(body,)))
+                received += len(body)
+                stream.wait_for_room(received)
+        except (grpc.RpcError, ValueError):  # the second: the channel is closed
+            stream.call.cancel()
+        del self._streams[call_id]
+        code = _code_of(stream.call)
+        if code is None:
+            self._on_broken(call_id, stream.call)
+        else:
+            self._receive(StreamEnded.make(call_id=call_id, code=code, text=stream.call.details() or ""))
+
+
+_HEADER: Final = {1: protobuf.IDENTITY[1]}
+
+
+def _decoded(spec: protobuf.Spec, call: Any) -> dict[str, Any]:
+    try:
+        return protobuf.decode(spec, call.result())
+    except protobuf.MalformedMessage:  # the answer to a health check
+        return {}
+
+
+def _metadata(token: str, requires_leader: bool) -> list[tuple[str, str]]:
+    return [pair for pair in (("token", token), ("hasleader", "true" if requires_leader else "")) if pair[1]]
+
+
+class GrpcTransport:
+    """A `Transport` on grpcio."""
+
+    def __init__(self, tls: TlsFiles) -> None:
+        self._tls = tls
+        self._connection: _Connection | None = None
+        self._lock = threading.Lock()
+        self._inbox: list[Event] = []
+        self._read_fd, self._write_fd = os.pipe()
+        """It holds one byte while the inbox is not empty."""
+
+    def connect(self, endpoint: str) -> None:
+        self._disconnect()
+        scheme, _, address = endpoint.partition("://")
+        try:
+            if scheme == "https":
+                channel = grpc.secure_channel(f"dns:///{address}", _credentials(self._tls), _OPTIONS)
+            else:
+                channel = grpc.insecure_channel(f"dns:///{address}", _OPTIONS)
+        except OSError as error:
+            text = str(error)
+            self._post(None, lambda session, now: session.on_broken(0, False, text, now))
+        else:
+            self._connection = _Connection(channel, self._post)
+
+    def _disconnect(self) -> None:
+        with self._lock:
+            connection, self._connection = self._connection, None
+        self._take_events()
+        if connection is not None:
+            connection.channel.close()
+
+    def _post(self, connection: _Connection | None, event: Event) -> None:
+        with self._lock:
+            if connection is self._connection:
+                if not self._inbox:
+                    os.write(self._write_fd, b"x")
+                self._inbox.append(event)
+
+    def _take_events(self) -> list[Event]:
+        with self._lock:
+            events, self._inbox = self._inbox, []
+            if events:
+                os.read(self._read_fd, 1)
+            return events
+
+    def send(self, message: ClientMessage) -> None:
+        if self._connection is not None:
+            self._connection.send(message)
+
+    def deliver(self, session: Session, now: float) -> None:
+        for event in self._take_events():
+            event(session, now)
+
+    def fileno(self) -> int:
+        return self._read_fd
+
+    def readable(self) -> bool:
+        return bool(self._inbox)
+
+    def close(self, last_messages: Sequence[ClientMessage] = ()) -> None:
+        """Closing the channel ends its streams, so the last messages are not needed."""
+        self._disconnect()
+        os.close(self._read_fd)
+        os.close(self._write_fd)

@@ -1,0 +1,150 @@
+"""The client over gRPC with TLS and users, and what it says about a wrong CA, certificate, key, host or port."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from certificate_files import CertificateFiles
+from client_servers import ETCD, ETCD_37, GRPC, TIMEOUT_S, Servers, kinds, running
+from clusters import free_ports
+from test_client_transports import reason
+
+from actd import AuthenticationFailed, CallTimedOut, Client, PermissionDenied
+from actors.tls.x509 import issue
+
+pytestmark = pytest.mark.processes
+
+
+class Secured(NamedTuple):
+    """A node that requires client certificates. The user `app` may use the prefix `app/`."""
+
+    servers: Servers
+    files: CertificateFiles
+    other_files: CertificateFiles
+
+    def client(self, name: str = "root", **options: Any) -> Client:
+        return Client(self.servers.endpoint, timeout_s=TIMEOUT_S, **tls_of(self.files, name), **options)
+
+
+def tls_of(files: CertificateFiles, name: str) -> dict[str, Path]:
+    return {"ca": files.ca_file, "cert": files.directory / f"{name}.pem", "key": files.directory / f"{name}-key.pem"}
+
+
+@pytest.fixture(scope="module", params=kinds(GRPC, ETCD, only=(GRPC, ETCD, ETCD_37)))
+def secured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    directory = tmp_path_factory.mktemp("secured")
+    files, other_files = CertificateFiles(directory / "pki"), CertificateFiles(directory / "other", "other CA")
+    files.client("root")
+    other_files.client("root")
+    files.write("server", issue(files.ca, "server", ("127.0.0.1",), 10, server=True, client=True))
+    flags = {"cert-file": files.cert_file, "key-file": files.key_file, "trusted-ca-file": files.ca_file}
+    flags |= {"client-cert-auth": "true", "bcrypt-cost": 4}
+    with running(request.param, directory, 1, flags, **tls_of(files, "root")) as servers:
+        made = Secured(servers, files, other_files)
+        with made.client() as root:
+            for name in ("root", "app"):
+                root.auth.user_add(name, "secret")
+                root.auth.role_add(name)
+                root.auth.user_grant_role(name, name)
+            root.auth.role_grant_prefix("app", "readwrite", "app/")
+            root.auth.enable()
+        yield made
+
+
+def test_user_has_its_own_rights_and_not_those_of_the_certificate(secured: Secured) -> None:
+    with secured.client(user="app", password="secret") as app:
+        app.put("app/k")
+        with pytest.raises(PermissionDenied):
+            app.put("other")
+        with app.watch("other") as watch, pytest.raises(PermissionDenied):
+            next(watch)
+        assert app.metrics().value("etcd_server_has_leader") == 1
+        ((member, own),) = app.by_member().items()
+        with own, pytest.raises(PermissionDenied):
+            own.put("other")
+        assert member.name == "n1"
+    with secured.client(user="app", password="wrong") as wrong, pytest.raises(AuthenticationFailed):
+        wrong.get("app/k")
+
+
+def test_user_from_before_authentication_does_not_get_the_rights_of_the_certificate(secured: Secured) -> None:
+    with secured.client() as root, secured.client(user="app", password="secret") as app:
+        root.auth.disable()
+        try:
+            app.put("other")
+        finally:
+            root.auth.enable()
+        app.put("app/k")
+        if secured.servers.kind != ETCD:  # etcd 3.4 gives a client no way to ask for that
+            with pytest.raises(PermissionDenied):
+                app.put("other")
+
+
+def test_token_is_renewed_for_calls_and_watches(secured: Secured) -> None:
+    with secured.client() as root, secured.client(user="app", password="secret") as app:
+        app.put("app/renewed")
+        root.auth.user_change_password("app", "secret")
+        revision = app.put("app/renewed").revision
+        root.auth.user_change_password("app", "secret")
+        with app.watch("app/renewed", start_revision=revision) as watch:
+            assert next(watch).revision == revision
+
+
+def test_variables_of_etcdctl_are_enough(secured: Secured, monkeypatch: pytest.MonkeyPatch) -> None:
+    tls = tls_of(secured.files, "root")
+    variables = {"CACERT": tls["ca"], "CERT": tls["cert"], "KEY": tls["key"], "USER": "app:secret"}
+    for name, value in {**variables, "ENDPOINTS": secured.servers.cluster.client_address("n1")}.items():
+        monkeypatch.setenv(f"ETCDCTL_{name}", str(value))
+    with Client(timeout_s=TIMEOUT_S) as app, Client(timeout_s=TIMEOUT_S, user="") as root:
+        app.put("app/k")
+        root.put("other")
+        with pytest.raises(PermissionDenied):
+            app.put("other")
+
+
+def test_each_mistake_with_tls_has_its_reason(secured: Secured) -> None:
+    endpoint = secured.servers.endpoint
+    right, other = tls_of(secured.files, "root"), tls_of(secured.other_files, "root")
+    reason(endpoint, f"not signed by the CA in {other['ca']}", **right | {"ca": other["ca"]})
+    reason(endpoint, "not signed by a CA of this system")
+    reason(endpoint, "requires a client certificate", ca=right["ca"])
+    reason(endpoint, f"refuses the certificate {other['cert']}", **other | {"ca": right["ca"]})
+    reason(endpoint.replace("127.0.0.1", "localhost"), "not made for this host name", **right)
+    reason(endpoint.replace("https", "http"), f"requires TLS; write {endpoint}")
+    reason(endpoint.replace("https", "tcp"), f"no port for ZeroMQ; if it is the client port, write {endpoint}")
+
+
+def test_failed_handshakes_print_nothing(secured: Secured) -> None:
+    program = "import sys, actd; print(actd.Client(sys.argv[1]).submit(actd.calls.get('k'), 1).exception())"
+    command = [sys.executable, "-c", program, secured.servers.endpoint]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+    assert "call timed out" in done.stdout
+    assert done.stderr == ""
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "http"])
+def test_timeout_has_the_reason_of_each_endpoint(scheme: str) -> None:
+    first, second = (f"{scheme}://127.0.0.1:{port}" for port in free_ports(2))
+    refused = "connection refused, nothing listens on this port"
+    reason(f"{first},{second}", f"({first}: {refused}; {second}: {refused})")
+    with Client(first) as client, pytest.raises(CallTimedOut, match=rf"did not start in time \({first}: "):
+        client.watch("k", timeout_s=0.1)
+
+
+def test_unusable_files_are_refused_at_once(tmp_path: Path) -> None:
+    files = CertificateFiles(tmp_path)
+    files.client("app")
+    right = tls_of(files, "app")
+    for wrong, text in (
+        ({"ca": tmp_path / "missing"}, "ca: cannot read .*missing: No such file"),
+        ({"ca": right["key"]}, "ca: .* contains no certificate"),
+        ({"cert": __file__.replace("security", "transports")}, "cert: .* is not a PEM file"),
+        ({"key": files.key_file}, "key: .* is not the unencrypted key of a certificate in .*app.pem"),
+        ({"key": right["key"].read_text()}, "^key: it must be the path of a file: [A-Za-z ]+$"),
+        ({"key": None}, "cert and key belong together"),
+    ):
+        with pytest.raises(ValueError, match=text):
+            Client("https://127.0.0.1:1", **right | wrong)
