@@ -37,6 +37,7 @@ AnyWatch = TypeVar("AnyWatch", bound=Watch | AsyncWatch)
 AnyCache = TypeVar("AnyCache", bound=Cache | AsyncCache)
 AnyRangeStream = TypeVar("AnyRangeStream", bound=RangeStream | AsyncRangeStream)
 AnyTxnResult = TypeVar("AnyTxnResult")
+AnyClient = TypeVar("AnyClient")
 DEFAULT_TIMEOUT_S: Final = 10.0
 IDENTIFY_TIMEOUT_S: Final = 2.0
 """How long `by_member` waits for a ZeroMQ endpoint to say which member it is."""
@@ -70,7 +71,7 @@ def call_method(make: Callable[P, Call[R]]) -> CallMethod[P, R]:
     return cast("CallMethod[P, R]", method)
 
 
-class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream, AnyTxnResult]):
+class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream, AnyTxnResult, AnyClient]):
     """A client of either kind. The type arguments are what its methods return."""
 
     _driver: Driver
@@ -166,7 +167,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         return self._only_at(endpoint)
 
     @shared
-    async def by_member(self, *, timeout_s: float | None = None) -> dict[Member, Self]:
+    async def by_member(self, *, timeout_s: float | None = None) -> dict[Member, AnyClient]:
         """Return a new client for each member, which uses only that member. The caller closes them.
 
         It needs no quorum, unless this client has to log in first. A member is left out if it has no endpoint with
@@ -182,7 +183,8 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             endpoints = {each.id: url for each in members for url in reversed(each.client_urls) if is_usable(url)}
         endpoints[own] = endpoint  # its own URL may be `localhost`, or behind a forwarded port
         cluster = cast("Session", self._driver.session).endpoints.cluster
-        return {each: self._only_at(endpoints[each.id], cluster=cluster) for each in members if each.id in endpoints}
+        clients = {each: self._only_at(endpoints[each.id], cluster=cluster) for each in members if each.id in endpoints}
+        return cast("dict[Member, AnyClient]", clients)
 
     def _only_at(self, endpoint: str, **changes: Any) -> Self:
         return type(self)(endpoint, discover=False, **self._options | changes)

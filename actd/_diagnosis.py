@@ -12,8 +12,9 @@ from actd._tls import TlsFiles, http_get
 from actd.endpoints import is_zmq
 
 PROBE_TIMEOUT_S: Final = 1.0
-_GREETING: Final = b"\xff \r\n\r\n\0\0\0\x7f\x03\x00" + b"NULL".ljust(52, b"\0")
-"""ZeroMQ's greeting (RFC 23). The line breaks in its padding make an HTTP server answer instead of waiting."""
+_GREETING: Final = b"\xff \r\n\r\n\0\0\0\x7f\x03"
+"""The beginning of ZeroMQ's greeting (RFC 23), to which a server answers with all of its own. The line breaks in the
+padding make an HTTP server answer instead of waiting."""
 _MECHANISM: Final = slice(12, 32)
 _UNKNOWN_ISSUER_CODES: Final = (2, 7, 18, 19, 20, 21)
 _OTHER_HOST_CODES: Final = (62, 64)
@@ -78,7 +79,7 @@ def _speaks_tls(address: str) -> bool:
 
 def _diagnose_curve(is_required: bool, *, has_curve: bool) -> str | None:
     if is_required and has_curve:
-        return "no answer with CURVE; the server's key is another one, or the server does not know this client's key"
+        return "no answer with CURVE; probably the server has another key, or does not know this client's key"
     if is_required:
         return "the server requires CURVE keys"
     return "the server does not use CURVE; give no keys" if has_curve else None

@@ -54,6 +54,7 @@ DEADLINE_MARGIN_S: Final = 0.1
 """The session ends a call that is late, with the better text; gRPC's deadline only frees the server."""
 _MEMBER_LIST: Final = GRPC_PATHS[8]
 _HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+_HEADER: Final = {1: protobuf.IDENTITY[1]}
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.use_local_subchannel_pool", 1),  # otherwise clients share a connection, and its pauses after failures
@@ -71,6 +72,8 @@ _CODES_OF_STATUS: Final = {
 }
 """For texts that are not etcd's. Any other status leaves the outcome unknown."""
 _NEVER_SENT_TEXTS: Final = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
+_RESET_TEXTS: Final = ("Stream removed", "Received RST_STREAM")
+"""These two lists are texts of grpcio, which has no status for either case."""
 Event = Callable[[Session, float], None]
 
 
@@ -81,11 +84,15 @@ def _code_of(call: Any) -> int | None:
         return ErrorCode.OK
     if code := code_of_text(text):
         return None if code == ErrorCode.CANCELED else code
-    if status in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
+    if status in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED) or text.startswith(_RESET_TEXTS):
         return None
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED and text.startswith("grpc: received message larger than max"):
         return ErrorCode.REQUEST_TOO_LARGE
     return _CODES_OF_STATUS.get(status, ErrorCode.INTERNAL)
+
+
+def _path(method: int) -> str:
+    return GRPC_PATHS.get(method, f"/actd.Unknown/{method}")
 
 
 def _credentials(tls: TlsFiles) -> Any:
@@ -133,7 +140,7 @@ class _Connection:
                 token = "" if method == AUTHENTICATE_METHOD else self._token
                 metadata = _metadata(token, needs_leader(method, body))
                 on_done = partial(self._on_reply, call_id, method)
-                self._call(GRPC_PATHS[method], body, metadata, on_done, timeout_ms / 1000 + DEADLINE_MARGIN_S)
+                self._call(_path(method), body, metadata, on_done, timeout_ms / 1000 + DEADLINE_MARGIN_S)
         elif isinstance(message, ClientHello):
             self._cluster = message.cluster
             self._call(_HEALTH_CHECK if self._hello else _MEMBER_LIST, b"", (), self._on_hello_reply)
@@ -161,7 +168,7 @@ class _Connection:
     def _open_stream(self, message: OpenStream) -> None:
         (request,) = message.messages
         metadata = _metadata(self._token, message.require_leader)
-        call = self.channel.unary_stream(GRPC_PATHS[message.method])(request, metadata=metadata)
+        call = self.channel.unary_stream(_path(message.method))(request, metadata=metadata)
         stream = self._streams[message.call_id] = _Stream(call)
         threading.Thread(target=self._read, args=(message.call_id, stream), name="actd stream", daemon=True).start()
 
@@ -231,9 +238,6 @@ class _Connection:
             self._on_broken(call_id, stream.call)
         else:
             self._receive(StreamEnded.make(call_id=call_id, code=code, text=stream.call.details() or ""))
-
-
-_HEADER: Final = {1: protobuf.IDENTITY[1]}
 
 
 def _decoded(spec: protobuf.Spec, call: Any) -> dict[str, Any]:

@@ -94,6 +94,8 @@ REPLY_KINDS: Final = frozenset(
     {"ClientHelloReply", "ClientRefused", "ReplyBatch", "ReplyPiece", "StreamMessages", "StreamEnded"}
 )
 WAIT_S_MAX: Final = 3600.0
+TIMEOUT_S_MAX: Final = 7 * 86400.0
+"""The longest timeout that a server is told."""
 
 
 class Login:
@@ -267,7 +269,8 @@ class OpenCalls:
             open_call.sent = True
             open_call.token = token
             sent[call_id] = open_call
-            calls.append((call_id, open_call.call.method, max(1, int((open_call.until - now) * 1000)), body))
+            timeout_ms = max(1, int(min(open_call.until - now, TIMEOUT_S_MAX) * 1000))
+            calls.append((call_id, open_call.call.method, timeout_ms, body))
         del self.queued[:taken]
         self._sent_bytes += size
         for open_call in too_large:
@@ -666,8 +669,9 @@ class Session:
         self.endpoints.failed(f"the connection failed ({reason})")
         self.streams.lost((call_id,))
         (self.calls.retry_unanswered if is_started else self.calls.retry_unstarted)((call_id,))
+        self._reconnect_at = now + self.endpoints.pause_s
         if self.hello is None:
-            self._switch_endpoint(now, self.endpoints.pause_s)
+            self._switch_endpoint(now)
         elif self.state is not ConnectionState.DRAINING:
             self.state = ConnectionState.DRAINING
             self._drain_until = now + DRAIN_TIMEOUT_S
@@ -685,7 +689,7 @@ class Session:
         """Switch to the next endpoint."""
         self.endpoints.switch()
         self.state = ConnectionState.DISCONNECTED
-        self._reconnect_at = now + pause_s
+        self._reconnect_at = max(self._reconnect_at, now + pause_s)
         self._outbox = []
         self._on_answers_lost()
 

@@ -185,7 +185,7 @@ def _future_callback(future: "asyncio.Future[Any]") -> DoneCallback:
 
 
 class AsyncClient(
-    BaseClient[AsyncLease, AsyncWatch, AsyncCache, AsyncRangeStream, Awaitable[TxnResult]], AsyncResource
+    BaseClient[AsyncLease, AsyncWatch, AsyncCache, AsyncRangeStream, Awaitable[TxnResult], "AsyncClient"], AsyncResource
 ):
     """An asyncio client: await the results of its methods. It belongs to the event loop of its first call."""
 

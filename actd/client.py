@@ -228,7 +228,7 @@ class _ThreadDriver:
         return _ThreadMonitor()
 
 
-class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult], BlockingResource):
+class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult, "Client"], BlockingResource):
     """A blocking client."""
 
     _driver: _ThreadDriver

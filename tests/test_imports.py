@@ -172,11 +172,11 @@ def test_only_zmq_files_import_zmq() -> None:
 
 
 def test_client_library_imports_neither_grpc_nor_protobuf() -> None:
-    """Its users need not install them."""
+    """Its users need not install them. The transport for gRPC is imported only for its endpoints."""
     client = [path for path in modules() if path.relative_to(ROOT).parts[0] == "actd"]
     assert client, "there is no package actd"
     wrong = [label(path) for path in client if libraries(path) & {"grpc", "google"}]
-    assert not wrong, f"these need protobuf or grpc: {wrong}"
+    assert wrong == ["actd/_grpc.py"], f"these need protobuf or grpc: {wrong}"
 
 
 def gateway_parts() -> dict[str, set[str]]:

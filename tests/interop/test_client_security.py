@@ -1,5 +1,6 @@
 """The client over gRPC with TLS and users, and what it says about a wrong CA, certificate, key, host or port."""
 
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -7,12 +8,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+import zmq
 from certificate_files import CertificateFiles
 from client_servers import ETCD, ETCD_37, GRPC, TIMEOUT_S, Servers, kinds, running
 from clusters import free_ports
 from test_client_transports import reason
 
-from actd import AuthenticationFailed, CallTimedOut, Client, PermissionDenied
+from actd import AuthenticationFailed, CallTimedOut, Client, CurveKeys, PermissionDenied
+from actd._diagnosis import diagnose
+from actd._tls import TlsFiles
 from actors.tls.x509 import issue
 
 pytestmark = pytest.mark.processes
@@ -132,6 +136,27 @@ def test_timeout_has_the_reason_of_each_endpoint(scheme: str) -> None:
     reason(f"{first},{second}", f"({first}: {refused}; {second}: {refused})")
     with Client(first) as client, pytest.raises(CallTimedOut, match=rf"did not start in time \({first}: "):
         client.watch("k", timeout_s=0.1)
+
+
+@pytest.mark.parametrize(
+    ("server_has_curve", "client_has_curve", "expected"),
+    [(True, False, "requires CURVE keys"), (False, True, "does not use CURVE"), (True, True, "has another key")],
+)
+def test_each_mistake_with_curve_has_its_reason(server_has_curve: bool, client_has_curve: bool, expected: str) -> None:
+    keys = CurveKeys(*zmq.curve_keypair(), servers=zmq.curve_keypair()[0])
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as server:
+        if server_has_curve:
+            server.curve_secretkey, server.curve_server = zmq.curve_keypair()[1], True
+        port = server.bind_to_random_port("tcp://127.0.0.1")
+        reason(f"tcp://127.0.0.1:{port}", expected, curve=keys if client_has_curve else None)
+
+
+def test_unknown_host_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_arguments: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail)  # a test sends nothing to a name server
+    assert diagnose("https://nowhere:2379", TlsFiles(), has_curve=False) == "the host name is unknown"
 
 
 def test_unusable_files_are_refused_at_once(tmp_path: Path) -> None:

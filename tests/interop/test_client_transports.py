@@ -1,19 +1,23 @@
 """One client for both transports: the same calls give the same results from actd and from etcd."""
 
 import asyncio
+import itertools
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from client_servers import ETCD, GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
-from clusters import put_until_acknowledged, wait_until
+from clusters import ROOT, put_until_acknowledged, wait_until
 
 import actd
 from actd import AsyncClient, CallTimedOut, Client, Get, Put, Unavailable, calls
 from actd._failover import CALL_SILENCE_S, HELLO_TIMEOUT_S
 from actd._methods import GRPC_PATHS
+from actd.recipes import Lock
 from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from protocol.documents.clients import LIST
 
@@ -150,6 +154,16 @@ def test_metrics_have_labels_and_histograms(client: Client) -> None:
     assert metrics.quantile("etcd_disk_wal_fsync_duration_seconds", 0.99) > 0
 
 
+def test_examples_of_the_guide_run(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first one shows the forms of endpoints, and does not connect."""
+    monkeypatch.setenv("ACTD_ENDPOINTS", servers.endpoint)
+    guide = (ROOT / "docs/client.md").read_text()
+    _, *examples = re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    names: dict[str, Any] = {}
+    exec("\n".join(examples), names)  # noqa: S102 - it is ours
+    names["client"].close()
+
+
 def test_client_of_another_cluster_is_refused(servers: Servers) -> None:
     with Client(servers.endpoint, cluster=7) as client, pytest.raises(actd.ProtocolFault, match="cluster"):
         client.put("other cluster")
@@ -208,6 +222,44 @@ def test_client_works_after_fork_and_need_not_be_closed(servers: Servers) -> Non
     command = [sys.executable, "-W", "ignore", "-c", FORK, servers.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_lock_watch_and_writes_continue_through_a_rolling_restart(kind: str, tmp_path: Path) -> None:
+    """Each acknowledged write is reported once and in order. One with an unknown outcome is reported at most once."""
+    with running(kind, tmp_path, 3) as servers, Client(servers.endpoint, timeout_s=TIMEOUT_S) as client:
+        numbers = itertools.count()
+        acknowledged: list[int] = []
+
+        def write(count: int) -> None:
+            for number in itertools.islice(numbers, count):
+                try:
+                    client.put("k", str(number))
+                    acknowledged.append(number)
+                except Unavailable as error:
+                    assert error.outcome_unknown, error  # noqa: PT017 - it need not happen
+
+        with client.watch("k") as watch, Lock(client, "jobs", ttl_s=20) as lock:
+            for name in servers.cluster.names:
+                process = servers.cluster.launcher_of(name)
+                process.terminate()
+                wait_until(lambda process=process: write(10) or process.poll() is not None, TIMEOUT_S, "it has stopped")
+                servers.cluster.launch(name)
+                servers.await_serving(name)
+            put_until_acknowledged(client, "k", "end")
+            seen = [int(event.value) for event in itertools.takewhile(lambda event: event.value != b"end", watch)]
+            assert len(set(seen)) == len(seen)
+            assert [number for number in seen if number in set(acknowledged)] == acknowledged
+            assert client.txn().if_(lock.held()).commit()
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_client_leaves_a_member_that_is_paused(kind: str, tmp_path: Path) -> None:
+    with running(kind, tmp_path, 3) as servers, Client(servers.endpoint, timeout_s=TIMEOUT_S) as client:
+        watch = client.watch("k")
+        servers.cluster.launcher_of("n1").pause()
+        put_until_acknowledged(client, "k", "v")
+        assert watch.next(TIMEOUT_S).value == b"v"
 
 
 @pytest.mark.parametrize("kind", kinds(GRPC))

@@ -6,7 +6,14 @@ from typing import Any
 import pytest
 
 from actd import calls
-from actd._failover import CALL_SILENCE_S, DRAIN_TIMEOUT_S, HELLO_TIMEOUT_S, IDLE_SILENCE_S, UNAVAILABLE_TIMEOUT_S
+from actd._failover import (
+    CALL_SILENCE_S,
+    DRAIN_TIMEOUT_S,
+    HELLO_TIMEOUT_S,
+    IDLE_SILENCE_S,
+    RECONNECT_PAUSE_S_MAX,
+    UNAVAILABLE_TIMEOUT_S,
+)
 from actd._session import BATCH_BYTES_MAX, OPEN_CALLS_SENT_MAX, RETRY_DELAY_S, ConnectionState, Session
 from actd.calls import Call
 from actd.errors import ActdError, CallTimedOut, ClientClosed, ProtocolFault, RequestRefused, Unavailable
@@ -357,6 +364,50 @@ def test_silent_server_gets_one_hello_before_failover(pair: SessionHarness) -> N
     assert pair.error.outcome_unknown
     pair.reply_to_hello(session=9)
     assert sorted(body for _, _, _, body in pair.sent(pair.turn())) == sorted([GET.body, late.body])
+
+
+def test_only_endpoint_is_kept_while_a_write_is_open(harness: SessionHarness) -> None:
+    (call_id,) = harness.begin(PUT)
+    for _ in range(10):
+        harness.turn(HELLO_TIMEOUT_S)
+    harness.answer(call_id)
+    assert ([error for _, error in harness.ended], harness.connections) == ([None], ["tcp://a"])
+
+
+def test_only_endpoint_gets_a_new_connection_after_its_writes_have_timed_out(harness: SessionHarness) -> None:
+    """The old one may have been dropped by a firewall."""
+    harness.begin(PUT)
+    harness.ask(GET, timeout_s=20.0)
+    for _ in range(20):
+        harness.turn(HELLO_TIMEOUT_S)
+    assert harness.error.outcome_unknown
+    assert harness.connections == ["tcp://a", "tcp://a"]
+
+
+def test_broken_connection_ends_only_the_writes_that_may_have_started() -> None:
+    """Other calls on it may still be answered, and the next connection waits for them."""
+    harness = SessionHarness("http://a", "http://b")
+    unsent = calls.put("unsent", "v")
+    lost, never_sent, read, answered = harness.begin(PUT, unsent, GET, PUT)
+    for call_id in (lost, never_sent, read):
+        harness.session.on_broken(call_id, call_id != never_sent, "reset", harness.now)
+    assert harness.error.outcome_unknown
+    assert harness.turn() == []
+    harness.answer(answered)
+    harness.turn(RECONNECT_PAUSE_S_MAX)
+    harness.reply_to_hello()
+    assert [body for _, _, _, body in harness.sent(harness.turn())] == [unsent.body, GET.body]
+    assert (len(harness.ended), harness.connections) == (2, ["http://a", "http://b"])
+
+
+def test_endpoint_that_a_server_has_named_must_be_of_its_cluster(harness: SessionHarness) -> None:
+    harness.ask(GET)
+    harness.turn()
+    harness.reply_to_hello(1, "tcp://localhost")
+    harness.turn()
+    harness.turn(CALL_SILENCE_S)
+    assert [hello.cluster for _ in range(2) for hello in harness.turn(HELLO_TIMEOUT_S)] == [1, 0]
+    assert harness.connections == ["tcp://a", "tcp://localhost", "tcp://a"]
 
 
 def test_slow_server_that_answers_hello_is_kept(pair: SessionHarness) -> None:

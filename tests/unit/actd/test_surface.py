@@ -84,8 +84,8 @@ def test_help_shows_arguments_and_docstring_of_shared_methods() -> None:
     """Only the methods for asyncio are coroutine functions."""
     for kind in (Client, AsyncClient):
         shown = pydoc.render_doc(kind, renderer=pydoc.plaintext)
-        assert "move_leader(self, /, member: int, *, timeout_s: float | None = None) -> None\n" in shown
-        assert "Transfer leadership from the connected member" in shown
+        assert "leases(self, /, *, timeout_s: float | None = None) -> tuple[int, ...]\n" in shown
+        assert "Return the ids of all leases." in shown
         assert "endpoints: client endpoints of the cluster" in shown
     for kind in (Lock, AsyncLock):
         shown = pydoc.render_doc(kind, renderer=pydoc.plaintext)
