@@ -30,6 +30,7 @@ from actors.runtime.main import ProcessContext
 from actors.runtime.sockets import addresses_by_socket, listen_address_of
 from actors.runtime.tuning import tune_garbage_collection
 from actors.tls.certificates import open_tls
+from actors.tls.expiry import CertificateExpiry
 from protocol.messages import gateway_raft
 from protocol.urls import Address
 
@@ -59,7 +60,12 @@ def run_gateway(context: ProcessContext) -> int:
 
     view = NodeView(shared, core, context.identity)
     view.request_metrics = gateway.request_metrics
-    view.read_setup = lambda: read_setup(context.config, context.node, context.data_dir, core.access.enabled)
+    expiry = CertificateExpiry(context.node, context.data_dir)
+    expiry.warn_daily(loop)
+    view.read_setup = lambda: [
+        *read_setup(context.config, context.node, context.data_dir, core.access.enabled),
+        *expiry.samples(),
+    ]
     view.has_peer_source_address = bool(context.node.peer_source_address)
     memory = ClientMemory(context.config.limits.max_pending_bytes, core.metrics)
     for port in _client_ports(context, core, shared, view):

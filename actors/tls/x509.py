@@ -19,6 +19,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from storage.engine.disk import PosixDisk
+
 ORGANIZATION: Final = "actd"
 CLOCK_SKEW: Final = timedelta(minutes=5)
 """Certificates are valid from this time before their creation, for machines whose clocks are behind."""
@@ -37,18 +39,33 @@ class CertificateAndKey(NamedTuple):
 
     @property
     def key_pem(self) -> bytes:
-        """The private key as PEM, without a password."""
-        return self.key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        return key_pem(self.key)
 
 
-def make_ca(name: str, days: float) -> CertificateAndKey:
-    """Return a new CA with the common name `name`, valid for `days`."""
-    key = ec.generate_private_key(ec.SECP256R1())
+def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a private key as PEM, without a password."""
+    return key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+def make_key() -> ec.EllipticCurvePrivateKey:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def make_ca(name: str, days: float, *, path_length: int | None = 0) -> CertificateAndKey:
+    """Return a new CA with the common name `name`, valid for `days`, with at most `path_length` CAs below it."""
+    key = make_key()
     subject = _name(name)
-    builder = _builder(subject, subject, key, days)
-    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+    builder = _builder(subject, subject, key.public_key(), days)
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
     builder = builder.add_extension(_usage(ca=True), critical=True)
     return CertificateAndKey(builder.sign(key, hashes.SHA256()), key)
+
+
+def cross_sign(ca: CertificateAndKey, other: CertificateAndKey, days: float) -> x509.Certificate:
+    """Return a certificate with which everybody who trusts `ca` trusts the CA `other` as well."""
+    builder = _builder(other.certificate.subject, ca.certificate.subject, other.key.public_key(), days)
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+    return _signed_by(ca, builder.add_extension(_usage(ca=True), critical=True))
 
 
 def issue(
@@ -70,19 +87,34 @@ def issue(
         server: whether servers can use it.
         client: whether clients can use it; the user is `common_name`.
     """
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = _name(common_name)
-    builder = _builder(subject, subject if ca is None else ca.certificate.subject, key, days)
-    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-    builder = builder.add_extension(_usage(ca=False), critical=True)
-    purposes = [ExtendedKeyUsageOID.SERVER_AUTH] * server + [ExtendedKeyUsageOID.CLIENT_AUTH] * client
-    builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+    key = make_key()
+    issuer = _name(common_name) if ca is None else ca.certificate.subject
+    builder = _leaf(issuer, key.public_key(), common_name, days, server=server, client=client)
     if hosts:
-        builder = builder.add_extension(x509.SubjectAlternativeName([_host(host) for host in hosts]), critical=False)
-    if ca is not None:
-        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key())
-        builder = builder.add_extension(issuer, critical=False)
-    return CertificateAndKey(builder.sign(key if ca is None else ca.key, hashes.SHA256()), key)
+        builder = builder.add_extension(alternative_names(hosts), critical=False)
+    return CertificateAndKey(builder.sign(key, hashes.SHA256()) if ca is None else _signed_by(ca, builder), key)
+
+
+def alternative_names(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
+    return x509.SubjectAlternativeName([_host(host) for host in hosts])
+
+
+def signing_request(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a certificate signing request as PEM. It has no name: the issuer chooses that."""
+    return x509.CertificateSigningRequestBuilder(_name("")).sign(key, hashes.SHA256()).public_bytes(_PEM)
+
+
+def issue_for_request(ca: CertificateAndKey, request_pem: bytes, user: str, days: float) -> x509.Certificate:
+    """Return a client certificate of `user` for the key in a signing request.
+
+    Raises:
+        ValueError: it is not a valid request for an elliptic key.
+    """
+    request = x509.load_pem_x509_csr(request_pem)
+    public = request.public_key()
+    if not isinstance(public, ec.EllipticCurvePublicKey) or not request.is_signature_valid:
+        raise ValueError("not a signed request for an elliptic key")
+    return _signed_by(ca, _leaf(ca.certificate.subject, public, user, days, server=False, client=True))
 
 
 def revoke(ca: CertificateAndKey, serials: Sequence[int], days: float) -> bytes:
@@ -103,6 +135,12 @@ def load_revocation_list(pem: bytes) -> list[int]:
         ValueError: `pem` is not a revocation list.
     """
     return [entry.serial_number for entry in x509.load_pem_x509_crl(pem)]
+
+
+def time_with_life_left(certificate: x509.Certificate, part: float) -> float:
+    """Return the Unix time at which `part` of a certificate's life is left: 1 is when it was issued, 0 its end."""
+    end = certificate.not_valid_after_utc
+    return end.timestamp() - part * (end - certificate.not_valid_before_utc - CLOCK_SKEW).total_seconds()
 
 
 def load_pair(cert_file: Path, key_file: Path) -> CertificateAndKey:
@@ -140,6 +178,7 @@ def write_file(path: Path, data: bytes, mode: int) -> None:
         file.flush()
         os.fsync(descriptor)
     temporary.rename(path)
+    PosixDisk(path.parent).sync_dir(".")
 
 
 def _name(common_name: str) -> x509.Name:
@@ -156,12 +195,26 @@ def _host(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
+def _leaf(
+    issuer: x509.Name, public: ec.EllipticCurvePublicKey, common_name: str, days: float, *, server: bool, client: bool
+) -> x509.CertificateBuilder:
+    builder = _builder(_name(common_name), issuer, public, days)
+    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = builder.add_extension(_usage(ca=False), critical=True)
+    purposes = [ExtendedKeyUsageOID.SERVER_AUTH] * server + [ExtendedKeyUsageOID.CLIENT_AUTH] * client
+    return builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+
+
+def _signed_by(ca: CertificateAndKey, builder: x509.CertificateBuilder) -> x509.Certificate:
+    issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key())
+    return builder.add_extension(issuer, critical=False).sign(ca.key, hashes.SHA256())
+
+
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float
+    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, days: float
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
     end = now + timedelta(days=days)
-    public = key.public_key()
     return (
         x509.CertificateBuilder(issuer, subject, public, x509.random_serial_number())
         .not_valid_before(min(now, end) - CLOCK_SKEW)

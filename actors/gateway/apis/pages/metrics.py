@@ -124,6 +124,12 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_peer_tls_failures_total": Description(
         _C, "Failed TLS handshakes with other members, by direction and reason.", from_start=False
     ),
+    "actd_tls_certificate_expiry_timestamp_seconds": Description(
+        _G, "Unix time at which a certificate or CA of this node ends, by listener, use and file.", from_start=False
+    ),
+    "actd_tls_certificate_renewal_overdue": Description(
+        _G, "Whether a certificate that renews itself is in the last sixth of its life: 1 is yes."
+    ),
     "actd_tls_crl_next_update_timestamp_seconds": Description(
         _G, "Unix time at which a revocation list is past its date, by listener.", from_start=False
     ),

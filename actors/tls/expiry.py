@@ -1,0 +1,96 @@
+"""When the certificates and CAs of a node end: metrics, and a warning in the log `WARNING_DAYS` ahead."""
+
+import asyncio
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import structlog
+
+from actors.runtime.actor import Sample
+from actors.tls.certificates import CLIENT_SELF_SIGNED_DIR, certificate_files, is_self_signed
+from config.node import NodeConfig
+
+DAY_S: Final = 86_400
+WARNING_DAYS: Final = 30
+OVERDUE_LIFE_LEFT: Final = 1 / 6
+AUTHORITIES_FILE: Final = "authorities.json"
+
+
+def renews_itself(cert_file: str) -> bool:
+    """Return whether `actd init` or `actd join` has made a certificate, and the node can renew it."""
+    return bool(cert_file) and (Path(cert_file).parent / AUTHORITIES_FILE).exists()
+
+
+class _File(NamedTuple):
+    """A file with certificates. The fields are the labels of its metric."""
+
+    listener: str
+    use: str
+    file: str
+
+
+class _End(NamedTuple):
+    """When a file becomes useless."""
+
+    unix_s: float
+    overdue_s: float
+    """From this time on, a certificate that renews itself should have been replaced."""
+
+
+def _read_end(file: _File) -> _End | None:
+    """Return None if the file cannot be read; the code that uses it reports that."""
+    # Imported here, because `cryptography` is large.
+    from cryptography import x509
+
+    from actors.tls.x509 import time_with_life_left
+
+    try:
+        found = x509.load_pem_x509_certificates(Path(file.file).read_bytes())
+        # A replaced CA stays in its file for a while, and the other side may have a replacement for a part of a chain.
+        certificate = max(found, key=lambda each: each.not_valid_after_utc) if file.use == "ca" else found[0]
+        return _End(certificate.not_valid_after_utc.timestamp(), time_with_life_left(certificate, OVERDUE_LIFE_LEFT))
+    except (OSError, ValueError, x509.InvalidVersion):
+        return None
+
+
+class CertificateExpiry:
+    """The ends of the files that a node is configured with, as they are on disk now."""
+
+    def __init__(self, node: NodeConfig, data_dir: Path) -> None:
+        clients, peers = node.client_transport_security, node.peer_transport_security
+        server = data_dir / CLIENT_SELF_SIGNED_DIR / "cert.pem" if is_self_signed(clients) else clients.cert_file
+        member, _ = certificate_files(peers, data_dir) or ("", "")
+        files = (
+            _File("tls", "certificate", str(server)),
+            _File("tls", "ca", clients.trusted_ca_file),
+            _File("peers", "certificate", str(member)),
+            _File("peers", "certificate", peers.client_cert_file),
+            _File("peers", "ca", peers.trusted_ca_file),
+        )
+        self._files = [each for each in dict.fromkeys(files) if each.file]
+
+    def _ends(self) -> Iterator[tuple[_File, _End, bool]]:
+        """Yield each file that can be read, its end, and whether it renews itself."""
+        for file in self._files:
+            if (end := _read_end(file)) is not None:
+                yield file, end, file.use == "certificate" and renews_itself(file.file)
+
+    def samples(self) -> list[Sample]:
+        ends, name = list(self._ends()), "actd_tls_certificate_expiry_timestamp_seconds"
+        is_overdue = any(renews and time.time() > end.overdue_s for _, end, renews in ends)
+        return [
+            *((name, file._asdict() | {"renews": str(renews).lower()}, end.unix_s) for file, end, renews in ends),
+            ("actd_tls_certificate_renewal_overdue", {}, float(is_overdue)),
+        ]
+
+    def warn_daily(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Log the files that end soon, now and once a day."""
+        loop.call_later(DAY_S, self.warn_daily, loop)
+        for file, end, renews in self._ends():
+            days_left = (end.unix_s - time.time()) / DAY_S
+            if days_left < WARNING_DAYS and not renews:
+                remedy = "run `actd rotate`" if renews_itself(file.file) else "replace the file; no restart is needed"
+                log = structlog.get_logger()
+                log.warning("certificate_expires", file=file.file, days_left=round(days_left, 1), remedy=remedy)
