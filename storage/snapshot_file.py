@@ -18,8 +18,9 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from protocol.caller import FIRST_AUTH_REVISION, ROOT
 from protocol.errors import Corruption
-from protocol.protobuf.auth_pb2 import Role, User
+from protocol.protobuf.auth_pb2 import Role, User, UserAddOptions
 from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
@@ -261,6 +262,15 @@ class StoreBuilder:
             compacted = self._revision
         self._finish(compacted)
         return RestoredStore(self._revision, compacted, self._keys, leases, users)
+
+    def build_with_root(self) -> None:
+        """Make a store without keys, in which authentication is enabled, and root logs in only by a certificate."""
+        root, changes = ROOT.encode(), self._unwritten.changes
+        user = User(name=root, roles=[ROOT], options=UserAddOptions(no_password=True))
+        changes[USER + root] = user.SerializeToString()
+        changes[ROLE + root] = Role(name=root).SerializeToString()
+        changes[AUTH_KEY] = _AUTH_STATE.pack(_AUTH_FORMAT, True, FIRST_AUTH_REVISION)
+        self._finish(-1)
 
     def _add_revision(self, revision: bytes, value: bytes) -> None:
         if len(revision) not in (_REVISION.size, _REVISION.size + 1) or revision[8:9] != b"_":

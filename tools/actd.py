@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, TextIO, cast
+from typing import TYPE_CHECKING, Final, TextIO, cast
 
 from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
 from actors.supervisor.data_dir import IDENTITY_FILE
@@ -28,6 +28,7 @@ from actors.supervisor.ports import check_ports, wait_for_previous_process
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.systemd import Notifier, ReadyNotifier
 from actors.tls.certificates import check_tls
+from actors.tls.expiry import renews_itself
 from config.discovery import find_initial_members
 from config.flags.help import help_text, version_text
 from config.flags.sources import CommandLineError, HelpRequested, read_command_line, read_settings
@@ -40,6 +41,9 @@ from tools.launch import PRODUCTION_ROLES, check_keys, preload
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory
 from tools.takeover.process import take_over_in_child
 
+if TYPE_CHECKING:
+    from tools.pki.keeper import Keeper
+
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2
 DISCOVERY_PAUSE_S: Final = 1.0
@@ -47,6 +51,13 @@ OUTSIDE: Final = ("192.0.2.1", 9)
 """An address outside of this machine's networks; it is reserved for documentation."""
 COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
     {
+        "init": "tools.init",
+        "join": "tools.join",
+        "start": "tools.start",
+        "token": "tools.join_token",
+        "user": "tools.user",
+        "renew": "tools.renew",
+        "rotate": "tools.rotate",
         "import-v2": "tools.import_v2",
         "dashboard": "tools.dashboard",
         "inspect": "tools.inspect.__main__",
@@ -89,6 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)
         node = plan(settings, resolve, has_data=has_data)
+        keeper = keeper_of(settings)
         for problem in check_tls(node.node, is_alone=len(node.founding.initial_members) == 1):
             settings.warn("certificate_problem", reason=problem)
         check_keys(node.node)
@@ -108,12 +120,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return refuse(describe(error), EXIT_REFUSED)
     configure_logs(node.log.style, node.log.level, outputs)
     systemd = Notifier(os.environ)
+    if keeper is not None:
+        keeper.start()
     if takes_over:
         with_v2 = "enable-v2" in settings.given and node.config.http.v2_api
         options = TakeoverOptions(node.force_new_cluster, with_v2)
         if failure := take_over_in_child(etcd_directory, node.config, options, systemd):
             return refuse(failure, EXIT_REFUSED)
     return run(node, settings, systemd)
+
+
+def keeper_of(settings: Settings) -> "Keeper | None":
+    """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
+    if not renews_itself(settings.text("cert-file")):
+        return None
+    from tools.pki.keeper import Keeper  # other nodes do without its memory
+
+    return Keeper(Path(settings.text("cert-file")).absolute().parents[1])
 
 
 def refuse(reason: str, status: int) -> int:

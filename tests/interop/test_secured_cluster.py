@@ -1,224 +1,335 @@
-"""A cluster with TLS on both ports and CURVE, with keys from `tools.keygen`, and independent clients."""
+"""`actd init` and `actd join` with real processes: refusals, users, renewal, rotation and removal.
 
-import contextlib
-import os
-import re
+The tests share one cluster. The workshop's chapter 17 has three hosts in namespaces, and a lost quorum.
+"""
+
+import random
+import shlex
 import shutil
 import socket
+import ssl
 import subprocess
-from collections.abc import Iterator
+import sysconfig
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
-from clusters import STABLE_LEADER, Cluster, free_ports, running, wait_until
-from etcd_server import need_etcd
+from clusters import free_ports, wait_until
+from cryptography.x509 import load_pem_x509_certificate
 from typer.testing import CliRunner
 
-from actd import CallTimedOut, Client, CurveKeys
-from actors.links.zmtp import handshake
-from tools.keygen import app
+import actd
+from actors.supervisor.systemd import READY_EVENT
+from actors.tls.expiry import DAY_S
+from actors.tls.x509 import issue, make_key, signing_request, write_file
+from protocol.errors import ConfigError
+from testing.launcher.machine import cluster_slot
+from testing.launcher.process import Process
+from tools import join, join_token, renew, rotate, user
+from tools.command import Command
+from tools.pki import keeper, port
+from tools.pki.authorities import SIDES, Authorities
+from tools.pki.directory import Credentials, NodeDirectory
 
-pytestmark = [pytest.mark.processes]
-WAIT_S = 30
-PLAIN_TEXT = ("protocol", "gone")
-"""Both sides notice a handshake without CURVE, so either can close the connection first."""
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
+
+ACTD = Path(sysconfig.get_path("scripts"), "actd")
+WAIT_S = 120
 
 
-class Secured:
-    """A directory with keys and certificates, and the cluster that uses them."""
+class Machines:
+    """Nodes at loopback addresses of their own."""
 
     def __init__(self, directory: Path) -> None:
-        self.keys = directory / "keys"
-        self._make("ca")
-        self._make("server", "node", "--host", "127.0.0.1", "--host", "localhost")
-        self._make("client", "alice")
-        self._make("peer", "peer", "--host", "127.0.0.1")
-        for name in ("n1", "n2", "n3"):
-            self._make("curve", name)
-        for name in ("alice", "mallory"):
-            self._make("curve", name, "--dir", str(self.keys / "clients"))
-        self.secret = {name: self.keys / "clients" / f"{name}.key_secret" for name in ("alice", "mallory")}
-        (self.keys / "clients" / "mallory.key").unlink()
-        self.cluster = Cluster(
-            directory / "secured",
-            node_lines=[
-                "[nodes.client_transport_security]",
-                f'cert_file = "{self.keys}/node.pem"',
-                f'key_file = "{self.keys}/node-key.pem"',
-                f'trusted_ca_file = "{self.keys}/ca.pem"',
-                "client_cert_auth = true",
-                "[nodes.peer_transport_security]",
-                f'cert_file = "{self.keys}/peer.pem"',
-                f'key_file = "{self.keys}/peer-key.pem"',
-                f'trusted_ca_file = "{self.keys}/peer-ca.pem"',
-                "client_cert_auth = true",
-                "[nodes.curve]",
-                f'secret_key_file = "{self.keys}/{{name}}.key_secret"',
-                f'client_keys_dir = "{self.keys}/clients"',
-            ],
-            raft={"snapshot_count": 60, "snapshot_catchup_entries": 10, **STABLE_LEADER},
-        )
-        server_keys = {self.cluster.zmq(name): self.keys / f"{name}.key" for name in self.cluster.names}
-        self.curve = {name: CurveKeys.load(secret, server_keys) for name, secret in self.secret.items()}
-        self.cluster.curve = self.curve["alice"]
+        network = f"127.{random.SystemRandom().randrange(1, 255)}.{random.SystemRandom().randrange(255)}"
+        self.hosts = [f"{network}.{number}" for number in range(1, 5)]
+        (self.port,) = free_ports(1)
+        self.nodes = [NodeDirectory(directory / f"m{number}") for number in range(3)]
+        self.processes: dict[int, Process] = {}
+        self.token = ""
+        self.keeper = join.keeper_of(f"{self.hosts[0]}:{self.port}")
 
-    def _make(self, command: str, *words: str) -> None:
-        where = [] if "--dir" in words else ["--dir", str(self.keys)]
-        result = CliRunner().invoke(app, [command, *where, *words])
-        assert result.exit_code == 0, result.output
+    def run(self, number: int, *arguments: str) -> Process:
+        path = self.nodes[number].path
+        self.processes[number] = Process([ACTD, *arguments, "--dir", path], path.with_suffix(".log"))
+        return self.processes[number]
 
-    @property
-    def etcdctl(self) -> list[str]:
-        """The options of etcdctl and curl for alice's certificate."""
-        return ["--cacert", f"{self.keys}/ca.pem", "--cert", f"{self.keys}/alice.pem", "--key", self.alice_key]
+    def address(self, number: int) -> list[str]:
+        return [f"--host={self.hosts[number]}", f"--port={self.port}"]
 
-    @property
-    def alice_key(self) -> str:
-        return f"{self.keys}/alice-key.pem"
+    def wait_until_ready(self) -> None:
+        for process in self.processes.values():
+            wait_until(lambda each=process: READY_EVENT in each.log or each.poll() is not None, WAIT_S)
+            assert process.poll() is None, process.log
 
-    def metrics(self, name: str) -> str:
-        url = f"https://{self.cluster.client_address(name)}/metrics"
-        return run("curl", "-sS", *self.etcdctl, url).stdout
+    def kill(self) -> None:
+        for process in self.processes.values():
+            process.kill_tree()
 
-    def count(self, metric: str, *reasons: str) -> int:
-        """Return the sum of a counter of n1 over these reasons."""
-        wanted = tuple(f'reason="{reason}"}}' for reason in reasons)
-        lines = [line.rpartition(" ") for line in self.metrics("n1").splitlines()]
-        return sum(int(float(count)) for name, _, count in lines if name.startswith(metric) and name.endswith(wanted))
+    def members(self) -> tuple[actd.Member, ...]:
+        with self.nodes[0].client(WAIT_S) as client:
+            return client.members()
+
+    def copy_of_user(self, name: str, target: Path) -> Credentials:
+        command(user.app, name, f"--prefix=/{name}/", f"--dir={self.nodes[0].path}")
+        return Credentials(Path(shutil.copytree(self.nodes[0].credentials(name).path, target)))
 
 
-def run(*command: str) -> "subprocess.CompletedProcess[str]":
-    environment = {**os.environ, "ETCDCTL_API": "3"}
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment, check=False)
+@contextmanager
+def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
+    """Two machines join at the same time, with the line that `init` prints."""
+    machines = Machines(directory)
+    with cluster_slot():
+        try:
+            first = machines.run(0, "init", *machines.address(0), f"--lifetime={lifetime}")
+            wait_until(lambda: "users/root/env" in first.log, WAIT_S, lambda: first.log)
+            line = next(shlex.split(line) for line in first.log.splitlines() if line.startswith("    actd join"))
+            machines.token = line[-1]
+            for number in (1, 2):
+                machines.run(number, *line[1:], *machines.address(number))
+            machines.wait_until_ready()
+            wait_until(lambda: all(len(node.root.endpoints()) == 3 for node in machines.nodes), WAIT_S)
+            yield machines
+        finally:
+            machines.kill()
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    """Three nodes that accept only TLS and CURVE."""
-    made = Secured(tmp_path_factory.mktemp("secured"))
-    with running(made.cluster) as cluster:
-        cluster.start()
-        yield made
+def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+    with founded(tmp_path_factory.mktemp("machines"), "365d") as cluster:
+        yield cluster
 
 
-def endpoints(secured: Secured) -> str:
-    return ",".join(f"https://{secured.cluster.client_address(name)}" for name in secured.cluster.names)
+def command(app: Command, *arguments: str, status: int = 0) -> str:
+    done = CliRunner().invoke(app, arguments)
+    assert done.exit_code == status, done.output
+    return done.output
 
 
-def test_etcdctl_works_with_a_certificate(secured: Secured) -> None:
-    need_etcd("etcdctl")
-    with_long_timeouts = ["etcdctl", "--dial-timeout=50s", "--command-timeout=50s", *secured.etcdctl]
-    base = [*with_long_timeouts, "--endpoints", endpoints(secured)]
-    assert run(*base, "put", "tls", "works").stdout == "OK\n"
-    for name in secured.cluster.names:
-        one = [*with_long_timeouts, "--endpoints", f"https://{secured.cluster.client_address(name)}"]
-        assert run(*one, "get", "tls").stdout == "tls\nworks\n"
-    assert run(*base, "member", "list").stdout.count(", https://127.0.0.1:") == 6
+def client_of(credentials: Credentials, endpoint: str = "") -> actd.Client:
+    pem, url = credentials.certificate, endpoint or credentials.endpoints()[0]
+    return actd.Client(url, ca=credentials.ca, cert=pem, key=pem, timeout_s=WAIT_S, discover=False)
 
 
-def test_etcdctl_without_valid_certificate_is_refused(secured: Secured) -> None:
-    """Without a client certificate, without the CA, or without TLS, each command fails within seconds."""
-    need_etcd("etcdctl")
-    short = ["--dial-timeout=2s", "--command-timeout=3s"]
-    plain = f"http://{secured.cluster.client_address('n1')}"
-    for options in (
-        ["--endpoints", endpoints(secured), "--cacert", f"{secured.keys}/ca.pem"],
-        ["--endpoints", endpoints(secured), *secured.etcdctl[2:]],
-        ["--endpoints", plain],
+def handshake(credentials: Credentials, endpoint: str) -> bytes:
+    """Return the certificate of a server that answers a request. Unlike a client, this retries nothing."""
+    host, _, number = endpoint.removeprefix("https://").partition(":")
+    context = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, credentials.ca.read_bytes(), credentials.certificate)
+    context.check_hostname = True
+    with context.wrap_socket(socket.create_connection((host, int(number)), WAIT_S), server_hostname=host) as secured:
+        secured.sendall(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
+        if not secured.recv(100).startswith(b"HTTP/1.1 200"):
+            raise ConnectionError("refused")
+        return secured.getpeercert(binary_form=True)
+
+
+@contextmanager
+def load(*users: Credentials) -> Iterator[dict[str, set[bytes]]]:
+    """Let each user put keys at all members over new connections, without a failure. Yield their certificates."""
+    seen: dict[str, set[bytes]] = {endpoint: set() for endpoint in users[0].endpoints()}
+    stop, failures, puts = threading.Event(), [], []
+
+    def work() -> None:
+        while not stop.is_set():
+            for credentials, endpoint in ((each, endpoint) for each in users for endpoint in seen):
+                try:
+                    seen[endpoint].add(handshake(credentials, endpoint))
+                    with client_of(credentials, endpoint) as client:
+                        puts.append(client.put("/load/key", "value"))
+                except (OSError, actd.ActdError) as error:
+                    failures.append(f"{credentials.path} at {endpoint}: {error}")
+                stop.wait(0.1)
+
+    worker = threading.Thread(target=work)
+    worker.start()
+    try:
+        wait_until(lambda: failures or all(seen.values()), WAIT_S)
+        yield seen
+        before = len(puts)
+        wait_until(lambda: failures or len(puts) > before + len(users) * len(seen), WAIT_S)
+    finally:
+        stop.set()
+        worker.join()
+    print(f"{len(puts)} puts")
+    assert not failures
+
+
+def plant_certificates(node: NodeDirectory, begin_s: float, end_s: float) -> None:
+    """Give a node and its root certificates whose life begins and ends so many seconds from now."""
+    signers, days = {side: node.authorities().signer(side).pair for side in SIDES}, (end_s - begin_s) / DAY_S
+    host = node.member().name.partition(":")[0]
+    with patch("actors.tls.x509.datetime") as clock:
+        clock.now.return_value = datetime.now(UTC) + timedelta(seconds=begin_s)
+        pairs = {node.root.certificate: issue(signers["clients"], "root", [], days, client=True)}
+        for side, signer in signers.items():
+            pairs[node.certificate(side)] = issue(signer, "node", [host], days, server=True, client=side == "members")
+    for path, pair in pairs.items():
+        write_file(path.with_suffix(".planted"), pair.certificate_pem + pair.key_pem, 0o600)
+        path.with_suffix(".planted").rename(path)
+
+
+def days_left(certificate: Path) -> int:
+    return (load_pem_x509_certificate(certificate.read_bytes()).not_valid_after_utc - datetime.now(UTC)).days
+
+
+def test_root_and_a_restricted_user_work_with_etcdctl_and_their_variables(machines: Machines) -> None:
+    def etcdctl(credentials: Credentials, line: str) -> str:
+        script = f". {credentials.variables}; etcdctl --dial-timeout=60s --command-timeout=60s {line} 2>&1"
+        return subprocess.run(["sh", "-c", script], capture_output=True, text=True).stdout
+
+    node = machines.nodes[1]
+    command(user.app, "alice", "--prefix=/alice/", f"--dir={node.path}")
+    command(user.app, "alice", "--prefix=/all/", "--read-only", f"--dir={node.path}")
+    alice = node.credentials("alice")
+    assert etcdctl(node.root, "put /all/a 1") == etcdctl(alice, "put /alice/a 1") == "OK\n"
+    assert etcdctl(alice, "get /all/a") == "/all/a\n1\n"
+    for line in ("put /all/a 2", "get /other", "user list"):
+        assert "permission denied" in etcdctl(alice, line)
+    assert [member.is_learner for member in machines.members()] == [False] * 3
+    secret = machines.token.rpartition(".")[2]
+    assert not [each for each in machines.processes[1].tree() if secret in " ".join(each.cmdline())]
+    assert secret not in machines.processes[1].log
+
+
+def test_refused_join_changes_nothing(machines: Machines, tmp_path: Path) -> None:
+    authorities, now, before = machines.nodes[0].authorities(), int(time.time()), machines.members()
+    valid = authorities.token(now + 600)
+    for token, reason in (
+        (authorities.token(now - 1), "has expired"),
+        (valid._replace(secret="0" * 32), "is wrong"),
+        (Authorities.make(60).token(now + 600), "the secret was not sent"),
     ):
-        result = run("etcdctl", *short, *options, "get", "tls")
-        assert (result.returncode != 0, result.stdout) == (True, "")
-    wait_until(lambda: 'reason="no_certificate"' in secured.metrics("n1"), WAIT_S)
+        arguments = [f"{machines.hosts[0]}:{machines.port}", token.text, *machines.address(3), f"--dir={tmp_path}"]
+        assert reason in command(join.app, *arguments, status=2)
+    request = port.Join(token=valid.text, peer_url=f"https://{machines.hosts[3]}:1")
+    with pytest.raises(ConfigError, match="cannot reach the new node"):
+        join.ask_patiently(machines.keeper, authorities.bundle("members"), request)
+    with pytest.raises(ConfigError, match="not a member of this cluster"):
+        join.ask_patiently(machines.keeper, Authorities.make(60).bundle("members"), request)
+    assert (machines.members(), list(tmp_path.iterdir())) == (before, [])
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-@pytest.mark.parametrize("version", ["--http1.1", "--http2"])
-def test_curl_reads_pages_and_keys_over_tls(secured: Secured, version: str) -> None:
-    """Both HTTP versions serve pages over TLS; without a certificate, curl reports a TLS alert."""
-    base = f"https://localhost:{secured.cluster.ports['n1'][0]}"
-    answer = run("curl", "-sS", version, *secured.etcdctl, f"{base}/health")
-    assert answer.stdout == '{"health":"true","reason":""}', answer.stderr
-    refused = run("curl", "-sS", version, "--cacert", f"{secured.keys}/ca.pem", f"{base}/health")
-    assert (refused.returncode != 0, "alert" in refused.stderr) == (True, True), refused.stderr
-    plain = run("curl", "-sS", "--http1.1", base.replace("https", "http"))
-    assert plain.stdout == "Client sent an HTTP request to an HTTPS server.\n"
+def test_interrupted_join_adds_one_member_that_does_not_vote(
+    machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(join.console, "run_node", lambda _node, systemd: None)  # noqa: ARG005
+    line = shlex.split(command(join_token.app, f"--dir={machines.nodes[2].path}"))[2:]
+    for _ in range(2):
+        command(join.app, *line, *machines.address(3), f"--dir={tmp_path}")
+    (unstarted,) = [member for member in machines.members() if not member.name]
+    before = machines.nodes[0].authorities()
+    assert f"member remove {unstarted.id:x}" in command(rotate.app, f"--dir={machines.nodes[0].path}", status=2)
+    assert machines.nodes[0].authorities() == before
+    machines.processes[2].pause()  # two of four would be no quorum
+    try:
+        with machines.nodes[0].client(10) as client:
+            wait_until(lambda: succeeds(lambda: client.put("/quorum", "1")), WAIT_S)
+    finally:
+        machines.processes[2].resume()
+    with machines.nodes[0].client(10) as client:
+        wait_until(lambda: succeeds(lambda: client.member_remove(unstarted.id)) or len(client.members()) == 3, WAIT_S)
 
 
-def test_etcd_accepts_the_same_certificates(secured: Secured, tmp_path: Path) -> None:
-    """With `--trusted-ca-file`, etcd requires client certificates too, and it accepts those of `tools.keygen`."""
-    need_etcd("etcdctl")
-    client, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-    command = ["etcd", "--data-dir", str(tmp_path / "data"), "--log-level", "error"]
-    command += ["--listen-client-urls", f"https://{client}", "--advertise-client-urls", f"https://{client}"]
-    command += ["--listen-peer-urls", f"http://{peer}", "--initial-advertise-peer-urls", f"http://{peer}"]
-    command += ["--initial-cluster", f"default=http://{peer}", "--trusted-ca-file", f"{secured.keys}/ca.pem"]
-    command += ["--cert-file", f"{secured.keys}/node.pem", "--key-file", f"{secured.keys}/node-key.pem"]
-    base = ["etcdctl", "--dial-timeout=2s", "--command-timeout=3s", "--endpoints", f"https://{client}"]
-    with (tmp_path / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as etcd:
-        try:
-            wait_until(lambda: run(*base, *secured.etcdctl, "put", "a", "b").stdout == "OK\n", WAIT_S)
-            assert run(*base, "--cacert", f"{secured.keys}/ca.pem", "get", "a").returncode != 0
-        finally:
-            etcd.kill()
+def succeeds(call: Callable[[], object]) -> bool:
+    with suppress(OSError, actd.ActdError):
+        call()
+        return True
+    return False
 
 
-def test_client_with_known_key_is_accepted(secured: Secured) -> None:
-    """The key of alice is in `client_keys_dir`; she can read and write on every node."""
-    for name in secured.cluster.names:
-        with secured.cluster.client(name) as client:
-            client.put("curve", name)
-            found = client.get("curve")
-            assert found is not None
-            assert found.text == name
+def test_keeper_takes_authorities_only_from_members_and_bounds_strangers(machines: Machines) -> None:
+    node, foreign = machines.nodes[0], port.Merge(authorities=Authorities.make(60))
+    before, renewal = node.authorities(), port.Renew(signing_request=signing_request(make_key()))
+    for certificate, request in (
+        (None, foreign),
+        (node.root.certificate, foreign),
+        (None, renewal),
+        (node.certificate("members"), renewal),
+    ):
+        cas = node.ca("members").read_bytes() + node.ca("clients").read_bytes()
+        with pytest.raises((ConfigError, ConnectionError)):
+            port.ask(machines.keeper, port.tls_context(ssl.PROTOCOL_TLS_CLIENT, cas, certificate), request)
+    place = (machines.keeper.host, machines.keeper.port)
+    as_user = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", node.root.certificate)
+    with as_user.wrap_socket(socket.create_connection(place, WAIT_S)) as connection:
+        port.send(connection, foreign)
+        assert b"needs another certificate" in port.receive(connection, 1000, WAIT_S)
+    assert node.authorities() == before
+    with ExitStack() as stack:
+        count, source = 2 * keeper.CONNECTIONS_MAX, (machines.hosts[3], 0)
+        silent = [stack.enter_context(socket.create_connection(place, WAIT_S, source)) for _ in range(count)]
+        assert port.ask(machines.keeper, port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b""), port.Hello()).certificates
+        assert silent[-1].recv(1) == b""
 
 
-def test_client_with_unknown_or_without_key_is_refused(secured: Secured) -> None:
-    """The calls time out; the node counts the refused handshakes and logs the unknown key."""
+def test_renewal_and_rotation_fail_no_request(machines: Machines, tmp_path: Path) -> None:
+    """The fast variant of the long test. One user never renews its copy, and works until `--grace 0s`."""
+    directory = f"--dir={machines.nodes[1].path}"
+    stale, renewing = (machines.copy_of_user("load", tmp_path / name) for name in ("stale", "renewing"))
+    with load(machines.nodes[0].root, stale) as seen:
+        for node in machines.nodes:
+            plant_certificates(node, -4 * DAY_S, DAY_S)
+        wait_until(lambda: all(days_left(node.certificate("clients")) > 300 for node in machines.nodes), WAIT_S)
+        wait_until(lambda: all(len(each) > 1 for each in seen.values()), WAIT_S)
+        command(rotate.app, directory)
+    old_key = renewing.certificate.read_bytes().partition(b"BEGIN PRIVATE")[2]
+    command(renew.app, str(renewing.path))
+    assert old_key not in renewing.certificate.read_bytes()
+    assert str(renewing.certificate) in renewing.variables.read_text()
+    with client_of(renewing) as client:
+        client.put("/load/renewed", "1")
+    with machines.nodes[0].client(WAIT_S) as client:
+        client.auth.user_delete("load")
+    assert "the user load was deleted" in command(renew.app, str(renewing.path), status=2)
+    command(rotate.app, "clients", "--grace=0s", directory)
+    shutil.copy(machines.nodes[0].root.ca, stale.ca)
+    assert not any(succeeds(lambda url=url: handshake(stale, url)) for url in seen)
+    assert all(handshake(machines.nodes[2].root, url) for url in seen)
 
-    def refused(curve: CurveKeys | None, *reasons: str) -> bool:
-        before = secured.count("actd_curve_refused_total", *reasons)
-        with (
-            Client(secured.cluster.zmq("n1"), timeout_s=1.0, curve=curve) as client,
-            pytest.raises(CallTimedOut),
-        ):
-            client.get("curve")
-        return secured.count("actd_curve_refused_total", *reasons) > before
 
-    wait_until(lambda: refused(secured.curve["mallory"], "key"), WAIT_S)
-    wait_until(lambda: refused(None, *PLAIN_TEXT), WAIT_S)
-    assert secured.curve["mallory"].public.decode() in secured.cluster.log
-
-
-def test_peer_connection_without_tls_is_refused(secured: Secured) -> None:
-    before = secured.count("actd_peer_tls_failures_total", "plain_text")
-    with socket.create_connection(("127.0.0.1", secured.cluster.ports["n1"][1]), WAIT_S) as stranger:
-        stranger.sendall(handshake("PUSH"))
-        assert b"PULL" not in stranger.recv(1000)
-    wait_until(lambda: secured.count("actd_peer_tls_failures_total", "plain_text") > before, WAIT_S)
+def test_members_that_were_all_off_beyond_the_end_of_their_certificates_return(machines: Machines) -> None:
+    with machines.nodes[0].client(WAIT_S) as client:
+        client.put("/kept", "1")
+    machines.kill()
+    for number, node in enumerate(machines.nodes):
+        plant_certificates(node, -400 * DAY_S, -35 * DAY_S)
+        machines.run(number, "start")
+    machines.wait_until_ready()
+    with client_of(machines.nodes[2].root) as client:
+        assert client.get("/kept").value == b"1"
+        metrics = client.metrics()
+    assert metrics.value("actd_tls_certificate_renewal_overdue") == 0
+    ends = metrics["actd_tls_certificate_expiry_timestamp_seconds"]
+    assert sorted(each.labels["renews"] for each in ends if each.value > time.time()) == ["false"] * 2 + ["true"] * 2
 
 
-def test_follower_behind_the_log_gets_a_snapshot_over_tls(secured: Secured) -> None:
-    """The follower is killed, the leader truncates the log, and the follower catches up by snapshot."""
-    cluster = secured.cluster
-    leader = cluster.await_leader()
-    follower = next(name for name in cluster.names if name != leader)
-    with contextlib.ExitStack() as stack:
-        client = stack.enter_context(cluster.client(leader))
-        os.kill(cluster.pid("supervisor", follower) or 0, 9)
-        wait_until(lambda: not cluster.processes_of(follower), WAIT_S)
-        client.put("missed/first", "x")
-        missed = client.status().raft_index
-
-        def log_was_cut() -> bool:
-            """Return whether the follower's next entry is truncated; a recently active follower delays this."""
-            for number in range(20):
-                client.put(f"missed/{number}", "x")
-            log = cluster.launcher_of(leader).log
-            return any(int(index) > missed for index in re.findall(rf"log_cut .* index=(\d+) node={leader}", log))
-
-        wait_until(log_was_cut, WAIT_S)
-        revision = client.put("missed/last", "x").revision
-        cluster.launch(follower)
-        cluster.await_serving(follower, 60)
-        wait_until(lambda: len(set(cluster.hashes(revision).values())) == 1, WAIT_S)
-    assert "snapshot_installed" in cluster.launcher_of(follower).log
+@pytest.mark.long
+def test_certificates_of_a_minute_are_renewed_five_times_and_both_authorities_rotated(tmp_path: Path) -> None:
+    with founded(tmp_path, "60s") as machines:
+        copy, node = machines.copy_of_user("load", tmp_path / "copy"), machines.nodes[0]
+        members_certificates = set()
+        with load(node.root, copy) as seen:
+            for count in range(2, 7):
+                command(renew.app, str(copy.path))
+                wait_until(lambda count=count: all(len(each) >= count for each in seen.values()), WAIT_S)
+                members_certificates.add(node.certificate("members").read_bytes())
+            command(renew.app, str(copy.path))
+            before = node.authorities()
+            command(rotate.app, f"--dir={node.path}")
+            command(renew.app, str(copy.path))
+            wait_until(lambda: all(len(each) >= 8 for each in seen.values()), WAIT_S)
+            command(renew.app, str(copy.path))
+            old = before.signer("clients").certificate
+            wait_until(lambda: not any(old in each.ca("clients").read_bytes() for each in machines.nodes), WAIT_S)
+        assert len(members_certificates) >= 4
+        for each in machines.nodes:
+            assert before.signer("members").certificate not in each.ca("members").read_bytes()
+        machines.processes[1].kill_tree()  # members connect anew only now
+        machines.run(1, "start")
+        machines.wait_until_ready()
+        assert not [each.log for each in machines.processes.values() if "bad_certificate" in each.log]

@@ -32,7 +32,7 @@ END = "\x1e"
 """Each terminal prints it after a command, with the exit status."""
 TIMEOUT_S = 120.0
 BUILD_TIMEOUT_S = 3000.0
-SHOWS_STATE = re.compile(r"(?!.*( -d| -X|[;<>]))(curl|etcdctl (--\S+ \S+ )*(endpoint|member list|get)) ")
+SHOWS_STATE = re.compile(r"(?!.*( -d| -X|[;<>]))(sh on \d )?(curl|etcdctl (--\S+ \S+ )*(endpoint|member list|get)) ")
 """Commands that are repeated until their output is that of the page: a node may need a moment to get there."""
 
 
@@ -186,6 +186,8 @@ def main() -> int:
     files = [Path(name).resolve() for name in sys.argv[1:] if name not in (HERE, INSIDE, WRITE)]
     if INSIDE in sys.argv:
         enable_loopback()
+        if os.getppid() == 1:  # in namespaces: the names of `ip netns` are files below /run
+            subprocess.run(["mount", "-t", "tmpfs", "none", "/run"], check=True)
     if INSIDE in sys.argv or HERE in sys.argv:
         return follow_pages(files, write=WRITE in sys.argv)
     with tempfile.TemporaryDirectory() as directory:

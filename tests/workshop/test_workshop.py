@@ -102,6 +102,13 @@ def test_quick_chapters_show_what_their_commands_print() -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_chapter_with_three_hosts_shows_what_its_commands_print() -> None:
+    follow([page for page in PAGES if page.name == "17-secured-cluster.md"])
+
+
+@pytest.mark.processes
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_whole_workshop_shows_what_its_commands_print() -> None:

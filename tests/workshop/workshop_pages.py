@@ -7,8 +7,8 @@ with a second word are the content of the file with this name.
 The output must be equal, except:
 
 - `...` stands for any text in a line, and a line `...` for any lines.
-- `VARYING`: each reader has other ids, revisions, times and sizes. The same id or revision in the page must always be
-  the same in the output, and commands use the reader's own ones.
+- `VARYING`: each reader has other ids, tokens, revisions, times and sizes. The same id or revision in the page must
+  always be the same in the output, and commands use the reader's own ones.
 - Any member can be the leader: `true`, `false`, `leader` and `follower` can be in another order.
 """
 
@@ -23,7 +23,7 @@ COMMAND = re.compile(
     re.MULTILINE,
 )
 VARYING = {
-    "id": r"\b(?:[0-9a-f]{16}|[0-9a-f]{8}|\d{17,20})\b",
+    "id": r"\b(?:[0-9a-f]{32}\.\d+\.[0-9a-f]{32}|[0-9a-f]{16}|[0-9a-f]{8}|\d{17,20})\b",
     "revision": r"(?<=evision\" : )\d+|(?<=evision\":\")\d+|(?<=revision )\d+|(?<=Index\":)\d+",
     "term": r"(?<=Term\" : )\d+|(?<=term\":\")\d+",
     "time": r"\d{4}-\d\d-\d\d(?:T[\d:.]+(?:Z|[+-]\d\d:\d\d))?",

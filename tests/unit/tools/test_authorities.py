@@ -1,0 +1,205 @@
+"""Authorities, tokens, and the renewal of the files in a node's directory; no process runs."""
+
+import itertools
+import shutil
+import ssl
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+from clusters import accessible_to_others
+from typer.testing import CliRunner
+
+from actd import Member
+from actors.tls.certificates import _shake_hands
+from actors.tls.x509 import issue, write_file
+from protocol.errors import ConfigError
+from tools import init, join, start, user
+from tools.command import Command
+from tools.pki import console
+from tools.pki.authorities import Authorities, Authority, Side
+from tools.pki.directory import NodeDirectory, new_member
+from tools.pki.port import tls_context
+
+HOUR_S = 3600
+
+
+def make_node(path: Path, authorities: Authorities, host: str = "10.0.0.1") -> NodeDirectory:
+    node, own = NodeDirectory(path), new_member(host, 2379)
+    node.create(own, [own], authorities.model_copy(deep=True))
+    return node
+
+
+def rotated(authorities: Authorities, side: Side, predecessors_end_s: float | None = None) -> Authorities:
+    copy = authorities.model_copy(deep=True)
+    copy.sides[side].append(Authority.make(side, copy.signer(side)))
+    copy.signer(side).predecessors_end_s = predecessors_end_s
+    return copy
+
+
+def accept_each_other(server: NodeDirectory, server_side: Side, client_ca: Path, client_certificate: Path) -> bool:
+    listening = tls_context(
+        ssl.PROTOCOL_TLS_SERVER, server.ca(server_side).read_bytes(), server.certificate(server_side)
+    )
+    listening.verify_mode = ssl.CERT_REQUIRED
+    connecting = tls_context(ssl.PROTOCOL_TLS_CLIENT, client_ca.read_bytes(), client_certificate)
+    return _shake_hands(listening, connecting) is None
+
+
+def are_peers(one: NodeDirectory, other: NodeDirectory) -> bool:
+    return accept_each_other(one, "members", other.ca("members"), other.certificate("members"))
+
+
+def test_users_cannot_pose_as_members_nor_nodes_as_users(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S))
+    assert accept_each_other(node, "clients", node.root.ca, node.root.certificate)
+    assert are_peers(node, node)
+    assert not accept_each_other(node, "members", node.ca("members"), node.root.certificate)
+    assert not accept_each_other(node, "clients", node.root.ca, node.certificate("members"))
+    assert not accept_each_other(node, "clients", node.root.ca, node.certificate("clients"))
+    secret = [path for path in tmp_path.rglob("*") if path.is_file() and b"PRIVATE KEY" in path.read_bytes()]
+    assert len(secret) == 4
+    assert not [found for path in secret for found in accessible_to_others(path)]
+
+
+def test_members_at_all_steps_of_two_rotations_accept_each_other_until_the_old_authority_ends(tmp_path: Path) -> None:
+    first = Authorities.make(HOUR_S)
+    second = rotated(first, "members")
+    steps = [first, second, rotated(second, "members")]
+    nodes = [make_node(tmp_path / str(number), each) for number, each in enumerate(steps)]
+    assert all(are_peers(*pair) for pair in itertools.permutations(nodes, 2))
+    steps[2].signer("members").predecessors_end_s = 0
+    nodes[2].merge(steps[2])
+    assert [are_peers(nodes[2], other) for other in nodes] == [False, False, True]
+
+
+def test_old_credentials_work_during_the_grace_which_a_later_rotation_can_only_shorten(tmp_path: Path) -> None:
+    first = Authorities.make(HOUR_S)
+    node, old = make_node(tmp_path / "node", first), make_node(tmp_path / "copy", first).root
+    second = rotated(first, "clients", time.time() + HOUR_S)
+    node.merge(second)
+    assert accept_each_other(node, "clients", old.ca, old.certificate)
+    third = rotated(second, "clients", 0)
+    node.merge(third)
+    third.signer("clients").predecessors_end_s = None
+    node.merge(third)
+    assert not accept_each_other(node, "clients", node.root.ca, old.certificate)
+    assert accept_each_other(node, "clients", node.root.ca, node.root.certificate)
+
+
+def test_concurrent_rotations_merge_to_the_same_authorities_in_any_order() -> None:
+    first = Authorities.make(HOUR_S)
+    copies = [rotated(first, "members"), rotated(first, "members", 0), rotated(first, "clients")]
+    results = set()
+    for order in itertools.permutations(copies):
+        merged = first.model_copy(deep=True)
+        for each in order:
+            merged.merge(each)
+        results.add(merged.model_dump_json())
+    assert len(results) == 1
+
+
+def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -> None:
+    authorities, now = Authorities.make(HOUR_S), int(time.time())
+    valid, expired = authorities.token(now + HOUR_S), authorities.token(now - 1)
+    authorities.check_token(valid.text)
+    for judge, text, reason in (
+        (authorities, expired.text, "has expired"),
+        (authorities, expired._replace(end_s=valid.end_s).text, "is wrong"),
+        (rotated(authorities, "members"), valid.text, "older than a rotation"),
+        (authorities, valid.text[:-1], "not a whole token"),
+    ):
+        with pytest.raises(ConfigError, match=reason):
+            judge.check_token(text)
+
+
+def test_only_certificates_that_are_old_damaged_or_for_another_host_are_renewed(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S))
+    assert node.renew() == []
+    ended = issue(node.authorities().signer("clients").pair, "root", [], -1, client=True)
+    write_file(node.root.certificate, ended.certificate_pem + ended.key_pem, 0o600)
+    node.certificate("members").write_text("damaged")
+    assert node.renew() == [node.certificate("members"), node.root.certificate]
+    assert ended.key_pem not in node.root.certificate.read_bytes()
+    node.config.write_text(node.config.read_text().replace("10.0.0.1:2379", "db.example:2379"))
+    assert node.renew() == [node.certificate("clients")]
+
+
+def test_member_list_is_written_without_other_changes_to_the_configuration(tmp_path: Path) -> None:
+    node = make_node(tmp_path / "a b: #c", Authorities.make(HOUR_S), "::1")
+    node.config.write_text(f"{node.config.read_text()}# mine\nlog-level: warn\n")
+    node.remember([node.member(), new_member("b", 2379), Member(id=12, peer_urls=("https://c:2380",))])
+    assert node.config.read_text().endswith("# mine\nlog-level: warn\n")
+    assert node.settings().text("initial-cluster") == "::1=https://[::1]:2380,b=https://b:2380,c=https://c:2380"
+    assert node.root.endpoints() == ["https://[::1]:2379", "https://b:2379"]
+    assert node.data == node.path / "data"
+
+
+@pytest.mark.parametrize(
+    ("app", "arguments", "reason"),
+    [
+        (init.app, ["--host=0.0.0.0"], "by which other machines reach this one"),
+        (init.app, ["--host=192.0.2.77"], "must be an address of this machine"),
+        (init.app, ["--host=127.0.0.1", "--lifetime=1y"], "a number with s, m, h or d"),
+        (join.app, ["127.0.0.1", "TOKEN"], "not a whole token"),
+        (start.app, [], "has no node"),
+        (user.app, ["root", "--prefix=/a"], "other than root"),
+        (user.app, ["../a", "--prefix=/a"], "letters, digits"),
+        (user.app, ["a", "--prefix="], "would allow all keys"),
+    ],
+)
+def test_mistake_gets_one_line_and_leaves_no_file(
+    tmp_path: Path, app: Command, arguments: list[str], reason: str
+) -> None:
+    done = CliRunner().invoke(app, [*arguments, f"--dir={tmp_path}"])
+    assert (done.exit_code, done.output.count("\n"), list(tmp_path.iterdir())) == (2, 1, [])
+    assert reason in done.output
+
+
+def test_directory_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_node(tmp_path, Authorities.make(HOUR_S))
+    monkeypatch.setattr("os.getuid", lambda: tmp_path.stat().st_uid + 1)
+    assert "belongs to another user" in CliRunner().invoke(user.app, ["a", "--prefix=/a", f"--dir={tmp_path}"]).output
+
+
+def test_interrupted_init_is_finished_but_lost_data_is_not_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, arguments = NodeDirectory(tmp_path), ["--host=127.0.0.1", f"--dir={tmp_path}"]
+    monkeypatch.setattr(console, "check_ports", lambda _own: None)
+    monkeypatch.setattr(console, "run_node", lambda _node, systemd: None)  # noqa: ARG005
+    with monkeypatch.context() as interrupted:
+        interrupted.setattr(init.StoreBuilder, "build_with_root", lambda _self: open(tmp_path))  # noqa: PTH123, SIM115
+        assert CliRunner().invoke(init.app, arguments).exit_code == 2
+    authorities = node.authorities()
+    assert not node.has_data
+    for _ in range(2):
+        assert "actd join 127.0.0.1 " in CliRunner().invoke(init.app, arguments).output
+    assert (node.has_data, node.authorities()) == (True, authorities)
+    assert "its own --dir" in CliRunner().invoke(init.app, ["--host=127.0.0.2", arguments[1]]).output
+    node.data.rename(tmp_path / "lost")
+    assert "has no data" in CliRunner().invoke(init.app, arguments).output
+    assert not node.data.exists()
+
+
+def test_systemd_gets_a_valid_unit_and_another_one_is_not_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No systemd runs here, so `systemctl` only notes its arguments."""
+    systemctl, analyze = tmp_path / "systemctl", shutil.which("systemd-analyze")
+    systemctl.write_text(f'#!/bin/sh\necho "$@" >> {tmp_path}/calls\n')
+    systemctl.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    first, second = (make_node(tmp_path / name, Authorities.make(HOUR_S)) for name in ("50% a", "b"))
+    for _ in range(2):
+        assert CliRunner().invoke(start.app, ["--systemd", f"--dir={first.path}"]).exit_code == 0
+    assert "starts another node" in CliRunner().invoke(start.app, ["--systemd", f"--dir={second.path}"]).output
+    assert (tmp_path / "calls").read_text() == "--user daemon-reload\n--user enable --now --no-block actd.service\n" * 2
+    unit = tmp_path / ".config/systemd/user/actd.service"
+    assert f"actd start --dir '{tmp_path}/50%% a'\n" in unit.read_text()
+    if analyze:
+        done = subprocess.run([analyze, "verify", unit], capture_output=True, text=True)
+        assert "actd.service" not in done.stderr

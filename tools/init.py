@@ -1,0 +1,85 @@
+"""Founds a secured cluster on this machine, and prints the command with which others join: `actd init --host HOST`.
+
+Writes two authorities, the node's configuration, and credentials for the user root. Then runs the node in this
+terminal, or with `--systemd` as a service. Run it again after an interruption: it keeps what exists.
+"""
+
+import secrets
+import shutil
+from typing import Annotated, Final
+
+import typer
+
+from actors.supervisor.data_dir import DataDirectory
+from config.flags.translation import plan
+from protocol.entries import LogMark
+from protocol.errors import ConfigError
+from raft.configuration import founding_configuration
+from storage.engine.disk import PosixDisk
+from storage.snapshot_file import StoreBuilder
+from tools.actd import resolve
+from tools.command import Command
+from tools.pki import console
+from tools.pki.authorities import Authorities
+from tools.pki.directory import CLIENT_PORT, NodeDirectory
+from tools.restore import FIRST_POSITION, write_directory
+
+LIFETIME_S_MIN: Final = 10
+FOUNDING_FILE: Final = "founding"
+"""Exists until the data directory is complete. Without it, missing data is lost data."""
+
+app = Command("init", __doc__)
+
+
+def write_first_data(node: NodeDirectory) -> None:
+    """Create the data directory of a cluster of one, in which authentication is enabled before anything runs."""
+    settings = node.settings()
+    settings.given |= {"initial-cluster-state": "new", "initial-cluster-token": secrets.token_hex(16)}
+    first = plan(settings, resolve, has_data=False)
+    fresh = node.data.with_name("data.new")
+    shutil.rmtree(fresh, ignore_errors=True)
+    term, index = FIRST_POSITION
+    mark = LogMark(index, term, founding_configuration(first.founding.initial_members).encode(), "")
+    directory = DataDirectory(fresh, first.config, first.node.name, first.founding)
+    write_directory(
+        directory, first.config.storage, term, mark, lambda engine: StoreBuilder(engine, term, index).build_with_root()
+    )
+    fresh.rename(node.data)
+
+
+@app.command()
+def main(
+    host: Annotated[str, typer.Option(help="IP address or name by which clients and members reach this machine")],
+    node_dir: console.Directory = None,
+    port: console.Port = CLIENT_PORT,
+    lifetime: Annotated[
+        str, typer.Option(help="of the certificates, which are renewed after two thirds of it")
+    ] = "365d",
+    systemd: console.Systemd = False,
+) -> None:
+    """Found a cluster with mutual TLS and authentication, and run its first node."""
+    node = console.open_directory(node_dir)
+    own, lifetime_s = console.own_member(node, host, port), console.seconds("--lifetime", lifetime, LIFETIME_S_MIN)
+    founding = node.path / FOUNDING_FILE
+    if not node.config.exists():
+        if node.data.exists():
+            raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
+        console.check_ports(own)
+        node.path.mkdir(parents=True, exist_ok=True)
+        founding.touch()
+    if founding.exists():
+        node.create(own, [own], node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s))
+        if not node.has_data:
+            write_first_data(node)
+        founding.unlink()
+        PosixDisk(node.path).sync_dir(".")
+    elif not node.has_data:
+        raise ConfigError(f"{node.path}: belongs to a cluster, but has no data; `actd start` gets it from the members")
+    join = console.join_command(node, console.TOKEN_TTL_S)
+    typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
+    typer.echo(f"To use actdctl or etcdctl as root:\n\n    . {node.root.variables}\n")
+    console.run_node(node, systemd=systemd)
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,144 @@
+"""The two authorities of a cluster with their predecessors and keys, and the tokens that let a machine join.
+
+Invariants: a merge only adds authorities and shortens trust, so copies agree in whatever order they are merged; the
+newest authority signs, and is always trusted.
+"""
+
+import hashlib
+import hmac
+import math
+import re
+import secrets
+import time
+from typing import Final, Literal, NamedTuple, Self
+
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.x509 import Certificate, load_pem_x509_certificate
+from pydantic import BaseModel, Field
+
+from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
+from protocol.errors import ConfigError
+
+AUTHORITY_DAYS: Final = 3650
+DIGEST_DIGITS: Final = 32
+"""Hexadecimal digits of the hash and of the secret in a token: 128 bits each."""
+
+Side = Literal["clients", "members"]
+SIDES: Final[tuple[Side, ...]] = ("clients", "members")
+
+
+def fingerprint(certificate_pem: bytes) -> str:
+    return hashlib.sha256(certificate_pem).hexdigest()[:DIGEST_DIGITS]
+
+
+class Authority(BaseModel):
+    """One CA. Certificates and keys are PEM."""
+
+    generation: int
+    certificate: bytes
+    key: bytes = Field(repr=False)
+    cross_certificate: bytes
+    """Its predecessor's certificate for it; empty for the first one."""
+    predecessors_end_s: float | None
+    """The Unix time from which older authorities are not trusted; None until all members have this one."""
+
+    @classmethod
+    def make(cls, side: Side, predecessor: "Authority | None" = None) -> Self:
+        pair = make_ca(f"actd {side} {secrets.token_hex(4)}", AUTHORITY_DAYS, path_length=None)
+        cross = cross_sign(predecessor.pair, pair, AUTHORITY_DAYS).public_bytes(Encoding.PEM) if predecessor else b""
+        return cls(
+            generation=predecessor.generation + 1 if predecessor else 1,
+            certificate=pair.certificate_pem,
+            key=pair.key_pem,
+            cross_certificate=cross,
+            predecessors_end_s=None if predecessor else 0,
+        )
+
+    @property
+    def pair(self) -> CertificateAndKey:
+        key = load_pem_private_key(self.key, password=None)
+        assert isinstance(key, EllipticCurvePrivateKey), "`make` has made the key"
+        return CertificateAndKey(load_pem_x509_certificate(self.certificate), key)
+
+    @property
+    def predecessors_end(self) -> float:
+        return math.inf if self.predecessors_end_s is None else self.predecessors_end_s
+
+
+class Token(NamedTuple):
+    """Lets a new machine and the members recognize each other."""
+
+    authority: str
+    """The fingerprint of the members' authority."""
+    end_s: int
+    secret: str
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raise `ConfigError` if `text` is not a token."""
+        digest = f"([0-9a-f]{{{DIGEST_DIGITS}}})"
+        parts = re.fullmatch(rf"{digest}\.([0-9]{{1,12}})\.{digest}", text.strip())
+        if parts is None:
+            raise ConfigError("this is not a whole token; copy the line that `actd token` prints on a member")
+        return cls(parts[1], int(parts[2]), parts[3])
+
+    @property
+    def text(self) -> str:
+        return f"{self.authority}.{self.end_s}.{self.secret}"
+
+
+class Authorities(BaseModel):
+    """All authorities that a cluster has had, by side, the oldest first."""
+
+    lifetime_s: float
+    """Of the certificates that they issue."""
+    sides: dict[Side, list[Authority]]
+
+    @classmethod
+    def make(cls, lifetime_s: float) -> Self:
+        return cls(lifetime_s=lifetime_s, sides={side: [Authority.make(side)] for side in SIDES})
+
+    def signer(self, side: Side) -> Authority:
+        return self.sides[side][-1]
+
+    def certificates(self) -> list[bytes]:
+        """Return the certificates of all authorities for members. They tell one cluster from another."""
+        return [each.certificate for each in self.sides["members"]]
+
+    def _trusted(self, side: Side) -> list[Authority]:
+        """Return the authorities that are trusted now, the newest first."""
+        trusted = []
+        for each in reversed(self.sides[side]):
+            trusted.append(each)
+            if each.predecessors_end <= time.time():
+                break
+        return trusted
+
+    def bundle(self, side: Side) -> bytes:
+        """Return the content of a file of trusted CAs."""
+        return b"".join(each.certificate for each in self._trusted(side))
+
+    def chain(self, side: Side, certificate: Certificate) -> bytes:
+        """Return a certificate of the signer, with what is needed to verify it by any trusted authority."""
+        crosses = (each.cross_certificate for each in self._trusted(side)[:-1])
+        return certificate.public_bytes(Encoding.PEM) + b"".join(crosses)
+
+    def merge(self, other: "Authorities") -> None:
+        for side, own in self.sides.items():
+            latest_end_first = sorted((*own, *other.sides[side]), key=lambda each: -each.predecessors_end)
+            distinct = {each.certificate: each for each in latest_end_first}
+            own[:] = sorted(distinct.values(), key=lambda each: (each.generation, each.certificate))
+
+    def token(self, end_s: int) -> Token:
+        signer = self.signer("members")
+        secret = hmac.new(signer.key, f"join until {end_s}".encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
+        return Token(fingerprint(signer.certificate), end_s, secret)
+
+    def check_token(self, text: str) -> None:
+        """Raise `ConfigError` unless the token is valid now."""
+        token = Token.parse(text)
+        if not hmac.compare_digest(token.text, self.token(token.end_s).text):
+            raise ConfigError("the token is wrong, or older than a rotation; `actd token` on a member makes a new one")
+        if token.end_s < time.time():
+            raise ConfigError("the token has expired; `actd token` on a member makes a new one")

@@ -1,0 +1,270 @@
+"""The directory of a node that `actd init` or `actd join` has made, and the credentials of users.
+
+    actd.yaml     the configuration, in etcd's format
+    data/         the data directory
+    pki/          authorities.json, with the authorities' keys; the node's certificates and trusted CAs
+    users/NAME/   credentials: ca.pem, client.pem, and `env` with the variables for actdctl and etcdctl
+
+Invariants: a key is in one file with its certificate, so that both are replaced at once; trusted CAs are written before
+the certificates that need them; one process at a time writes.
+"""
+
+import fcntl
+import json
+import os
+import re
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cryptography.x509 import load_pem_x509_certificate
+from pydantic import ValidationError
+
+from actd import Client, Member
+from actors.supervisor.data_dir import IDENTITY_FILE
+from actors.tls.expiry import AUTHORITIES_FILE, DAY_S
+from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
+from config.flags.sources import read_settings
+from config.flags.values import Settings, data_dir_of
+from protocol.caller import ROOT
+from protocol.errors import ConfigError
+from protocol.urls import Address, parse_listen_url, parse_url
+from tools.pki.authorities import Authorities, Side
+
+CLIENT_PORT: Final = 2379
+RENEWAL_LIFE_LEFT: Final = 1 / 3
+CONFIG: Final = """\
+# One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help`.
+name: {name}
+data-dir: {data}
+log-format: console
+listen-client-urls: {listen_client}
+advertise-client-urls: {client}
+listen-peer-urls: {listen_peer}
+initial-advertise-peer-urls: {peer}
+# The node keeps this list up to date, so that it finds the members after a loss of its data.
+initial-cluster: {members}
+initial-cluster-state: existing
+client-transport-security:
+  cert-file: {server}
+  key-file: {server}
+  trusted-ca-file: {clients_ca}
+  client-cert-auth: true
+peer-transport-security:
+  cert-file: {member}
+  key-file: {member}
+  trusted-ca-file: {members_ca}
+  client-cert-auth: true
+  skip-client-san-verification: true  # only members have such a certificate, from whichever address they connect
+"""
+
+
+def default_directory() -> Path:
+    return Path("/var/lib/actd") if os.geteuid() == 0 else Path.home() / ".local/state/actd"
+
+
+def write_if_changed(path: Path, content: bytes, mode: int = 0o644) -> None:
+    """Leave an equal file alone, because its readers reload it when it is replaced."""
+    if not path.exists() or path.read_bytes() != content:
+        write_file(path, content, mode)
+
+
+def new_member(host: str, client_port: int) -> Member:
+    """Return the name and the URLs of a node."""
+    client = Address("", "https", host, client_port)
+    name = host if client_port == CLIENT_PORT else client.host_port
+    return Member(name=name, client_urls=(client.url,), peer_urls=(client._replace(port=client_port + 1).url,))
+
+
+def listen_address(url: str) -> Address:
+    """Return where to listen for connections to `url`: on all addresses if it has a host name."""
+    try:
+        return parse_listen_url(url)
+    except ValueError:
+        return parse_url(url)._replace(host="0.0.0.0")  # noqa: S104 - the ports demand certificates
+
+
+def endpoints_of(members: Sequence[Member]) -> list[str]:
+    return sorted(url for member in members if not member.is_learner for url in member.client_urls)
+
+
+class Credentials:
+    """The directory with the files of one user."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.ca = path / "ca.pem"
+        self.certificate = path / "client.pem"
+        self.variables = path / "env"
+
+    def endpoints(self) -> list[str]:
+        found = re.search(r"ETCDCTL_ENDPOINTS='?([^'\s]+)", self.variables.read_text())
+        if found is None:
+            raise ConfigError(f"{self.variables}: has no ETCDCTL_ENDPOINTS; copy the directory that `actd user` made")
+        return found[1].split(",")
+
+    def write_variables(self, endpoints: Sequence[str]) -> None:
+        values = {"ENDPOINTS": ",".join(endpoints), "CACERT": self.ca, "CERT": self.certificate}
+        values["KEY"] = self.certificate
+        lines = (f"export ETCDCTL_{name}={shlex.quote(str(value))}\n" for name, value in values.items())
+        write_if_changed(self.variables, "".join(lines).encode())
+
+
+class _Holder(NamedTuple):
+    """A file with a key and its certificate, and what the certificate must say."""
+
+    path: Path
+    side: Side
+    name: str
+    hosts: Sequence[str]
+    """Empty for a user."""
+
+    def is_due(self, authorities: Authorities) -> bool:
+        try:
+            old = load_pem_x509_certificate(self.path.read_bytes())
+        except (FileNotFoundError, ValueError):
+            return True
+        is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
+        fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]
+        signer = load_pem_x509_certificate(authorities.signer(self.side).certificate)
+        return not (is_fresh and fits and old.issuer == signer.subject)
+
+    def issue(self, authorities: Authorities) -> Path:
+        signer, days = authorities.signer(self.side).pair, authorities.lifetime_s / DAY_S
+        connects = self.side == "members" or not self.hosts
+        new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects)
+        write_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
+        return self.path
+
+
+class NodeDirectory:
+    """The files of one node."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path.absolute()
+        self.config = self.path / "actd.yaml"
+        self.pki = self.path / "pki"
+        self.authorities_file = self.pki / AUTHORITIES_FILE
+        self.root = self.credentials(ROOT)
+
+    def credentials(self, user: str) -> Credentials:
+        return Credentials(self.path / "users" / user)
+
+    def certificate(self, side: Side) -> Path:
+        return self.pki / ("server.pem" if side == "clients" else "member.pem")
+
+    def ca(self, side: Side) -> Path:
+        return self.pki / f"{side}-ca.pem"
+
+    def _users(self) -> list[Credentials]:
+        return [Credentials(path) for path in sorted(self.path.glob("users/*")) if path.is_dir()]
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        with (self.pki / "lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+    # --- the configuration --------------------------------------------------------------------------
+
+    def settings(self) -> Settings:
+        if not self.config.exists():
+            raise ConfigError(f"{self.path}: has no node; name its directory with --dir, or run `actd init` or `join`")
+        return read_settings(["--config-file", str(self.config)], {}, lambda path: Path(path).read_text())
+
+    def member(self) -> Member:
+        """Return the name and the URLs of this node."""
+        settings = self.settings()
+        return Member(
+            name=settings.text("name"),
+            client_urls=settings.parts("advertise-client-urls"),
+            peer_urls=settings.parts("initial-advertise-peer-urls"),
+        )
+
+    @property
+    def data(self) -> Path:
+        return data_dir_of(self.settings()) if self.config.exists() else self.path / "data"
+
+    @property
+    def has_data(self) -> bool:
+        return (self.data / IDENTITY_FILE).exists()
+
+    def create(self, own: Member, members: Sequence[Member], authorities: Authorities) -> None:
+        """Write the files that are missing or out of date, except the data."""
+        self.path.mkdir(parents=True, exist_ok=True)
+        for path in (self.pki, self.root.path.parent, self.root.path):
+            path.mkdir(exist_ok=True, mode=0o700)
+        client, peer = own.client_urls[0], own.peer_urls[0]
+        values = {
+            "name": own.name, "data": self.data, "members": f"{own.name}={peer}",
+            "client": client, "listen_client": listen_address(client).url,
+            "peer": peer, "listen_peer": listen_address(peer).url,
+            "server": self.certificate("clients"), "clients_ca": self.ca("clients"),
+            "member": self.certificate("members"), "members_ca": self.ca("members"),
+        }  # fmt: skip
+        if not self.config.exists():
+            quoted = {key: json.dumps(str(value), ensure_ascii=False) for key, value in values.items()}
+            write_file(self.config, CONFIG.format_map(quoted).encode(), 0o644)
+        self.merge(authorities)
+        self.remember(members)
+
+    def remember(self, members: Sequence[Member]) -> None:
+        """Write the member list to the configuration, and its endpoints to the users' variables."""
+        own = self.member()
+        everybody = [own, *(each for each in members if set(each.peer_urls).isdisjoint(own.peer_urls))]
+        # A member has no name before its first start.
+        named = sorted(f"{each.name or f'{each.id:x}'}={url}" for each in everybody for url in each.peer_urls)
+        line = f"initial-cluster: {json.dumps(','.join(named))}"
+        with self._locked():
+            text = re.sub(r"(?m)^initial-cluster: \S+$", lambda _: line, self.config.read_text())
+            write_if_changed(self.config, text.encode(), self.config.stat().st_mode & 0o777)
+            for user in self._users():
+                user.write_variables(endpoints_of(members) or own.client_urls)
+
+    def client(self, timeout_s: float) -> Client:
+        """Return a client for the user root. It prefers this node, unless that is a learner."""
+        root, own = self.root, self.member().client_urls[0]
+        urls = list(dict.fromkeys([*sorted(root.endpoints(), key=lambda url: url != own), own]))
+        pem = root.certificate
+        return Client(urls, ca=root.ca, cert=pem, key=pem, user="", timeout_s=timeout_s, discover=False)
+
+    # --- certificates -------------------------------------------------------------------------------
+
+    def authorities(self) -> Authorities:
+        remedy = "run `actd join` with a new token"
+        try:
+            return Authorities.model_validate_json(self.authorities_file.read_bytes())
+        except FileNotFoundError:
+            self.settings()
+            raise ConfigError(
+                f"{self.path}: the node was removed from its cluster, or has not joined; {remedy}"
+            ) from None
+        except ValidationError:  # its text would contain keys
+            raise ConfigError(f"{self.authorities_file}: is damaged; copy this file from another member") from None
+
+    def merge(self, authorities: Authorities) -> Authorities:
+        """Add authorities to those of this node, and use them. Return all of them."""
+        with self._locked():
+            merged = self.authorities() if self.authorities_file.exists() else authorities
+            merged.merge(authorities)
+            write_if_changed(self.authorities_file, merged.model_dump_json(indent=2).encode(), 0o600)
+        self.renew()
+        return merged
+
+    def renew(self) -> list[Path]:
+        """Update the trusted CAs, and issue the certificates of node and users that are due. Return their files."""
+        with self._locked():
+            authorities, own = self.authorities(), self.member()
+            urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
+            holders: list[_Holder] = []
+            for side, each in urls.items():
+                write_if_changed(self.ca(side), authorities.bundle(side))
+                hosts = sorted({address.host for address in map(parse_url, each) if not address.is_unix})
+                holders.append(_Holder(self.certificate(side), side, "actd node", hosts))
+            for user in self._users():
+                write_if_changed(user.ca, authorities.bundle("clients"))
+                holders.append(_Holder(user.certificate, "clients", user.path.name, []))
+            return [holder.issue(authorities) for holder in holders if holder.is_due(authorities)]

@@ -1,0 +1,27 @@
+"""Runs the node that `actd init` or `actd join` has made on this machine: `actd start`.
+
+It is short for `actd --config-file DIR/actd.yaml`. Certificates that have ended meanwhile are renewed first.
+"""
+
+import typer
+
+from tools import actd
+from tools.command import Command
+from tools.pki import console
+
+app = Command("start", __doc__)
+
+
+@app.command()
+def main(node_dir: console.Directory = None, systemd: console.Systemd = False) -> None:
+    """Run this machine's node."""
+    node = console.open_directory(node_dir)
+    node.authorities()  # says what is wrong if there is no node
+    if systemd:
+        console.run_node(node, systemd=True)
+    else:
+        raise typer.Exit(actd.main(["--config-file", str(node.config)]))
+
+
+if __name__ == "__main__":
+    app()
