@@ -1,14 +1,14 @@
 """Cache settings: a caching proxy whose settings change on all machines at once, without a restart.
 
     python examples/cache_settings.py http://127.0.0.1:8000 --port 8080
-    etcdctl put cache/settings '{"ttl_s": 60, "max_pages": 1000}'
+    etcdctl put cache/ttl_s 60
 
-Each put empties the caches, also one with the same value. Only pages that are the same for all visitors are stored.
+Each put empties the caches, also one with the same value. An invalid value is logged, and the last valid settings
+remain. Only pages that are the same for all visitors are stored.
 """
 
 import argparse
 import contextlib
-import logging
 import signal
 import sys
 import threading
@@ -16,18 +16,18 @@ import time
 import urllib.error
 import urllib.request
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import Field
+from pydantic_settings import BaseSettings
 
-from actd import Client, KeyValue
+from actd import Client
+from actd.settings import LiveSettings
 
-KEY = "cache/settings"
 
-
-class Settings(BaseModel):
+class Settings(BaseSettings):
     """The settings of all caches."""
 
     ttl_s: float = Field(default=10, ge=0)
@@ -49,23 +49,14 @@ class Page:
 class PageCache:
     """The pages that were used last, by path. Several threads can use it."""
 
-    def __init__(self) -> None:
-        self.settings = Settings()
+    def __init__(self, client: Client) -> None:
+        self.settings = LiveSettings(Settings, client, "cache/", on_change=self._forget)
         self._lock = threading.Lock()
         self._pages: OrderedDict[str, tuple[float, Page]] = OrderedDict()
 
-    def follow(self, changes: Iterator[Mapping[bytes, KeyValue]]) -> None:
-        """Use the settings after each change. Invalid settings are logged, and the last valid ones remain."""
-        for pairs in changes:
-            pair = pairs.get(KEY.encode())
-            try:
-                settings = Settings() if pair is None else Settings.model_validate_json(pair.value)
-            except ValidationError as error:
-                logging.getLogger("cache").warning("%s is ignored: %s", KEY, error)
-                continue
-            with self._lock:
-                self.settings = settings
-                self._pages = OrderedDict()
+    def _forget(self, _settings: Settings) -> None:
+        with self._lock:
+            self._pages = OrderedDict()
 
     def get(self, path: str, fetch: Callable[[str], Page]) -> tuple[Page, bool]:
         """Return a page and whether it was stored. Otherwise, `fetch` gets it."""
@@ -79,8 +70,8 @@ class PageCache:
         with self._lock:
             # If the settings have changed meanwhile, `pages` is no longer in use, so this page is not stored.
             if page.is_public:
-                pages[path] = (time.monotonic() + self.settings.ttl_s, page)
-            while len(pages) > self.settings.max_pages:
+                pages[path] = (time.monotonic() + self.settings.current.ttl_s, page)
+            while len(pages) > self.settings.current.max_pages:
                 pages.popitem(last=False)
         return page, False
 
@@ -130,11 +121,11 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=8080)
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    pages = PageCache()
-    with Client() as client, client.cache(KEY) as settings, contextlib.suppress(KeyboardInterrupt):
-        threading.Thread(target=pages.follow, args=(settings.snapshots(),), daemon=True).start()
-        answer = handler(pages, fetch_from(arguments.server))
-        ThreadingHTTPServer(("127.0.0.1", arguments.port), answer).serve_forever()
+    with Client() as client, contextlib.suppress(KeyboardInterrupt):
+        pages = PageCache(client)
+        with pages.settings:
+            answer = handler(pages, fetch_from(arguments.server))
+            ThreadingHTTPServer(("127.0.0.1", arguments.port), answer).serve_forever()
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ import pytest
 from clusters import ROOT, Cluster, free_ports, put_until_acknowledged, running, wait_until
 from zmq_node import SingleNode
 
-from actd import Client
+from actd import Client, Put
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 START_S = 60.0
@@ -143,13 +143,13 @@ def test_cached_pages_are_fetched_again_after_settings_change(
     server = ThreadingHTTPServer(("127.0.0.1", 0), Server)
     Thread(target=server.serve_forever, daemon=True).start()
     (port,) = free_ports(1)
-    client.put("cache/settings", '{"ttl_s": 3600}')
+    client.put("cache/ttl_s", "3600")
     start("cache_settings.py", f"http://127.0.0.1:{server.server_port}", "--port", port)
     wait_until(lambda: get(port) == (200, "1"), START_S, "the proxy answers")
     store.fail()
-    put_until_acknowledged(client, "cache/settings", '{"ttl_s": "long"}')
+    put_until_acknowledged(client, "cache/ttl_s", "long")
     assert [get(port), get(port, "/other"), get(port)] == [(200, "1"), (200, "2"), (200, "1")]
-    client.put("cache/settings", '{"ttl_s": 3600, "max_pages": 1}')
+    client.txn().then(Put("cache/ttl_s", "3600"), Put("cache/max_pages", "1")).commit()
     wait_until(lambda: get(port) == (200, "3"), START_S, "the cache is empty")
     assert [get(port)[1], get(port, "/other")[1], get(port)[1]] == ["3", "4", "5"]
     server.shutdown()
