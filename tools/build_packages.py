@@ -2,7 +2,8 @@
 
 - `actd` is the client library. It contains the package `actd`, with the modules of `protocol` that it imports in
   `actd/_protocol`.
-- `actd-server` is the server with its command `actd`. Everything is in the folder `actd_server`.
+- `actd-server` is the server with its command `actd`. Everything is in the folder `actd_server`, also the
+  fixtures for tests, with `testing.launcher` in `actd_server/_launcher`.
 
 The server is built in pure Python, and also with compiled modules if `python -m tools.compile` has made them from the
 current sources.
@@ -29,7 +30,7 @@ from tools.actd import COMMANDS
 from tools.command import Command
 from tools.compile.import_compiled import INTERPRETED_VARIABLE, PACKAGES, ROOT, place
 
-PROTOCOL_IMPORT: Final = re.compile(r"^(\s*(?:from|import) )protocol\b", re.MULTILINE)
+CLIENT_EXTRAS: Final = ("grpc", "cli", "settings")
 DATA_FILES: Final = ("*.json", "*.so", "py.typed", "static/**/*")
 
 Stages = tuple[Callable[[Path], None], ...]
@@ -58,18 +59,26 @@ def copy_imported(package: str, importers: Iterable[str], target: Path) -> None:
             shutil.copy(source, copy)
 
 
+def redirect_imports(files: Iterable[Path], package: str, copy: str) -> None:
+    """Let `files` import `copy` in place of `package`, whose general name would collide with the user's modules."""
+    statement = re.compile(rf"^(\s*(?:from|import) ){re.escape(package)}\b", re.MULTILINE)
+    for path in files:
+        path.write_text(statement.sub(rf"\1{copy}", path.read_text()))
+
+
 def stage_client(directory: Path) -> None:
     """Write the files of the package `actd` to `directory`."""
     shutil.copytree(ROOT / "actd", directory / "actd")
     copy_imported("protocol", find_packages(str(ROOT), include=["actd", "actd.*"]), directory / "actd" / "_protocol")
-    for path in directory.rglob("*.py"):
-        path.write_text(PROTOCOL_IMPORT.sub(r"\1actd._protocol", path.read_text()))
+    redirect_imports(directory.rglob("*.py"), "protocol", "actd._protocol")
 
 
 def stage_server(directory: Path) -> None:
     """Write the files of the package `actd-server` to `directory`, without compiled modules."""
     folder = directory / "actd_server"
     shutil.copytree(ROOT / "deploy" / "actd_server", folder)
+    shutil.copytree(ROOT / "testing" / "launcher", folder / "_launcher")
+    redirect_imports(folder.rglob("*.py"), "testing.launcher", "actd_server._launcher")
     for name in (*PACKAGES, "dashboard"):
         shutil.copytree(ROOT / name, folder / name)
     copy_imported("tools", ["tools.actd", *COMMANDS.values()], folder / "tools")
@@ -111,19 +120,25 @@ def package(
     common = {
         "version": RELEASE,
         "python_requires": project["requires-python"],
-        "long_description": (ROOT / "README.md").read_text(),
         "long_description_content_type": "text/markdown",
     }
     client = {
         "name": "actd",
         "description": "Client library of actd, a distributed key-value store with etcd's API",
+        "long_description": (ROOT / "actd" / "README.md").read_text(),
         "install_requires": project["dependencies"],
+        "extras_require": {name: project["optional-dependencies"][name] for name in CLIENT_EXTRAS},
+        "entry_points": {"console_scripts": [f"actdctl = {project['scripts']['actdctl']}"]},
     }
     server = {
         "name": "actd-server",
         "description": project["description"],
+        "long_description": (ROOT / "README.md").read_text(),
         "install_requires": [f"actd=={RELEASE}", *project["optional-dependencies"]["server"]],
-        "entry_points": {"console_scripts": ["actd = actd_server:run_actd"]},
+        "entry_points": {
+            "console_scripts": ["actd = actd_server:run_actd"],
+            "pytest11": ["actd = actd_server.pytest_plugin"],
+        },
     }
     builds: list[tuple[dict[str, Any], Stages]] = [(client, (stage_client,)), (server, (stage_server,))]
     if place().is_dir() and INTERPRETED_VARIABLE not in os.environ:

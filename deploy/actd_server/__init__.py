@@ -1,7 +1,7 @@
 """The server of actd, as the package `actd-server` installs it: this file and the server's packages in one folder.
 
 The packages have general names, such as `protocol`. Only the command `actd` adds the folder to `sys.path`, so other
-programs in the same environment cannot import them by accident.
+programs in the same environment cannot import them by accident. Tests use `actd_server.testing`, or its fixtures.
 """
 
 import sys

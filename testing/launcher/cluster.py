@@ -62,6 +62,10 @@ class Cluster(ABC):
 
     # --- addresses ---------------------------------------------------------------------------------
 
+    @property
+    def claimed_ports(self) -> list[int]:
+        return [*(port for ports in self.ports.values() for port in ports), *self._proxy_ports.values()]
+
     def client_address(self, name: str) -> str:
         """Return a node's `host:port` for gRPC and HTTP clients."""
         return f"127.0.0.1:{self.ports[name].client}"

@@ -1,15 +1,17 @@
 """Resources that test runs on one machine share: slots for clusters, and ports.
 
-Slots and ports are lock files in the temporary directory. The kernel releases a lock when its process ends.
+A slot is a lock file in the temporary directory, and the claim of a port is an abstract Unix socket, which leaves no
+file behind. The kernel releases both when their process ends.
 """
 
 import contextlib
+import errno
 import fcntl
 import os
 import random
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Final
@@ -17,13 +19,8 @@ from typing import Final
 CORES_PER_CLUSTER: Final = 2
 SLOT_POLL_S: Final = 0.2
 PORTS: Final = (15_000, 32_000)
-_PORT_CLAIMS: Final[list[int]] = []
-
-
-def _locks(name: str) -> Path:
-    directory = Path(gettempdir()) / f"{name}-{os.getuid()}"
-    directory.mkdir(exist_ok=True)
-    return directory
+_PORT_CLAIMS: Final[dict[int, int]] = {}
+"""The descriptor of the claim, by port."""
 
 
 @contextlib.contextmanager
@@ -32,7 +29,8 @@ def cluster_slot() -> Iterator[None]:
 
     Slots are given in the order of arrival: only the first process in the queue looks for a free slot.
     """
-    directory = _locks("actd-chaos-turns")
+    directory = Path(gettempdir()) / f"actd-chaos-turns-{os.getuid()}"
+    directory.mkdir(exist_ok=True)
     queue = _open_lock(directory / "queue")
     try:
         fcntl.flock(queue, fcntl.LOCK_EX)
@@ -65,18 +63,23 @@ def _open_lock(path: Path) -> int:
 
 def free_ports(count: int) -> list[int]:
     """Return free ports below the ephemeral range; no other test run gets the same ports."""
-    directory = _locks("actd-test-ports")
     ports: list[int] = []
     while len(ports) < count:
-        port = random.randrange(*PORTS)
-        claim = _open_lock(directory / str(port))
-        try:
-            fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            with socket.socket() as probe:
+        port = random.SystemRandom().randrange(*PORTS)  # a test may have seeded `random`
+        with socket.socket(socket.AF_UNIX) as claim, socket.socket() as probe:
+            try:
+                claim.bind(f"\0actd-test-port-{port}")
                 probe.bind(("127.0.0.1", port))
-        except OSError:
-            os.close(claim)
-            continue
-        _PORT_CLAIMS.append(claim)
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                continue
+            _PORT_CLAIMS[port] = claim.detach()
         ports.append(port)
     return ports
+
+
+def release_ports(ports: Iterable[int]) -> None:
+    """Give back ports of `free_ports`. Each claim is an open file, of which a process may have only 1,024."""
+    for port in ports:
+        os.close(_PORT_CLAIMS.pop(port))

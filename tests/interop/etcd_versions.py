@@ -13,6 +13,7 @@ INSTALLED = "installed"
 VERSIONS = (INSTALLED, *(pytest.param(version, marks=pytest.mark.long) for version in ("3.5", "3.6", "3.7")))
 """Parameters for tests: only the installed version belongs to a normal run."""
 PACKAGES = ("go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/etcdutl/v3")
+GO_OPTIONS = ("-mod=readonly", "-buildvcs=false", "-ldflags=-s -w")
 BUILD_S = 3600
 
 
@@ -44,8 +45,16 @@ def etcd_version(name: str) -> EtcdVersion:
         return EtcdVersion(str(folder / "etcd"), str(folder / "etcdutl"))
 
     def build(target: Path) -> list[str]:
-        options = ["-mod=readonly", "-buildvcs=false", "-ldflags=-s -w", "-o", f"{target}/"]
-        return [go(26), "build", *options, *PACKAGES]
+        return [go(26), "build", *GO_OPTIONS, "-o", f"{target}/", *PACKAGES]
 
     target = built(f"etcd{name.replace('.', '')}", ["go.mod", "go.sum"], build, slow=True, timeout_s=BUILD_S)
     return EtcdVersion(str(target / "server"), str(target / "etcdutl"))
+
+
+def newest_etcdctl() -> Path:
+    """Return etcdctl 3.7, in a directory without other programs; skip the test if it cannot be built."""
+
+    def build(target: Path) -> list[str]:
+        return [go(26), "build", *GO_OPTIONS, "-o", f"{target}/", "go.etcd.io/etcd/etcdctl/v3"]
+
+    return built("etcdctl37", ["go.mod", "go.sum"], build, slow=True, timeout_s=BUILD_S) / "etcdctl"

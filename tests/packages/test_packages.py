@@ -1,18 +1,23 @@
 """The packages that users install, each in an environment with nothing but its own dependencies."""
 
 import os
+import re
+import shutil
+import signal
 import subprocess
 import sys
 import venv
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from importlib import metadata
 from pathlib import Path
 
+import psutil
 import pytest
-from clusters import ROOT
+from clusters import ROOT, WAIT_S_MIN, wait_until
 from flag_nodes import FlagNode, single_node
 from packaging.requirements import Requirement
+from users_suite import OWN_MODULES
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -22,7 +27,8 @@ import actd
 from actd import AsyncClient, Client, Get, Put, version
 
 for found in pkgutil.walk_packages(actd.__path__, "actd."):
-    importlib.import_module(found.name)
+    if not found.name.startswith(("actd.settings", "actd.ctl.", "actd._grpc")):  # they need extras
+        importlib.import_module(found.name)
 
 with Client(sys.argv[1]) as client:
     client.put("a", b"\\x00\\xff")
@@ -44,7 +50,8 @@ from actd import Client, RequestRefused
 
 sys.path[:0] = actd_server.__path__
 for found in pkgutil.walk_packages(actd_server.__path__):
-    importlib.import_module(found.name)
+    if found.name not in ("__main__", "pytest_plugin", "testing") and not found.name.startswith("_launcher"):
+        importlib.import_module(found.name)
 import raft.core
 from protocol.errors import ErrorCode
 
@@ -56,19 +63,36 @@ with Client(sys.argv[1]) as client:
         assert error.code == ErrorCode.EMPTY_KEY
         print("refused")
 """
+DOOMED_TEST = """
+import os, pathlib, signal, psutil
+
+def test_killed(actd_cluster):
+    actd_cluster.nodes[0].pause()
+    actd_cluster.nodes[1].kill()
+    pathlib.Path("pids").write_text(" ".join(str(each.pid) for each in psutil.Process().children(recursive=True)))
+    os.killpg(0, signal.SIGKILL)
+"""
+UNRELATED_TEST = """
+import sys
+
+def test_unrelated():
+    assert {name for name in sys.modules if name.startswith("actd")} == {"actd_server", "actd_server.pytest_plugin"}
+
+def test_failing(actd_node):
+    assert False
+"""
 
 
 class Environment:
     """A virtual environment with some wheels and links to the dependencies that their metadata names."""
 
-    def __init__(self, directory: Path, *wheels: Path) -> None:
+    def __init__(self, directory: Path, *wheels: Path, more: Sequence[str] = ()) -> None:
+        """`more` names other installed packages to link."""
         self.directory = directory
         venv.create(directory)
         (self._packages,) = directory.glob("lib/python*/site-packages")
-        for wheel in wheels:
-            for name in requirements(contents(wheel)):
-                if name != "actd":
-                    self._link(name)
+        for name in {*more, *(name for wheel in wheels for name in requirements(contents(wheel)))} - {"actd"}:
+            self._link(name)
         pip = [sys.executable, "-m", "pip", "--isolated", "--python", self.directory / "bin" / "python"]
         self.run(*pip, "install", "--quiet", "--no-index", *wheels)  # refuses if a dependency is missing
 
@@ -94,6 +118,16 @@ class Environment:
 
     def python(self, program: str, *arguments: str) -> str:
         return self.run(self.directory / "bin" / "python", "-c", program, *arguments)
+
+    def pytest(self, project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run the tests of a user's project without root's privileges. Temporary files go to its folder `tmp`."""
+        (project / "tmp").mkdir()
+        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(project), "TMPDIR": str(project / "tmp")}
+        unprivileged = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
+        command = [*unprivileged, self.directory / "bin" / "python", "-m", "pytest", "-Werror", *arguments]
+        return subprocess.run(
+            command, cwd=project, env=environment, capture_output=True, text=True, timeout=280, start_new_session=True
+        )
 
 
 def contents(wheel: Path) -> metadata.Distribution:
@@ -131,7 +165,7 @@ def client(wheels: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) 
 
 @pytest.fixture(scope="module")
 def server(wheels: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Environment:
-    return Environment(tmp_path_factory.mktemp("server"), *wheels)
+    return Environment(tmp_path_factory.mktemp("server"), *wheels, more=["pytest", "pytest-xdist"])
 
 
 @pytest.fixture(scope="module")
@@ -178,3 +212,50 @@ def test_commands_for_operators_are_installed(server: Environment) -> None:
     assert "actd keygen" in server.run(command, "--help")
     server.run(command, "keygen", "curve", "n1")
     assert (server.directory / "keys" / "n1.key").exists()
+
+
+def test_client_has_its_own_readme_whose_code_runs(
+    wheels: tuple[Path, Path], client: Environment, node: FlagNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    readme = (ROOT / "actd" / "README.md").read_text()
+    assert readme in contents(wheels[0]).read_text("METADATA")
+    monkeypatch.setenv("ACTD_ENDPOINTS", node.zmq)
+    programs = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    assert programs
+    client.python("\n".join(programs))
+
+
+def test_missing_extra_is_named(client: Environment) -> None:
+    with pytest.raises(AssertionError, match=re.escape("pip install 'actd[settings]'")):
+        client.python("import actd.settings")
+    with pytest.raises(AssertionError, match=r"^actdctl: .* pip install 'actd\[cli\]'\n"):
+        client.run(client.directory / "bin" / "actdctl", "get", "a")
+
+
+def test_fixtures_work_under_xdist_beside_the_users_modules(server: Environment, tmp_path: Path) -> None:
+    shutil.copy(Path(__file__).with_name("users_suite.py"), tmp_path / "test_user.py")
+    for name in OWN_MODULES:
+        (tmp_path / f"{name}.py").write_text("OWNER = 'user'")
+    done = server.pytest(tmp_path, "-n2")
+    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert [path.name for path in (tmp_path / "tmp").iterdir() if not path.name.startswith("pytest-")] == []
+
+
+def test_unused_fixtures_import_nothing_and_failed_test_shows_the_log(server: Environment, tmp_path: Path) -> None:
+    (tmp_path / "test_user.py").write_text(UNRELATED_TEST)
+    report = server.pytest(tmp_path).stdout
+    assert re.search(r"log of actd n1.*leader.*FAILED test_user.py::test_failing.*1 failed, 1 passed", report, re.S)
+
+
+def test_killed_pytest_leaves_no_process_and_no_file(server: Environment, tmp_path: Path) -> None:
+    (tmp_path / "test_user.py").write_text(DOOMED_TEST)
+    done = server.pytest(tmp_path)
+    assert done.returncode == -signal.SIGKILL, done.stdout
+    pids = set(map(int, (tmp_path / "pids").read_text().split()))
+    assert len(pids) > 10
+
+    def left() -> list[object]:
+        running = [each for each in psutil.process_iter(["status"]) if each.info["status"] != psutil.STATUS_ZOMBIE]
+        return [*(each for each in running if each.pid in pids), *(tmp_path / "tmp").iterdir()]
+
+    wait_until(lambda: not left(), WAIT_S_MIN, lambda: f"nothing is left: {left()}")
