@@ -4,7 +4,8 @@
 
 The commands run in a copy of this checkout and in namespaces of their own, where the standard ports are free. With
 `--here` they run in the working directory and with the network of this machine, which podman needs. With `--write`, an
-output that differs is written to the page instead, unless the page shortens it with `...`.
+output that differs is written to the page instead, unless the page shortens it with `...`. `PAGE#Heading` follows
+only the section with this `##` heading.
 """
 
 import fcntl
@@ -143,9 +144,14 @@ def follow_pages(files: Sequence[Path], *, write: bool) -> int:
     """Follow pages in the working directory. Return the exit status."""
     reader = Reader(Path.cwd())
     failed = 0
-    for file in files:
+    for place in files:
+        name, _, heading = str(place).partition("#")
+        file = Path(name)
         page = file.read_text()
         lines = page.splitlines(keepends=True)
+        if heading:
+            before, section = page.split(f"\n## {heading}\n")
+            page = "\n" * (before.count("\n") + 2) + section.partition("\n## ")[0]  # lines keep their numbers
         moved = 0
         for step in steps_of(page):
             output = reader.follow(step)

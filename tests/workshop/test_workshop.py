@@ -1,8 +1,10 @@
 """The commands in `docs/workshop/` print what the pages show."""
 
+import os
 import re
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -12,12 +14,16 @@ from workshop_pages import File, ReadersValues, Step, steps_of
 
 from config.loader import load_config
 
+sys.path.append(str(Path(__file__).parents[1] / "interop"))
+from etcd_versions import newest_etcdctl
+
 PAGES = sorted((ROOT / "docs" / "workshop").glob("[01]*.md"))
 QUICK = {"introduction", "how-it-works", "connecting", "data", "http-api"}
 """Pages that need only the cluster of the first page. A normal test run includes them."""
+SECURITY = f"{ROOT}/docs/security.md#A secured cluster with your own certificates"
 
 
-def follow(pages: list[Path]) -> None:
+def follow(pages: Sequence[Path | str]) -> None:
     """Do what the pages say, with a new cluster."""
     if not namespaces():
         pytest.skip("this user cannot create namespaces, which the workshop needs")
@@ -114,6 +120,22 @@ def test_chapter_with_three_hosts_shows_what_its_commands_print() -> None:
 def test_whole_workshop_shows_what_its_commands_print() -> None:
     """A reader goes through all chapters without a break. `test_container_chapter.py` has the one with podman."""
     follow([page for page in PAGES if page.name != "05-in-a-container.md"])
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_pages_show_what_etcdctl_3_7_prints(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other tests use the etcdctl on PATH, which is Debian's 3.4."""
+    monkeypatch.setenv("PATH", f"{newest_etcdctl().parent}:{os.environ['PATH']}")
+    follow([page for page in PAGES if page.name != "05-in-a-container.md"])
+    follow([SECURITY])
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_security_page_leads_to_a_restricted_user() -> None:
+    follow([SECURITY])
 
 
 def text_of(chapter: str) -> str:
