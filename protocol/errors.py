@@ -196,7 +196,7 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
         _G.UNKNOWN, "etcdserver: request timed out, leader transfer took too long", outcome_unknown=True
     ),
     ErrorCode.CLUSTER_VERSION_TOO_OLD: WireError(
-        _G.FAILED_PRECONDITION, "actd: the request needs a newer cluster version, see `actdctl status`"
+        _G.FAILED_PRECONDITION, "actd: the request needs a newer cluster version, see actdctl status"
     ),
     ErrorCode.UNIMPLEMENTED: WireError(_G.UNIMPLEMENTED, "unknown method"),
     ErrorCode.RANGE_STREAM_SORTED: WireError(_G.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),

@@ -9,7 +9,7 @@ under a version that is not released yet. What is listed never changes: a messag
 | command | the gateway's `Core`, before it enters a batch |
 | entry | `MemberState.append` |
 | change of members | `raft.membership.MembershipChangeQueue` |
-| message between members | `MemberState.send`, and `RaftActor.send_peer` outside of consensus |
+| message between members | `MemberState.send`, and `ActorEffects.send_peer` outside of consensus |
 | format | its writer, which asks `MemberState.version` or `MvccStore.version` |
 """
 

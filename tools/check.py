@@ -37,6 +37,7 @@ STATIC: Final[tuple[Part, ...]] = (
 )
 KUBERNETES: Final = "tests/interop/test_kubernetes.py"
 INTEGRATIONS: Final = "tests/interop/test_integrations.py"
+UPGRADES: Final = "tests/chaos/test_upgrades.py"
 WITH_PROCESSES: Final = "processes and not chaos and not long"
 FULL: Final[tuple[Part, ...]] = (
     ("compile", ["tools.compile"]),
@@ -44,12 +45,18 @@ FULL: Final[tuple[Part, ...]] = (
     ("newest Python", ["tools.newest_python"]),
     ("pyzmq's sockets", ["pytest", "-n", "auto", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"]),
     ("chaos, every scenario", ["pytest", "-n", "auto", "-q", "-m", "chaos"]),
-    ("long tests", ["pytest", "-m", "long", "-q", f"--ignore={KUBERNETES}", f"--ignore={INTEGRATIONS}"]),
+    (
+        "long tests",
+        ["pytest", "-m", "long", "-q", *(f"--ignore={each}" for each in (KUBERNETES, INTEGRATIONS, UPGRADES))],
+    ),
+    ("upgrades", ["pytest", "-m", "long", "-q", UPGRADES]),
     ("integrations", ["pytest", "-m", "long", "-q", INTEGRATIONS]),
     ("kubernetes", ["pytest", "-m", "long", "-q", KUBERNETES]),
     ("simulator, 2,000 seeds", ["tools.simulate", "--seeds", "0..2000", "--jobs", "2"]),
     ("memberships, 2,000 seeds", ["tools.simulate", "--core", "--seeds", "0..2000", "--jobs", "2"]),
     ("members by the API, 300 seeds", ["tools.simulate", "--members", "--seeds", "0..300", "--jobs", "2"]),
+    ("two releases, 300 seeds", ["tools.simulate", "--upgrades", "--seeds", "0..300", "--jobs", "2"]),
+    ("spares, 300 seeds", ["tools.simulate", "--spares", "--seeds", "0..300", "--jobs", "2"]),
     ("v2 clients, 300 seeds", ["tools.simulate", "--v2", "--seeds", "0..300", "--jobs", "2"]),
     ("small limits, bytes", ["tools.simulate", "--small-limits=bytes", "--bursts", "--seeds", "0..600", "--jobs", "2"]),
     *(

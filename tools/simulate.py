@@ -42,7 +42,9 @@ from testing.simulator.runs.minimize import minimize as shrink
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.phases import run_seed
 from testing.simulator.runs.report import Report
+from testing.simulator.runs.spares import run_spare_seed
 from testing.simulator.runs.status_lines import Show
+from testing.simulator.runs.upgrades import run_upgrade_seed
 from testing.simulator.runs.v2 import run_v2_seed
 from testing.simulator.runs.watches import run_watch_seed
 from tools.command import Command
@@ -56,6 +58,8 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "auth": run_auth_seed,
     "members": run_member_seed,
     "bursts": run_burst_seed,
+    "upgrades": run_upgrade_seed,
+    "spares": run_spare_seed,
 }
 """Workloads for whole nodes other than keys, by option name."""
 _FAULTS_HELP: Final = f"Kinds: {', '.join(FAULT_KINDS)}."
@@ -84,6 +88,8 @@ def main(
     auth: Annotated[bool, typer.Option(help="Users log in while root changes users and permissions.")] = False,
     members: Annotated[bool, typer.Option(help="An administrator adds, removes and replaces members.")] = False,
     bursts: Annotated[bool, typer.Option(help="Bursts of requests have large responses and events.")] = False,
+    upgrades: Annotated[bool, typer.Option(help="Members change to a planted next release, and back.")] = False,
+    spares: Annotated[bool, typer.Option(help="Spares replace voters that are cut off.")] = False,
     _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
     minimize: Annotated[bool, typer.Option(help="Reduce the first failing run to a smaller one.")] = False,
     status: Annotated[bool, typer.Option(help="Print one line per event (only with --seed).")] = False,
@@ -107,6 +113,8 @@ def main(
         auth=auth,
         members=members,
         bursts=bursts,
+        upgrades=upgrades,
+        spares=spares,
         nodes=nodes,
         clients=clients,
         ticks=ticks,
@@ -116,10 +124,7 @@ def main(
     if worker:
         _work(options)
         return
-    if (seed is None) == (seeds is None):
-        raise typer.BadParameter("use --seed N or --seeds FIRST..LAST")
-    if record is not None and (seed is None or status or options.core):
-        raise typer.BadParameter("--record needs --seed, without --status and --core")
+    _check_seeds(seed, seeds, is_recorded=record is not None, can_record=not (status or options.core))
     _check_mode(options, minimize=minimize)
     began = time.perf_counter()
     if seed is not None:
@@ -141,6 +146,13 @@ def _exit_if_failed(console: Console, reports: list[Report], options: Options, *
         if minimize:
             _minimize(console, failed[0], options)
         raise typer.Exit(1)
+
+
+def _check_seeds(seed: int | None, seeds: str | None, *, is_recorded: bool, can_record: bool) -> None:
+    if (seed is None) == (seeds is None):
+        raise typer.BadParameter("use --seed N or --seeds FIRST..LAST")
+    if is_recorded and (seed is None or not can_record):
+        raise typer.BadParameter("--record needs --seed, without --status and --core")
 
 
 def _check_mode(options: Options, *, minimize: bool) -> None:

@@ -14,7 +14,8 @@ import typer
 
 from actd.ctl.connection import FLAGS
 from actd.ctl.failure import Exit, failure_of
-from actd.ctl.output import note
+from actd.ctl.output import note, print_line
+from protocol.release import describe
 
 COMMANDS: Final = {
     "get": "keys:get",
@@ -25,6 +26,8 @@ COMMANDS: Final = {
     "lock": "lock:lock",
     "export": "transfer:export",
     "import": "transfer:import_",
+    "upgrade": "upgrade:app",
+    "spare": "spare:app",
 }
 """The function or the `typer.Typer` of each command, in a module of this package. Only the one that runs is loaded."""
 
@@ -46,6 +49,9 @@ def _take_word(arguments: list[str]) -> list[str]:
 
 
 def _run(arguments: list[str]) -> None:
+    if arguments == ["--version"]:
+        print_line(f"actdctl {describe()}")
+        return
     app = typer.Typer(help=__doc__, no_args_is_help=True, rich_markup_mode=None)
     app.callback()(lambda: None)  # without it, typer would run a single command without its name
     # typer knows the connection flags only behind the command, so the command's words move to the front.

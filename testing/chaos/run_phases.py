@@ -41,11 +41,17 @@ ATTEMPTS_MAX: Final = 30
 """Attempts of a call after the healing."""
 
 
-def run(settings: Settings, directory: Path, print_line: Callable[[str], None] = lambda _line: None) -> RunVerdict:
+def run(
+    settings: Settings,
+    directory: Path,
+    print_line: Callable[[str], None] = lambda _line: None,
+    operate: Callable[[Cluster], None] = lambda _target: None,
+) -> RunVerdict:
     """Run once in `directory` and return the verdict.
 
     Args:
         print_line: receives one line of text for each event.
+        operate: does something with the cluster under load, before the planned faults.
 
     Raises:
         ClusterFailed: the cluster did not start.
@@ -57,9 +63,10 @@ def run(settings: Settings, directory: Path, print_line: Callable[[str], None] =
         contextlib.closing(make_target(settings.target, directory, scenario.nodes, scenario.settings)) as target,
         small_disks(target) if scenario.small_disks else contextlib.nullcontext(),
     ):
+        target.cwd = settings.sources
         target.launch_separately()
         target.await_leader()
-        verdict = _Run(settings, target, watch, print_line).run()
+        verdict = _Run(settings, target, watch, print_line).run(operate)
         verdict.logs = target.logs()
     verdict.safety += broken_invariants(verdict.logs)
     verdict.host_pauses = list(watch.host_pauses)
@@ -88,12 +95,12 @@ class _Run:
         endpoints = [target.client_address(name) for name in target.names]
         self._feed = FeedWatcher(endpoints, lambda: self._history.newest_revision)
 
-    def run(self) -> RunVerdict:
+    def run(self, operate: Callable[[Cluster], None]) -> RunVerdict:
         """Run the load with faults, compare the stores, and check the history."""
         with self._clients() as clients:
             self._feed.start()
             try:
-                self._load(clients)
+                self._load(clients, operate)
                 self._compare_stores()
                 self._await_feed()
             finally:
@@ -101,7 +108,7 @@ class _Run:
         self._check_history()
         return self._verdict
 
-    def _load(self, clients: list[ChaosClient]) -> None:
+    def _load(self, clients: list[ChaosClient], operate: Callable[[Cluster], None]) -> None:
         """Run the clients until the faults are over and the cluster is healed; then read the final state."""
         for workload in self._workloads:
             workload.prepare(clients[0])
@@ -111,6 +118,7 @@ class _Run:
         for thread in threads:
             thread.start()
         try:
+            operate(self._target)
             self._inject_faults()
             self._heal()
         finally:

@@ -5,10 +5,12 @@ Pure. Refers to faults and workloads by name only.
 
 import random
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from testing.chaos.faults.table import ACTD_ONLY, CHANGE_MEMBERS, FAULTS
 from testing.chaos.workloads.table import WORKLOADS
+from testing.launcher.cluster import ROOT
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class Settings:
         seconds: duration of the fault injection.
         transport: the transport of all clients but one; "" distributes the clients evenly over all transports.
         calls_per_s: approximate limit for all clients together; 0 means no limit.
+        sources: the directory of the release with which the nodes start (`testing.chaos.releases`).
     """
 
     scenario: Scenario
@@ -55,6 +58,7 @@ class Settings:
     clients: int = 4
     transport: str = ""
     calls_per_s: float = 0.0
+    sources: Path = ROOT
 
 
 @dataclass(frozen=True)

@@ -4,9 +4,11 @@ import contextlib
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -45,6 +47,14 @@ def ctl(*arguments: object, stdin: bytes = b"", code: int | None = 0) -> Ran:
     ran = Ran(ended.value.code, streams["stdout"].buffer.getvalue(), streams["stderr"].buffer.getvalue().decode())
     assert code in (None, ran.code), ran
     return ran
+
+
+def run_page(name: str) -> Iterator[str]:
+    """Run the commands of a page of docs/ whose blocks have one `actdctl` each; yield each after its output matched."""
+    page = (Path(__file__).parents[2] / "docs" / name).read_text()
+    for command, output in re.findall(r"^```console\n\$ (.*?)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
+        assert ctl(*command.split()[1:]).out.decode() == output
+        yield command
 
 
 @contextlib.contextmanager

@@ -19,6 +19,9 @@ from flag_nodes import FlagNode, single_node
 from packaging.requirements import Requirement
 from users_suite import OWN_MODULES
 
+from protocol.release import commit
+from protocol.versions import RELEASE
+
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 CLIENT_PROGRAM = """
@@ -184,6 +187,12 @@ def test_each_wheel_installs_one_package(wheels: tuple[Path, Path]) -> None:
     for wheel, name in zip(wheels, ("actd", "actd_server"), strict=True):
         folders = {path.name for path in zipfile.Path(wheel).iterdir() if not path.name.endswith(".dist-info")}
         assert folders == {name}
+
+
+def test_installed_server_knows_its_release_and_commit(server: Environment) -> None:
+    printed = server.run(server.directory / "bin" / "actd", "--version")
+    assert f"Git SHA: {commit()}\n" in printed
+    assert f"actd Version: {RELEASE}\n" in printed
 
 
 def test_client_is_typed_and_has_three_dependencies(wheels: tuple[Path, Path]) -> None:

@@ -1,4 +1,4 @@
-"""etcd's Cluster service: member lists and membership changes; also leadership transfers, which go to raft as well.
+"""etcd's Cluster service: member lists and membership changes; also the other requests that go to raft.
 
 The gateway chooses the id of a new member before the proposal, as etcd does. Headers of these responses have no
 revision (etcd-semantics, rule 3).
@@ -8,12 +8,17 @@ after a linearizable read, so it has all changes that were committed when the ca
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from struct import Struct
 from typing import Final
 
 from actors.gateway.core.batches import Batch, Batcher
 from actors.gateway.core.calls import Call, Steps
-from actors.gateway.core.methods import Method, RequiredAccess, parsed
+from actors.gateway.core.methods import AtLearner, Method, RequiredAccess, internal, parsed
 from actors.gateway.core.router import BARRIER, Core
+from actors.gateway.core.streams import Stream
+from actors.gateway.services.server_stream import ServerStream, stream_method, with_request
+from protocol.documents import cluster as documents
+from protocol.documents.rpc import encode
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
 from protocol.message import LocalMessage
 from protocol.messages.gateway_raft import (
@@ -27,8 +32,9 @@ from protocol.messages.lifecycle import ActorStarted
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.node import member_id_of
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import MemberId
+from protocol.types import NO_MEMBER, MemberId
 from protocol.urls import parse_peer_urls
+from protocol.versions import version_text
 from storage.spool import whole
 
 CALLS_IN_FLIGHT_MAX: Final = 64
@@ -58,7 +64,12 @@ MOVE_LEADER: Final = Method(
     _ROOT,
     ("/maintenance/transfer-leadership",),
 )
-METHODS: Final = (LIST, ADD, REMOVE, UPDATE, PROMOTE, MOVE_LEADER)
+HOLD_VERSION: Final = stream_method(documents.HOLD_VERSION)
+MARK_SPARE: Final = stream_method(documents.MARK_SPARE)
+METHODS: Final = (LIST, ADD, REMOVE, UPDATE, PROMOTE, MOVE_LEADER, HOLD_VERSION, MARK_SPARE)
+_OWN_CHANGE: Final = internal("change", None, _ROOT, AtLearner.ALWAYS)
+"""The call behind the streams of `actd.Cluster`; its body is `_KIND_AND_MEMBER`."""
+_KIND_AND_MEMBER: Final = Struct(">BQ")
 
 
 def _peer_urls(urls: Sequence[str]) -> tuple[str, ...]:
@@ -89,6 +100,9 @@ class ClusterService:
         core.serve_steps(UPDATE, self._update)
         core.serve_steps(PROMOTE, self._promote)
         core.serve_steps(MOVE_LEADER, self._move_leader)
+        core.serve_steps(_OWN_CHANGE, self._own_change)
+        core.streams.serve(HOLD_VERSION, with_request(documents.Hold, self._hold))
+        core.streams.serve(MARK_SPARE, with_request(documents.Spare, self._mark_spare))
         core.handlers.add(
             MembersAnswered, lambda answer: self._on_answer(answer.batch_number, answer.code, answer.members)
         )
@@ -144,6 +158,32 @@ class ClusterService:
             return (yield from self._ask_raft(call, partial(TransferLeadership, target=target)))
         except ClientError as error:
             raise ClientError(ErrorCode.TIMEOUT_LEADER_TRANSFER) if error.code is ErrorCode.TIMEOUT else error from None
+
+    def _hold(self, stream: Stream, request: documents.Hold) -> ServerStream:
+        kind = ChangeKind.HOLD_VERSION if request.is_held else ChangeKind.RESUME_VERSION
+        return self._request_own_change(stream, kind, self._core.identity.member)
+
+    def _mark_spare(self, stream: Stream, request: documents.Spare) -> ServerStream:
+        kind = ChangeKind.MARK_SPARE if request.is_spare else ChangeKind.UNMARK_SPARE
+        return self._request_own_change(stream, kind, request.member)
+
+    def _request_own_change(self, stream: Stream, kind: ChangeKind, member: MemberId) -> ServerStream:
+        def answer(code: int, _body: bytes) -> None:
+            if not code:
+                stream.send(encode(documents.Changed(cluster_version=version_text(self._core.version))))
+            stream.end(ErrorCode(code))
+
+        body = _KIND_AND_MEMBER.pack(kind, member)
+        self._core.request(_OWN_CHANGE, body, stream.head.credentials, partial(stream.run, answer))
+        return ServerStream()
+
+    def _own_change(self, call: Call) -> Steps:
+        kind, member = _KIND_AND_MEMBER.unpack(call.body)
+        if member == NO_MEMBER:
+            raise ClientError(ErrorCode.MEMBER_NOT_FOUND)
+        yield from self._change(call, MemberChange(kind, member))
+        # The version may have risen just before a hold, and the leader's answer can overtake that entry.
+        return (yield from self.list_linearizably(call))
 
     def _change(self, call: Call, change: MemberChange) -> Steps:
         return self._ask_raft(call, partial(ChangeMembers, change=change))

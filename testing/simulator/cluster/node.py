@@ -18,6 +18,7 @@ from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequeste
 from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis, StoreId
 from protocol.urls import connect_urls
+from protocol.versions import NEWEST
 from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
 from testing.simulator.cluster.joining_node import InquiringNode, JoiningNode
 from testing.simulator.cluster.node_clock import NodeClock
@@ -78,6 +79,8 @@ class SimNode:
         """The member's own disk and store id while an empty disk is in its place."""
         self._inquires = False
         """With an empty disk, it asks the other members before it starts."""
+        self.newest_version = NEWEST
+        """The newest cluster version that its build reads."""
         self.boot_count = 0
         self.watchdog = Watchdog(self)
         self.slowdown_factor: dict[str, int] = {}
@@ -437,6 +440,7 @@ class SimNode:
             self.initial_members,
             self.advertised_client_urls,
             peer_urls=self.reachable_peer_urls[:1],
+            newest_version=self.newest_version,
         )
 
     def _announce(self, actor: str, incarnation: Incarnation, receiver: Process) -> None:

@@ -85,10 +85,10 @@ def plain_config(node_count: int) -> ClusterConfig:
 
 
 def _nodes(count: int) -> tuple[NodeConfig, ...]:
-    return tuple(_node(number) for number in range(1, count + 1))
+    return tuple(node_config(number) for number in range(1, count + 1))
 
 
-def _node(number: int) -> NodeConfig:
+def node_config(number: int) -> NodeConfig:
     host = f"127.0.0.{number}"
     return NodeConfig(name=f"n{number}", client=f"{host}:2379", peer=f"{host}:2380", zmq=f"{host}:2381")
 

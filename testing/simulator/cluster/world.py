@@ -93,6 +93,8 @@ class World:
         self.shown = ShownRevisions()
         self.listeners: list[Callable[[Process, Message], None]] = []
         """Called with each local message that is sent."""
+        self.receivers: list[Callable[[Process, Source, Message], None]] = []
+        """Called with each message before an actor handles it."""
         self.peers = PeerTraffic(self, self.rng("peers"))
         self.faults = FaultInjector(self)
         count, self.think_us = draw_load(rng, config)
@@ -206,6 +208,8 @@ class World:
             self._on_read_back(process, message)
 
     def observe_handled(self, process: Process, source: Source, message: Message) -> None:
+        for receiver in self.receivers:
+            receiver(process, source, message)
         if source.member != NO_MEMBER:
             self.logs.on_peer(process, source.member, message, source.store)
         if self.slow_entries and isinstance(message, ApplyEntries):

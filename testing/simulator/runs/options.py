@@ -28,6 +28,10 @@ class Options:
     number."""
     bursts: bool = False
     """Bursts of requests have large responses and events (`testing.simulator.runs.bursts`)."""
+    upgrades: bool = False
+    """Members of two releases run together (`testing.simulator.runs.upgrades`). `nodes` counts only voters."""
+    spares: bool = False
+    """Spares replace voters (`testing.simulator.runs.spares`). `nodes` counts only voters."""
     nodes: int | None = None
     ticks: int = 100
     """Length of the fault phase; a tick is a tenth of an election timeout."""

@@ -1,13 +1,19 @@
 """A member that has lost the others for good becomes the only one of its cluster."""
 
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
+
+import pytest
 
 from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
 from config.cluster import ClusterConfig
 from protocol.entries import Entry, EntryKind, HardState
+from protocol.errors import NewerVersion
 from protocol.types import NO_MEMBER, Index, Term
-from raft.configuration import Configuration
+from protocol.versions import NEWEST, V0_1
+from raft.configuration import Configuration, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.wal.writer import Wal, WalOwner
 
@@ -38,6 +44,28 @@ def test_only_this_member_is_left_in_log(tmp_path: Path) -> None:
     alone.check()
     assert (alone.voters, set(alone.removed)) == ((directory.member,), others)
     assert alone.members[directory.member].name == "n1"
+
+
+def test_version_and_hold_are_kept_and_a_newer_log_is_refused(tmp_path: Path) -> None:
+    config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
+    first = founding_configuration(config.founding().initial_members)
+
+    def last_entry_after_force(path: Path, configuration: Configuration) -> Configuration:
+        directory = DataDirectory(path, config, "n1")
+        directory.open()
+        directory.close()
+        owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+        with closing(Wal.open(PosixDisk(path), owner, 1 << 16)) as wal:
+            entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, configuration.encode())
+            wal.append(HardState(Term(1), NO_MEMBER, Index(1)), (entry,))
+        force_new_cluster(path, config, "n1", config.founding())
+        with closing(Wal.open(PosixDisk(path), owner, 1 << 16)) as wal:
+            return Configuration.decode(wal.recovered[1].data)
+
+    assert last_entry_after_force(tmp_path / "old", replace(first, version=V0_1)).version == V0_1
+    assert last_entry_after_force(tmp_path / "held", replace(first, is_held=True)).is_held
+    with pytest.raises(NewerVersion):
+        last_entry_after_force(tmp_path / "newer", replace(first, version=NEWEST + 1))
 
 
 def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import google_crc32c
 import pytest
 
 from protocol.entries import Entry, HardState, LogMark
-from protocol.errors import Corruption, StartRefused
+from protocol.errors import Corruption, NewerVersion, StartRefused
 from protocol.types import Index, MemberId, Term
 from storage.wal.format import begins_segment
 from storage.wal.reader import scan_segment
@@ -206,7 +206,7 @@ def test_gap_after_the_mark_is_refused() -> None:
         reopen(disk)
 
 
-def test_segment_of_a_later_format_is_recognised_and_refused_with_its_name() -> None:
+def test_segment_of_a_later_format_is_recognised_and_not_taken_for_damage() -> None:
     disk = fresh()
     reopen(disk)
     data = bytearray(content(disk, last(disk)))
@@ -215,7 +215,7 @@ def test_segment_of_a_later_format_is_recognised_and_refused_with_its_name() -> 
     assert begins_segment(bytes(data))
     assert not begins_segment(bytes(data[:1]) + bytes(63))
     replace(disk, last(disk), bytes(data))
-    with pytest.raises(Corruption, match=f"{last(disk)}: offset 8: WAL format 77"):
+    with pytest.raises(NewerVersion, match="wal/ has format 77"):
         reopen(disk)
 
 

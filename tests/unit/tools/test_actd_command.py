@@ -9,6 +9,8 @@ import pytest
 
 from config.flags.translation import LogPlan, LogRotation
 from protocol.errors import ConfigError
+from protocol.release import commit
+from protocol.versions import RELEASE
 from tools.actd import EXIT_REFUSED, EXIT_USAGE, main, open_outputs, resolve
 
 HTTPS = ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1")
@@ -18,7 +20,11 @@ def test_version_has_etcds_format_and_line_for_actd(capsys: pytest.CaptureFixtur
     """Scripts that parse etcd's version output must work."""
     assert main(["--version"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "etcd Version: 3.7.1"
+    assert (lines[0], lines[1], lines[-1]) == (
+        "etcd Version: 3.7.1",
+        f"Git SHA: {commit()}",
+        f"actd Version: {RELEASE}",
+    )
     assert [line.partition(":")[0] for line in lines] == [
         "etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "actd Version",
     ]  # fmt: skip
