@@ -3,7 +3,7 @@
 Invariant: every `ClusterConfig` is valid; relations between values are checked too.
 """
 
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
@@ -169,6 +169,26 @@ class AuthConfig(BaseModel):
         return parse_token_options(self.token)
 
 
+class UsageConfig(BaseModel):
+    """The slow log and the audit log."""
+
+    model_config = _STRICT
+
+    slow_request_ms: int = Field(
+        300, ge=1, description="a request that takes this long is logged; etcd's warning-unary-request-duration"
+    )
+    slow_apply_ms: int = Field(
+        100, ge=1, description="so is one on which the store works this long; etcd's warning-apply-duration"
+    )
+    large_request_bytes: int = Field(1 << 20, ge=1, description="so is one that has this size with its response")
+    audit_file: str = Field("", description="file of the audit log; empty: there is none")
+
+    @field_validator("audit_file")
+    @classmethod
+    def _absolute(cls, value: str) -> str:
+        return str(Path(value).absolute()) if value else value
+
+
 class SupervisionConfig(BaseModel):
     """Restarts and time limits of actors."""
 
@@ -230,6 +250,7 @@ class ClusterConfig(BaseModel):
     leases: LeasesConfig = LeasesConfig()
     compaction: CompactionConfig = CompactionConfig()
     auth: AuthConfig = AuthConfig()
+    usage: UsageConfig = UsageConfig()
     supervision: SupervisionConfig = SupervisionConfig()
     links: LinksConfig = LinksConfig()
     dashboard: DashboardConfig | None = None

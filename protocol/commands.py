@@ -92,6 +92,8 @@ class ReadKind(IntEnum):
     """Returns an empty body if the user can read the range of the RangeRequest; checked before a watch starts."""
     USERS_AND_ROLES = 129
     """All users with their roles, and all roles with their permissions; for the v2 API."""
+    READABLE_RANGES = 130
+    """The msgpack of the user's name and of the ranges that the user can read; empty if there are no limits."""
     ALARMS = 140
     HASH = 141
     DEFRAGMENT = 142
@@ -99,6 +101,8 @@ class ReadKind(IntEnum):
     DOWNGRADE_VALIDATE = 143
     RANGE_PAGE = 150
     """One page of a RangeRequest's pairs, without count; `RangeStream` sends such pages."""
+    SIZES = 151
+    """One page of the sizes of a prefix's children (`storage.mvcc.sizes`)."""
     V2 = 160
     """A read of a v2 node (`protocol.v2`)."""
     PERMIT_V2_WAIT = 161

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, TextIO, cast
 
+from actors.gateway.services.usage.audit_file import check_audit_file
 from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
 from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.supervisor.force_new_cluster import force_new_cluster
@@ -104,6 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for problem in check_tls(node.node, is_alone=len(node.founding.initial_members) == 1):
             settings.warn("certificate_problem", reason=problem)
         check_keys(node.node)
+        check_audit_file(node.config.usage.audit_file)
         wait_for_previous_process(directory, lambda: check_ports([node.node]))
         ignore_failed_output()
         outputs = open_outputs(node.log)

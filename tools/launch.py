@@ -27,6 +27,7 @@ import structlog
 import typer
 
 from actors.gateway.main import run_gateway
+from actors.gateway.services.usage.audit_file import check_audit_file
 from actors.gateway.transports.zmq.curve import check_curve
 from actors.runtime.logs import LEVELS, configure_logs, ignore_failed_output
 from actors.runtime.main import ROLES, Role
@@ -302,6 +303,7 @@ def launch(
     for entry in nodes:
         problems += check_tls(entry, is_alone=len(config.nodes) == 1)
         check_keys(entry)
+    check_audit_file(config.usage.audit_file)
     ignore_failed_output()
     configure_logs(log_format, log_level)
     for problem in problems:

@@ -453,8 +453,9 @@ class ApplierActor:
         self._commit = max(self._commit, message.commit)
         effects: list[Effect] = []
         leads = self._leases.lessor.leader_term is not None
-        reports = self._reports
+        reports, clock = self._reports, store.engine.timings.clock
         for entry in message.entries:
+            began = clock()
             reports.unreported_bytes += len(entry.data)
             compacted = store.compacted
             applied = store.apply(entry)
@@ -479,6 +480,7 @@ class ApplierActor:
                         results=results,
                         applied=store.applied,
                         revision=Revision(store.revision),
+                        took_ms=int(1000 * (clock() - began)),
                     ),
                 )
             )

@@ -108,8 +108,9 @@ class ReadQueue:
                     discarded += 1
             later += 1
             results.append((code, b""))
+        took_s = timings.clock() - began
         if len(results) > later:
-            each = (timings.clock() - began) / (len(results) - later)
+            each = took_s / (len(results) - later)
             if refused:
                 timings.note(RANGE_REFUSED, each, refused)
             timings.note(RANGE, each, len(results) - later - refused)
@@ -119,6 +120,7 @@ class ReadQueue:
             results=tuple(results),
             applied=store.applied,
             revision=Revision(store.revision),
+            took_ms=int(1000 * took_s),
         )
         return Send("gateway", served)
 

@@ -15,6 +15,7 @@ from actors.gateway.services.maintenance.corruption import HashChecks
 from actors.gateway.services.maintenance.snapshot import SnapshotService
 from actors.gateway.services.readiness import Readiness
 from actors.gateway.services.trace import TraceService
+from actors.gateway.services.usage import service as usage
 from actors.gateway.services.v2 import V2Expiry, V2Waits
 from actors.gateway.services.watch.service import WatchService
 from config.cluster import ClusterConfig
@@ -47,4 +48,5 @@ class Gateway(Core):
         V2Waits(self)
         V2Expiry(self)
         TraceService(self)
+        usage.register(self)
         self.client_list = ClientListService(self, self.watch.hub)

@@ -19,6 +19,7 @@ from actors.gateway.apis.v2.calls import V2Calls
 from actors.gateway.apis.v2.routes import v2_routes
 from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.health import HEALTH_WATCH, HealthService
+from actors.gateway.services.usage import audit
 from actors.gateway.transports.http2.asgi import PageQueue
 from actors.gateway.transports.listener.memory import ClientMemory
 from actors.gateway.transports.listener.port import ClientPort
@@ -83,7 +84,8 @@ def run_gateway(context: ProcessContext) -> int:
     memory.start(loop)
     tune_garbage_collection()
     os.umask(context.umask)  # the operator's umask decides who can connect to the client port's socket files
-    halt = gateway.run()
+    with audit.recording(core):
+        halt = gateway.run()
     if curve is not None:
         curve.close()
     zmq_context.term()

@@ -426,6 +426,16 @@ def watch_table(settings: Settings) -> dict[str, int]:
     return {"progress_notify_interval_ms": adjusted(settings, "watch-progress-notify-interval", interval_ms, 100)}
 
 
+def usage_table(settings: Settings) -> dict[str, Any]:
+    thresholds = {
+        "slow_request_ms": settings.milliseconds("warning-unary-request-duration"),
+        "slow_apply_ms": settings.milliseconds("warning-apply-duration"),
+        "large_request_bytes": settings.number("warning-request-bytes"),
+    }
+    given = {key: value for key, value in thresholds.items() if value > 0}  # otherwise the default, as in etcd
+    return given | {"audit_file": settings.text("audit-log-file")}
+
+
 def check_support(settings: Settings, *, has_data: bool) -> None:
     """Warn about flags without an effect. Refuse flags that would be dangerous to ignore.
 
@@ -653,6 +663,7 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
         "storage": storage_table(settings),
         "watch": watch_table(settings),
         "leases": leases_table(settings),
+        "usage": usage_table(settings),
     }
     try:
         config = ClusterConfig.model_validate(table)

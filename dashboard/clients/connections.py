@@ -28,8 +28,8 @@ async def _list_member(endpoint: str, client: AsyncClient) -> dict[str, Any]:
     except ActdError as error:
         result["error"] = describe(error)[1]
     else:
-        result["connections"] = [connection for part in parts for connection in part.connections]
-        result["watchers"] = [_with_range(watcher) for part in parts for watcher in part.watchers]
+        result["connections"] = [connection.model_dump() for part in parts for connection in part.connections]
+        result["watchers"] = [_with_range(watcher.model_dump()) for part in parts for watcher in part.watchers]
     return result
 
 

@@ -17,7 +17,7 @@ class CommandsApplied(LocalMessage):
 
     `code` is an `ErrorCode`. With OK, `body` is the complete protobuf response with its header, otherwise empty.
     With `PENDING` or `QUEUED`, the response follows in `CallAnswered`.
-    `applied` and `revision` are those of the store after the batch.
+    `applied` and `revision` are those of the store after the batch, on which it has worked for `took_ms`.
     """
 
     incarnation: Incarnation
@@ -25,6 +25,7 @@ class CommandsApplied(LocalMessage):
     results: tuple[tuple[int, bytes], ...]
     applied: Index
     revision: Revision
+    took_ms: int = 0
 
 
 class CallAnswered(LocalMessage):
@@ -66,6 +67,7 @@ class ReadsServed(LocalMessage):
     results: tuple[tuple[int, bytes], ...]
     applied: Index
     revision: Revision
+    took_ms: int = 0
 
 
 class StoreProgressed(LocalMessage):

@@ -13,6 +13,8 @@ with it. Keys belong to v3 as well, so it also needs v3's rights on every other 
 from collections.abc import Callable
 from typing import Final
 
+import msgpack
+
 from protocol.caller import ROOT, Identity
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
@@ -117,6 +119,13 @@ class PermissionChecks:
         """Raise `ClientError` unless the user can write the whole range."""
         if self._has_limits(identity):
             self._require(self._auth_store.grants_of(identity.user).write.cover(*request_bounds(key, range_end)))
+
+    def readable_ranges(self, identity: Identity) -> bytes:
+        """Return the response to `ReadKind.READABLE_RANGES`."""
+        if not self._auth_store.enabled or not self._has_limits(identity):
+            return b""
+        packed: bytes = msgpack.packb((identity.user, self._auth_store.grants_of(identity.user).read.within(b"", None)))
+        return packed
 
     def _has_limits(self, identity: Identity) -> bool:
         """Return whether the user is subject to permissions; False for users with the role root.
@@ -295,6 +304,11 @@ def _range(permissions: PermissionChecks, identity: Identity, body: bytes, _read
     permissions.require_read(identity, request.key, request.range_end)
 
 
+def _sizes(permissions: PermissionChecks, identity: Identity, body: bytes, _reader: Reader) -> None:
+    start, _, end, *_ = msgpack.unpackb(body)
+    permissions.require_read(identity, start, end or b"\0")
+
+
 def _txn(permissions: PermissionChecks, identity: Identity, body: bytes, reader: Reader) -> None:
     permissions.txn(identity, rpc.TxnRequest.FromString(body), reader, set())
 
@@ -316,6 +330,8 @@ _READS: Final[dict[int, RequestCheck]] = {
     ReadKind.RANGE: _range,
     ReadKind.RANGE_PAGE: _range,
     ReadKind.PERMIT_RANGE: _range,
+    ReadKind.SIZES: _sizes,
+    ReadKind.READABLE_RANGES: _any_user,
     ReadKind.TXN: _txn,
     ReadKind.STATUS: _any_user,
     ReadKind.BARRIER: _anyone,

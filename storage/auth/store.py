@@ -53,6 +53,13 @@ class PermittedRanges:
         end = self._ends[index]
         return (self._starts[index], end) if end is None or key < end else None
 
+    def within(self, start: bytes, end: bytes | None) -> list[KeyRange]:
+        """Return the parts of a range that are in the set."""
+        return merge_ranges(
+            (max(start, first), min([each for each in (end, last) if each is not None], default=None))
+            for first, last in zip(self._starts, self._ends, strict=True)
+        )
+
     def cover(self, start: bytes, end: bytes | None) -> bool:
         """Return whether the set contains the whole range; for an empty range, whether it contains `start`."""
         index = bisect_right(self._starts, start) - 1

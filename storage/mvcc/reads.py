@@ -8,6 +8,7 @@ Invariant: the first slice fixes the state that a job reads; `compaction_max` sa
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+import msgpack
 from google.protobuf.message import DecodeError
 
 from protocol.caller import NO_IDENTITY, Identity, decode_with_identity
@@ -36,6 +37,7 @@ from storage.mvcc.apply import Result
 from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
 from storage.mvcc.records import KV, LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
+from storage.mvcc.sizes import SizesRequest, sizes_slices
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
 from storage.v2.reads import v2_response_slices
@@ -139,6 +141,8 @@ def begin_read(
             return 0, credentials(store.auth, body)
         if kind == ReadKind.USERS_AND_ROLES:
             return 0, users_and_roles(store.auth)
+        if kind == ReadKind.READABLE_RANGES:
+            return 0, store.permissions.readable_ranges(identity)
         if kind in _PERMISSIONS:
             return 0, b""
         if kind == ReadKind.AS_USER:
@@ -221,6 +225,8 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
         ), NO_COMPACTION
     if kind == ReadKind.V2:
         return v2_response_slices(store, body), store.revision
+    if kind == ReadKind.SIZES:
+        return sizes_slices(store, SizesRequest(*msgpack.unpackb(body))), _ANY_COMPACTION
     if kind == ReadKind.LEASES:
         return lease_list_slices(store, header, identity), _ANY_COMPACTION
     if kind == ReadKind.LEASE_KEYS:

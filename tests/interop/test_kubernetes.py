@@ -5,8 +5,10 @@ import json
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -52,6 +54,18 @@ apiVersion: v1
 kind: Event
 metadata: {name: restarted}
 involvedObject: {kind: Pod, name: web, namespace: default}
+"""
+USAGE = """
+import asyncio, json
+from actd import AsyncClient, usage
+
+async def main():
+    async with AsyncClient() as client:
+        found = {"top": await usage.top(client, 5), "slow": await usage.slow_requests(client)}
+        found["du"] = [each async for each in usage.du(client, "/registry/")][-1]
+    print(json.dumps({name: each.model_dump(mode="json") for name, each in found.items()}))
+
+asyncio.run(main())
 """
 
 
@@ -176,6 +190,43 @@ def test_api_server_starts_with_lists_and_deletes_15000_large_objects(tmp_path: 
                 first.run(f"kubectl delete --raw '{path}?limit=1000' > /dev/null")
             wait_until(lambda: changes.read_text().count("DELETED") == OBJECTS, START_S, "all deletions are reported")
         assert not any("actor_died" in machine.kubelet.containers["etcd"][1].log for machine in machines)
+
+
+def test_top_du_and_slow_log_name_the_api_server_that_lists_12_mb(tmp_path: Path) -> None:
+    """Two of three clients make small writes. Without its cache, the API server reads each list from the store."""
+    with control_plane(tmp_path, 1, IMAGE, on_actd=True, watch_cache="false") as (machine,):
+        (tmp_path / "text").write_text("x" * 1_000_000)
+        for number in range(12):
+            machine.run(f"kubectl create configmap large-{number} --from-file={tmp_path}/text")
+        loops = (
+            "kubectl get --raw /api/v1/namespaces/default/configmaps > /dev/null",
+            "kubectl create secret generic small-$(date +%s%N) > /dev/null",
+            f"{ETCDCTL} put /config/color red > /dev/null",
+        )
+        stop = tmp_path / "stop"
+        scripts = [f"until [ -e {stop} ]; do {loop}; sleep 0.5; done" for loop in loops]
+        with contextlib.ExitStack() as stack:
+            for script in scripts:
+                stack.enter_context(subprocess.Popen(machine.command("sh", "-ec", script)))
+            stack.callback(stop.touch)
+            found: dict[str, Any] = {}
+
+            def has_all_clients() -> bool:
+                found.update(json.loads(machine.run(f"{ETCDCTL} version >&2; {sys.executable} <<'END'\n{USAGE}END")))
+                prefixes = {row["name"] for row in found["top"]["prefixes"]}
+                return {"/registry/configmaps/", "/registry/secrets/", "/config/"} <= prefixes
+
+            wait_until(has_all_clients, START_S, lambda: str(found))
+        user, prefix = found["top"]["users"][0], found["top"]["prefixes"][0]
+        assert (user["name"], prefix["name"]) == ("kube-apiserver-etcd-client", "/registry/configmaps/")
+        assert prefix["out_bytes_per_s"] > 0.9 * found["top"]["total"]["out_bytes_per_s"]
+        largest = found["du"]["children"][0]
+        assert largest["name"] == "/registry/configmaps/"
+        assert largest["live_bytes"] > 0.9 * found["du"]["total"]["live_bytes"]
+        slow = max(found["slow"]["requests"], key=lambda request: request["response_bytes"])
+        assert slow["user"] == user["name"]
+        assert slow["key"].startswith("/registry/configmaps/default/")
+        assert '"msg":"slow_request"' in machine.kubelet.containers["etcd"][1].log
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -34,8 +34,8 @@ COMPILED_MODULES: Final = {
     "actors/gateway": ("actor loop"),
     "actors/gateway/apis": ("rpc"),
     "actors/gateway/core": (
-        "authorization batches calls dispatcher early_replies late_answers methods quota reads router scheduler "
-        "sharing streams watermark writes"
+        "authorization batches calls dispatcher early_replies late_answers meter methods quota reads router "
+        "scheduler sharing streams watermark writes"
     ),
     "actors/gateway/services": ("lease"),
     "actors/gateway/services/kv": ("methods validation"),

@@ -69,13 +69,16 @@ class Authorization:
         self.is_current = True
         self.must_authorize = self.enabled
 
-    def identify(self, credentials: Credentials, now: Millis) -> None:
-        """Find the user of a stranger's connection, so that its first call or stream already counts for that user."""
+    def identify(self, credentials: Credentials, now: Millis) -> str:
+        """Return the user if that is known by now, and let the first call or stream of a stranger count for it."""
         if self.must_authorize:
             with suppress(ClientError):
-                self.authorize(RequiredAccess.STORE, credentials, self._applied, now)
-        else:
+                identity = self.authorize(RequiredAccess.STORE, credentials, self._applied, now)
+                return "" if identity is None else identity.user
+            return ""
+        if credentials.holder.is_stranger:
             credentials.holder.identify("")
+        return credentials.common_name
 
     def authorize(
         self, required_access: RequiredAccess, credentials: Credentials, applied: Index, now: Millis

@@ -32,10 +32,19 @@ class Batch:
         self.origin = origin
         self.number = origin.batch_number
         self.calls = calls
-        self.size = sum([len(call.request) for call in calls])
+        self.size = 0
+        for call in calls:
+            self.size += len(call.request)
+            call.sent_at = now
         self.sent_at = now
         self.floor = Index(0)
         """For reads: `Watermark.floor` when they were sent."""
+
+    def note_work(self, took_ms: int) -> None:
+        """Note how long the applier has worked on the batch."""
+        if took_ms:
+            for call in self.calls:
+                call.store_ms += took_ms
 
     def kinds_and_bodies(self) -> list[int | bytes]:
         flat: list[int | bytes] = []

@@ -12,9 +12,10 @@ from collections.abc import Callable, Generator
 from typing import Final, Protocol
 
 from actors.gateway.core.credentials import Credentials
+from actors.gateway.core.meter import Activity, Meter
 from actors.gateway.core.methods import Method
 from actors.gateway.core.scheduler import Scheduler, Timer
-from actors.gateway.core.sharing import SharedLimit
+from actors.gateway.core.sharing import NODE, SharedLimit
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from config.cluster import ClusterConfig
@@ -49,6 +50,7 @@ class Call:
         deadline: Millis | None,
         credentials: Credentials,
         on_answer: OnAnswer | None,
+        now: Millis,
     ) -> None:
         """A client's call has a `call_id`, for its answer in `Calls.answers`; the gateway's own have `on_answer`."""
         self.id = call_id
@@ -74,6 +76,15 @@ class Call:
         """Whether the current step is a change that has left the gateway."""
         self.lost_at: Incarnation | None = None
         """The restart of raft and the applier at which it was open."""
+        self.is_timed = True
+        """False if it waits for other clients, as a lock does."""
+        self.began_at = now
+        self.sent_at: Millis | None = None
+        """When its last step has left the gateway."""
+        self.store_ms = 0
+        """How long the applier has worked on the batches of its steps."""
+        self.late_since: Millis | None = None
+        """When the applier has said that it answers later (`LateAnswers`)."""
 
 
 class WaitingRoom(Protocol):
@@ -92,6 +103,7 @@ class Calls:
         """Id, error code and response of clients' calls; the loop takes them at the end of each turn."""
         self.scheduler = scheduler
         self.errors = InternalErrors(metrics)
+        self.meter = Meter(self.errors)
         self.rooms: list[WaitingRoom] = []
         self._metrics = metrics
         self._timeout_ms = TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
@@ -177,7 +189,7 @@ class Calls:
         next(steps)
 
     def finish(self, call: Call, code: int, body: Body) -> None:
-        self._end(call)
+        self._end(call, code, body)
         if call.id is not None:
             self.answers.append((call.id, code, body))
         elif call.on_answer is not None:
@@ -195,11 +207,16 @@ class Calls:
         """Forget a call whose client is gone; its command may still be applied."""
         call = self._of_clients.get(call_id)
         if call is not None:
-            self._end(call)
+            self._end(call, ErrorCode.CANCELED, b"")
             self._plan_sweep()
 
-    def _end(self, call: Call) -> None:
+    def _end(self, call: Call, code: int, response: Body) -> None:
         assert not call.is_finished, "a call ends once"
+        holder = call.credentials.holder
+        if holder is not NODE and self.meter.count(
+            holder, 1, len(call.body), len(response), self.scheduler.now - call.began_at
+        ):
+            self.meter.report(self._activity(call, code, response))
         self.close(call)
         call.is_finished = True
         if call.steps is not None:
@@ -212,6 +229,21 @@ class Calls:
             self._of_clients.pop(call.id, None)
         if call.is_unapplied:
             self._metrics.count("etcd_server_proposals_failed_total")
+
+    def _activity(self, call: Call, code: int, response: Body) -> Activity:
+        holder, now = call.credentials.holder, self.scheduler.now
+        user = call.identity.user or ("" if call.credentials.token else call.credentials.common_name)
+        if not user and code == ErrorCode.PERMISSION_DENIED:
+            user = holder.user  # `Authorization.authorize` has just set it, and raised instead of returning it
+        activity = Activity(holder, user, call.method.service, call.method.name, ErrorCode(code).name)
+        activity.requests, activity.in_bytes, activity.out_bytes = 1, len(call.body), len(response)
+        activity.request, activity.response = call.body, response
+        activity.is_command = call.is_unapplied or call.can_take_effect
+        activity.total_ms = total_ms = now - call.began_at if call.is_timed else 0
+        activity.gateway_ms = total_ms if call.sent_at is None else call.sent_at - call.began_at
+        store_ms = call.store_ms if call.late_since is None else call.store_ms + now - call.late_since
+        activity.store_ms = min(store_ms, total_ms - activity.gateway_ms)
+        return activity
 
     def all_open(self) -> list[Call]:
         return [call for bucket in self._buckets.values() for call in bucket if call.is_open]

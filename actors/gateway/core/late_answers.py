@@ -72,6 +72,7 @@ class LateAnswers:
             self._drop(ticket)
             return
         self._calls.extend(call)
+        call.late_since = self._calls.scheduler.now
         self._waiting[ticket] = call
         if is_read:
             self._reads.add(ticket)

@@ -81,6 +81,7 @@ class Reads:
             return
         self._watermark.advance(message.applied, message.revision)
         batcher.answered(batch.number)
+        batch.note_work(message.took_ms)
         self._late.answer_batch(batch, message.results, is_read=True)
         if batcher is self.linearizable and self._scheduler.now - batch.sent_at > SLOW_READ_MS:
             self._metrics.count("etcd_server_slow_read_indexes_total", len(batch.calls))

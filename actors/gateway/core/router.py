@@ -98,6 +98,7 @@ class Core:
         election_timeout_ms = config.raft.election_timeout_ms
         self.streams = StreamTable(config.limits.max_open_streams, election_timeout_ms, self.errors, self.scheduler)
         self.streams.identify = self.access.identify
+        self.meter = self.streams.meter = calls.meter
         self.batch_numbers = numbers = BatchNumbers(identity)
         late = LateAnswers(calls, watermark, self.spools)
         self._early = EarlyReplies(identity, watermark, self.access)
@@ -130,7 +131,7 @@ class Core:
     ) -> None:
         """Take a client's request; its answer appears in `answers`, possibly within this call."""
         self.scheduler.now = now
-        call = Call(call_id, method, body, deadline, credentials, None)
+        call = Call(call_id, method, body, deadline, credentials, None, now)
         self.calls.add(call_id, call)
         self.route(call)
 
@@ -139,7 +140,7 @@ class Core:
 
         `on_answer` is called exactly once, possibly within this call.
         """
-        self.route(Call(None, method, body, None, credentials, on_answer))
+        self.route(Call(None, method, body, None, credentials, on_answer, self.scheduler.now))
 
     def cancel(self, call_id: int) -> None:
         """Forget a call whose client is gone; its command may still be applied."""

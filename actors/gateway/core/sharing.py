@@ -10,6 +10,7 @@ thousand connections of one program count as one, or as a few if only their age 
 Invariants: the items together stay within a limit; below it nothing is refused or evicted.
 """
 
+import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final, Generic, TypeVar, cast
@@ -25,6 +26,7 @@ Path = tuple[Hashable, ...]
 Item = TypeVar("Item")
 HOLDERS_PER_DECISION: Final = 32
 """A comparison of all holders is used for one decision for each this many holders, so its cost for each is constant."""
+_HOLDER_IDS: Final = itertools.count()
 
 
 class Holder:
@@ -34,18 +36,26 @@ class Holder:
         "address",
         "common_name",
         "group",
+        "id",
+        "in_bytes",
         "is_stranger",
         "kept_bytes",
+        "leases",
+        "out_bytes",
         "path",
+        "peer",
+        "requests",
         "responses",
         "second",
         "spill",
         "user",
     )
 
-    def __init__(self, address: str = "", connected_at_ms: int = 0, common_name: str = "") -> None:
-        """`address` is without the port; `common_name` is that of a verified client certificate."""
+    def __init__(self, address: str = "", connected_at_ms: int = 0, common_name: str = "", peer: str = "") -> None:
+        """`address` is without the port and `peer` with it; `common_name` is that of a verified client certificate."""
+        self.id = next(_HOLDER_IDS)
         self.address = address
+        self.peer = peer
         self.second = connected_at_ms // 1000
         self.common_name = common_name
         self.is_stranger = True
@@ -60,6 +70,11 @@ class Holder:
         """Responses that are kept until the client has read them. Several holders can share one."""
         self.spill: tuple[ReferenceType[SpoolFile], int] | None = None
         """The file that takes its next unread response, and the size of that file (`ClientSpools.spill`)."""
+        self.requests = 0
+        self.in_bytes = 0
+        self.out_bytes = 0
+        self.leases: dict[bytes, None] = {}
+        """The LeaseKeepAliveRequests of its last leases, which tell an operator who holds a lock."""
 
     def identify(self, user: str) -> None:
         """Count the connection for `user` from now on; without authentication all clients are the user ""."""

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
+from actors.gateway.core.meter import Activity, Meter
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.core.sharing import SharedLimit
@@ -102,16 +103,20 @@ class Stream:
         "_table",
         "buffered_bytes",
         "call_id",
+        "events",
         "handler",
         "head",
+        "is_metered",
         "is_sending_spool",
         "kept_bytes",
+        "keys",
         "method",
         "on_end",
         "outbox",
         "outbox_bytes",
         "outcome",
         "spools",
+        "user",
     )
 
     def __init__(self, table: "StreamTable", call_id: int, head: StreamHead) -> None:
@@ -135,6 +140,13 @@ class Stream:
         """For a stream that answers a unary call: gets the status and the messages, instead of a connection."""
         self.kept_bytes = 0
         """Memory that the service keeps for the client's requests."""
+        self.user = ""
+        self.is_metered = True
+        """False if the meter gets the same as the calls that the service makes for the client."""
+        self.keys: tuple[bytes, bytes] | None = None
+        """For the meter: the key and range end that messages concern, until the client's next message."""
+        self.events = 0
+        """For the meter: the watch events in the next message."""
         self._table = table
 
     def keep(self, size: int) -> None:
@@ -147,17 +159,39 @@ class Stream:
         """Send one message, given in pieces of which the last can be a spool; do nothing if the stream has ended."""
         if self.outcome is not None:
             return
-        size = 0
+        size = spooled = 0
         for piece in pieces:
             if isinstance(piece, bytes):
                 size += len(piece)
             else:
                 self.spools += 1
+                spooled += len(piece)
+        self.measure(0, 0, size + spooled)
         if not self.outbox and self.on_end is None:
             self._table.dirty.append(self)
         self.outbox.append(pieces)
         self.outbox_bytes += size
         self._table.unsent_bytes += size
+
+    def measure(self, requests: int, in_bytes: int, out_bytes: int) -> None:
+        """Count a message in either direction."""
+        meter, events = self._table.meter, self.events
+        self.events = 0
+        if self.is_metered and meter.count(self.head.credentials.holder, requests, in_bytes, out_bytes, events):
+            activity = self._activity("")
+            activity.requests, activity.events = requests, events
+            activity.in_bytes, activity.out_bytes = in_bytes, out_bytes
+            meter.report(activity)
+
+    def measure_end(self, code: ErrorCode) -> None:
+        if self.is_metered and self._table.meter.wants_results:
+            self._table.meter.report(self._activity(code.name))
+
+    def _activity(self, result: str) -> Activity:
+        holder = self.head.credentials.holder
+        activity = Activity(holder, self.user or holder.user, self.method.service, self.method.name, result)
+        activity.keys = self.keys
+        return activity
 
     def end(self, code: ErrorCode = ErrorCode.OK) -> None:
         """End the stream with a status; do nothing if it has ended."""
@@ -226,8 +260,9 @@ class StreamTable:
         self._refusal_of: Callable[[StreamMethod], ErrorCode | None] = lambda _method: None
         """Returns the error code for streams of a method that is not served now; see `restrict`."""
         self.require_leader = RequireLeader(election_timeout_ms)
-        self.identify: Callable[[Credentials, Millis], None] = lambda _credentials, _now: None
-        """`Authorization.identify`; set by the core."""
+        self.identify: Callable[[Credentials, Millis], str] = lambda _credentials, _now: ""
+        """`Authorization.identify`; set by the core, as is `meter`."""
+        self.meter = Meter(errors)
         self._limit: SharedLimit[Stream] = SharedLimit(streams_max, self._evict)
         self._openers: dict[StreamMethod, Opener] = {}
         self._streams: dict[int, Stream] = {}
@@ -252,6 +287,7 @@ class StreamTable:
         stream = Stream(self, call_id, head)
         stream.method = method
         stream.on_end = on_end
+        stream.is_metered = on_end is None
         opener = self._openers.get(method)
         refusal = None
         if opener is None:
@@ -261,8 +297,7 @@ class StreamTable:
         elif head.require_leader and self.require_leader.refuses_calls:
             refusal = ErrorCode.NO_LEADER
         else:
-            if head.credentials.holder.is_stranger:
-                self.identify(head.credentials, now)
+            stream.user = self.identify(head.credentials, now)
             if not self._limit.take(head.credentials.holder, stream):
                 refusal = ErrorCode.TOO_MANY_REQUESTS
         self._streams[call_id] = stream
@@ -287,6 +322,8 @@ class StreamTable:
             self.abort(stream, ErrorCode.TOO_MANY_REQUESTS)
             return
         self._scheduler.now = now
+        stream.keys = None
+        stream.measure(1, len(body), 0)
         stream.run(stream.handler.on_message, body, now)
 
     def half_close(self, call_id: int, now: Millis) -> None:
@@ -302,6 +339,8 @@ class StreamTable:
         if stream is None:
             return False
         handler = stream.handler if stream.outcome is None else None
+        if stream.outcome is None:
+            stream.measure_end(ErrorCode.CANCELED)
         stream.outcome = stream.outcome or ErrorCode.CANCELED
         self._forget(stream)
         if handler is not None:
@@ -388,6 +427,7 @@ class StreamTable:
             self.unsent_bytes -= stream.outbox_bytes
             stream.outbox, stream.outbox_bytes, stream.spools = [], 0, 0
         stream.outcome = code
+        stream.measure_end(code)
         self._release(stream)
         on_end = stream.on_end
         if on_end is not None:

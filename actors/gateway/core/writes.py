@@ -77,6 +77,7 @@ class Writes:
         batch = self.batcher.inflight.get(message.batch_number)
         # A restarted applier replays batches of an earlier gateway, with the same numbers.
         if batch is not None and message.incarnation == batch.origin.incarnation:
+            batch.note_work(message.took_ms)
             self._answer(batch, message.results)
         else:
             self._late.drop_batch(message.incarnation, message.batch_number, message.results)

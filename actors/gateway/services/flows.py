@@ -109,6 +109,7 @@ class Flows:
 
         core, now = self.core, self.core.scheduler.now
         assert call.id is not None, "only clients call these methods"
+        call.is_timed = False
         core.streams.open(
             call.id, method, StreamHead(deadline=call.deadline, credentials=call.credentials), now, finish
         )

@@ -14,6 +14,7 @@ from actors.gateway.core.batches import Batch, Batcher
 from actors.gateway.core.calls import Call, Steps
 from actors.gateway.core.methods import STORE, Method, StreamMethod, command, linearizable, parsed
 from actors.gateway.core.router import Core
+from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Stream
 from config.cluster import RaftConfig
 from protocol.commands import CommandKind, ReadKind
@@ -25,6 +26,10 @@ from protocol.types import Millis
 from storage.leases import LEASE_TTL_S_MAX
 from storage.spool import whole
 
+LEASES_PER_CONNECTION_MAX: Final = 16
+"""The leases that the list of clients shows for a connection."""
+_KEEP_ALIVE_BYTES_MAX: Final = 11
+"""A LeaseKeepAliveRequest with only an id."""
 KEEP_ALIVES_OPEN_MAX: Final = 10_000
 """Limit of unanswered keep-alives of one stream."""
 _ID_MASK: Final = (1 << 63) - 1
@@ -67,6 +72,14 @@ def lease_ttl_s_min(config: RaftConfig) -> int:
     return -(-3 * config.election_timeout_ms // 2000)
 
 
+def _note_lease(holder: Holder, keep_alive: bytes) -> None:
+    leases = holder.leases
+    if keep_alive not in leases and len(keep_alive) <= _KEEP_ALIVE_BYTES_MAX:
+        if len(leases) == LEASES_PER_CONNECTION_MAX:
+            del leases[next(iter(leases))]
+        leases[keep_alive] = None
+
+
 class LeaseService:
     """Completes grants, and sends keep-alives and questions about the time to live to the leader."""
 
@@ -100,10 +113,12 @@ class LeaseService:
             node = core.identity
             seed = f"{node.cluster:x}/{node.member:x}/{node.store:x}/{node.incarnation:x}/{self._granted}"
             request.ID = int.from_bytes(blake2b(seed.encode(), digest_size=8).digest(), "big") & _ID_MASK
+        _note_lease(call.credentials.holder, rpc.LeaseKeepAliveRequest(ID=request.ID).SerializeToString())
         core.ask(call, command(CommandKind.LEASE_GRANT, grows_store=True), request.SerializeToString())
 
     def _keep_alive(self, call: Call) -> None:
         self._core.open(call)
+        _note_lease(call.credentials.holder, call.body)
         self._batcher.add(call, _KEEP_ALIVE, call.body)
 
     def _time_to_live(self, call: Call) -> Steps:
@@ -148,6 +163,7 @@ class KeepAliveStream:
     def __init__(self, core: Core, stream: Stream) -> None:
         self._core = core
         self._stream = stream
+        stream.is_metered = False
         self._open: deque[list[tuple[int, bytes]]] = deque()
         """For each request without a response: an empty list, or its answer while earlier ones are missing."""
         self._half_closed = False

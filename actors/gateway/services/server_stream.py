@@ -14,7 +14,7 @@ from protocol.types import Millis
 
 REQUEST_BYTES_MAX: Final = 64 * 1024
 """Limit of a request in JSON, which is parsed in one piece."""
-_PERMIT_ROOT: Final = internal("permit root", serializable(ReadKind.PERMIT_ROOT), at_learner=AtLearner.ALWAYS)
+_PERMIT_ROOT: Final = internal("Auth.PermitRoot", serializable(ReadKind.PERMIT_ROOT), at_learner=AtLearner.ALWAYS)
 
 
 class ServerStream:

@@ -7,11 +7,12 @@ from actors.gateway.services import clients, cluster, election, health, lease, l
 from actors.gateway.services.auth import service as auth
 from actors.gateway.services.kv import methods as kv
 from actors.gateway.services.maintenance import service as maintenance
+from actors.gateway.services.usage import service as usage
 from actors.gateway.services.watch import service as watch
 
 _ALL: Final[list[Method | StreamMethod]] = [
     method
-    for service in (kv, watch, lease, cluster, maintenance, auth, lock, election, health, trace, clients)
+    for service in (kv, watch, lease, cluster, maintenance, auth, lock, election, health, trace, clients, usage)
     for method in service.METHODS
 ]
 

@@ -20,6 +20,7 @@ from protocol.messages.gateway_applier import BeginV2Wait, EndV2Wait, V2WaitAnsw
 from protocol.messages.lifecycle import ActorStarted
 from protocol.types import Millis
 from protocol.v2 import V2Action, V2Command, encode_v2_command
+from storage.key_ranges import prefix_end
 from storage.v2.apply import unpack_v2_response
 
 V2_WAIT: Final = StreamMethod(None, "v2", "Wait")
@@ -58,6 +59,7 @@ class V2Waits:
         head = response._replace(text=b"").pack()
         for number in message.wait_numbers:
             if number in self._streams:
+                self._streams[number].events = int(bool(response.text))
                 self._streams[number].send(head, response.text)
 
     def _on_restart(self, message: ActorStarted) -> None:
@@ -81,6 +83,7 @@ class _WaitStream(ServerStream):
     def on_message(self, body: bytes, now: Millis) -> None:
         self._stream.keep(len(body) - self._stream.kept_bytes)
         path, recursive, first_index = msgpack.unpackb(body)
+        self._stream.keys = path, prefix_end(path) if recursive else b""
         wait = BeginV2Wait(wait_number=self._stream.call_id, path=path, recursive=recursive, first_index=first_index)
         self._core.watermark.hold(wait)
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from core_parts import make_core, served, tell, turn
 
 from actors.gateway.actor import Gateway
+from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.clients import LIST_CLIENTS, ROWS_PER_MESSAGE, ClientConnection
 from actors.gateway.services.watch.service import WATCH
@@ -48,7 +49,8 @@ def test_list_has_connections_and_watchers_with_their_lag() -> None:
     gateway = make_core()
 
     def connections() -> Iterator[ClientConnection]:
-        return (ClientConnection("gRPC", f"10.0.0.1:{port}", "", 5, 0, (WATCHING,), 0) for port in range(450))
+        for port in range(450):
+            yield ClientConnection("gRPC", Holder(peer=f"10.0.0.1:{port}"), "", 5, 0, (WATCHING,), 0)
 
     gateway.client_list.sources.append(connections)
     gateway.streams.open(WATCHING, WATCH, StreamHead(), NOW)

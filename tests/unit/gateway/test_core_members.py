@@ -155,7 +155,7 @@ def test_learner_serves_serializable_ranges_and_status_only(gateway: Gateway) ->
     assert isinstance(effect, Send)
     assert isinstance(effect.message, raft_applier.ServeReads)
     results = tuple((0, b"") for _ in range(2))
-    reads = gateway_applier.ReadsServed.make(
+    reads = gateway_applier.ReadsServed(
         incarnation=INCARNATION, batch_number=effect.message.batch_number, results=results, applied=9, revision=9
     )
     tell(gateway, "applier", reads)

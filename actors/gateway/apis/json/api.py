@@ -170,8 +170,12 @@ class JsonGateway:
     # --- unary calls ----------------------------------------------------------------------------------
 
     async def _serve_call(self, route: JsonRoute, fields: RequestFields, receive: Receive, send: Send) -> None:
-        message = await self.read_request(route, receive)
         entry = route.entry
+        try:
+            message = await self.read_request(route, receive)
+        except GrpcError as fault:
+            self.dispatcher.core.streams.meter.refused(HOLDER.get(), entry.service, entry.name, fault.code.name)
+            raise
         entry.started += 1
         entry.received += 1
         began, status = self.dispatcher.now_ms(), GrpcCode.CANCELED

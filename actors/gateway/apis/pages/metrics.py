@@ -139,6 +139,8 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     ),
     "actd_tls_reloads_total": Description(_C, "Reloads of changed certificate files."),
     "actd_tls_reloads_failed_total": Description(_C, "Failed reloads of changed certificate files."),
+    "actd_slow_requests_total": Description(_C, "Slow or large requests, also those without a line in the log."),
+    "actd_audit_lines_lost_total": Description(_C, "Lines that a slow or failing disk has kept out of the audit log."),
     "actd_connections_refused_total": Description(_C, "Connections refused at `max_connections` or during a stop."),
     "actd_idle_connections_evicted_total": Description(_C, "Connections closed to make room for others."),
     "etcd_mvcc_db_total_size_in_bytes": Description(_G, "Logical size of the store."),

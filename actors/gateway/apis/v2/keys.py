@@ -42,14 +42,14 @@ from storage.v2.json import error_json, without_nodes
 
 _ACTION_BYTES: Final = 64
 """A response names its action within this many bytes."""
-_WRITE: Final = internal("write", command(CommandKind.V2, grows_store=True))
-_DELETE: Final = internal("delete", command(CommandKind.V2))
-_READ: Final = internal("read", linearizable(ReadKind.V2))
-_READ_LOCAL: Final = internal("read", serializable(ReadKind.V2))
+_WRITE: Final = internal("v2.Write", command(CommandKind.V2, grows_store=True))
+_DELETE: Final = internal("v2.Delete", command(CommandKind.V2))
+_READ: Final = internal("v2.Read", linearizable(ReadKind.V2))
+_READ_LOCAL: Final = internal("v2.Read", serializable(ReadKind.V2))
 
 _HTML: Final = (b"content-type", b"text/html; charset=utf-8")
-_PERMIT_COMMAND: Final = internal("permit a write", linearizable(ReadKind.PERMIT_V2_COMMAND))
-_PERMIT_WAIT: Final = internal("permit a wait", serializable(ReadKind.PERMIT_V2_WAIT))
+_PERMIT_COMMAND: Final = internal("v2.PermitWrite", linearizable(ReadKind.PERMIT_V2_COMMAND))
+_PERMIT_WAIT: Final = internal("v2.PermitWait", serializable(ReadKind.PERMIT_V2_WAIT))
 
 
 def store_call(request: V2Request) -> tuple[Method, bytes]:
@@ -127,11 +127,17 @@ class V2KeysApi:
                 )
             return await self._call(request, await self._calls.authenticate(scope))
         except V2Error as error:
+            self._note_refusal(method, error.code.name)
             return error_response(error)
         except CallRefused as refused:
             return refusal_response(refused)
         except GrpcError as fault:
+            self._note_refusal(method, fault.code.name)
             return error_response(V2Error(V2ErrorCode.INVALID_FORM, fault.text.encode()))
+
+    def _note_refusal(self, http_method: str, result: str) -> None:
+        name = {"PUT": _WRITE, "POST": _WRITE, "DELETE": _DELETE}.get(http_method, _READ).name
+        self._calls.shared.dispatcher.core.streams.meter.refused(HOLDER.get(), "", name, result)
 
     async def _call(self, request: V2Request, credentials: Credentials) -> V2Response | V2Wait:
         content = request.content

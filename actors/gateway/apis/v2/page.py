@@ -21,9 +21,9 @@ from protocol.protobuf.rpc_pb2 import MemberListRequest
 from protocol.types import ClusterId
 from protocol.v2 import V2Command, encode_v2_command
 
-_PERMIT_ROOT: Final = internal("permit root", linearizable(ReadKind.PERMIT_ROOT))
-_CHANGE: Final = internal("change", command(CommandKind.V2, grows_store=True))
-_ACCOUNTS: Final = internal("read users and roles", linearizable(ReadKind.USERS_AND_ROLES))
+_PERMIT_ROOT: Final = internal("Auth.PermitRoot", linearizable(ReadKind.PERMIT_ROOT))
+_CHANGE: Final = internal("v2.Write", command(CommandKind.V2, grows_store=True))
+_ACCOUNTS: Final = internal("v2.ReadAccounts", linearizable(ReadKind.USERS_AND_ROLES))
 _PLAIN: Final = {"X-Content-Type-Options": "nosniff"}
 
 

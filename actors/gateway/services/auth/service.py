@@ -151,7 +151,7 @@ METHODS: Final = (
         "role/revoke",
     ),
 )
-VERIFY_PASSWORD: Final = internal("verify a password", None, RequiredAccess.NOTHING)
+VERIFY_PASSWORD: Final = internal("v2.VerifyPassword", None, RequiredAccess.NOTHING)
 """Takes an AuthenticateRequest, and fails unless the password is right. It makes no token, so it writes nothing."""
 
 

@@ -32,6 +32,7 @@ class _RangeStream(ServerStream):
     def __init__(self, core: Core, stream: Stream) -> None:
         self._core = core
         self._stream = stream
+        stream.is_metered = False
         self._request: rpc.RangeRequest | None = None
         """The request for the rest of the range."""
         self._header = rpc.ResponseHeader()

@@ -46,7 +46,7 @@ SENT_SINCE_CHECK: Final = 32
 
 WATCH: Final = StreamMethod(102, "etcdserverpb.Watch", "Watch", ("/watch",))
 METHODS: Final = (WATCH,)
-_PERMIT: Final = internal("permit a watch", serializable(ReadKind.PERMIT_RANGE), at_learner=AtLearner.ALWAYS)
+_PERMIT: Final = internal("Watch.Permit", serializable(ReadKind.PERMIT_RANGE), at_learner=AtLearner.ALWAYS)
 FRAGMENT: Final = 8
 FRAGMENT_OVERHEAD_BYTES: Final = 512 * 1024
 """A response is sent in fragments if it is larger than the largest request and this, as in etcd."""
@@ -416,6 +416,8 @@ class WatchStream:
         watcher.flags |= SENT_SINCE_CHECK
         head = self._service.core.header(chunk.last) + watcher.id_field
         payload = chunk.payload
+        self.stream.keys = watcher.key, b"\0" if watcher.end is None else watcher.end
+        self.stream.events = len(chunk.ends)
         if isinstance(payload, bytes) and len(payload) < COPIED_EVENTS_BYTES_MAX:
             self.stream.send(head + payload)
         elif watcher.flags & FRAGMENT and len(head) + len(payload) > self._service.max_response_bytes:

@@ -311,6 +311,7 @@ class GrpcConnection:
         grpc_head.call_counts.unary += 1
         if grpc_head.require_leader and self._dispatcher.core.streams.require_leader.refuses_calls:
             entry.handled[GrpcCode.UNAVAILABLE] += 1
+            self._dispatcher.core.streams.meter.refused(self.holder, entry.service, entry.name, "NO_LEADER")
             self._http2.send_headers(stream_id, error_block(ErrorCode.NO_LEADER), end_stream=True)
             return
         now = self._dispatcher.now_ms()
@@ -344,9 +345,11 @@ class GrpcConnection:
         self._on_output()
 
     def _refuse(self, stream_id: int, grpc_head: GrpcRequestHead, fault: GrpcError) -> None:
-        if grpc_head.method is not None:
-            grpc_head.method.started += 1
-            grpc_head.method.handled[fault.code] += 1
+        entry = grpc_head.method
+        if entry is not None:
+            entry.started += 1
+            entry.handled[fault.code] += 1
+            self._dispatcher.core.streams.meter.refused(self.holder, entry.service, entry.name, fault.code.name)
         block = trailers_only_block(fault.code, fault.text, fault.http_status)
         self._http2.send_headers(stream_id, block, end_stream=True)
 

@@ -19,7 +19,6 @@ from actors.gateway.core.sharing import Holder
 from actors.gateway.services.clients import ClientConnection
 from actors.gateway.transports.http1.connection import Http1Connection
 from actors.gateway.transports.http1.websocket import WebSocketConnection
-from actors.links.sockets import describe_address
 from actors.runtime.connection_errors import run_for
 
 PIECE_BYTES: Final = 2 * 1024
@@ -133,8 +132,7 @@ class Http1Socket:
         return len(self._unread) + self._raw.get_write_buffer_size() + self._protocol.buffered_bytes
 
     def describe(self, connected_ms: int) -> ClientConnection:
-        address = describe_address(self._raw.get_extra_info("peername"))
-        return ClientConnection("HTTP", address, "", connected_ms, 0, (), self.buffered_bytes)
+        return ClientConnection("HTTP", self.holder, self.holder.common_name, connected_ms, 0, (), self.buffered_bytes)
 
     def sweep(self, now: int) -> None:
         """Close the connection if its client does not read, or sends no request."""

@@ -14,7 +14,6 @@ from actors.gateway.transports.grpc.connection import GrpcConnection
 from actors.gateway.transports.http2.asgi import AsgiBridge, PageQueue
 from actors.gateway.transports.http2.connection import BANDWIDTH_PING_DELAY_S, Http2Connection
 from actors.gateway.transports.http2.limits import Http2Limits
-from actors.links.sockets import describe_address
 from actors.runtime.connection_errors import run_for
 
 RECEIVE_PIECE_BYTES: Final = 4 * 1024
@@ -149,8 +148,8 @@ class Http2Socket:
         self._http2.lost()
 
     def describe(self, connected_ms: int) -> ClientConnection:
-        address, name = describe_address(self._transport.get_extra_info("peername")), self.holder.common_name
-        return ClientConnection("gRPC", address, name, connected_ms, 0, self._grpc.open_streams, self.buffered_bytes)
+        streams, name = self._grpc.open_streams, self.holder.common_name
+        return ClientConnection("gRPC", self.holder, name, connected_ms, 0, streams, self.buffered_bytes)
 
     @property
     def buffered_bytes(self) -> int:

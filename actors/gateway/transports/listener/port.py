@@ -20,6 +20,7 @@ from actors.gateway.transports.http1.socket import Http1Socket
 from actors.gateway.transports.http2.asgi import PageQueue
 from actors.gateway.transports.http2.limits import Http2Limits
 from actors.gateway.transports.listener.http2 import Http2Socket
+from actors.links.sockets import describe_address
 from actors.runtime.connection_errors import run_for
 from actors.runtime.sockets import BACKLOG_CONNECTIONS, listen, log_free_port, remove_socket_file
 from actors.tls.contexts import ServerTls
@@ -228,7 +229,8 @@ class ClientPort:
         connection.data_received(data)
 
     def _new_holder(self, transport: asyncio.BaseTransport, common_name: str) -> Holder:
-        return Holder(address_of(transport.get_extra_info("peername")), self._dispatcher.now_ms(), common_name)
+        peer = transport.get_extra_info("peername")
+        return Holder(address_of(peer), self._dispatcher.now_ms(), common_name, describe_address(peer))
 
     def _add(self, connection: Connection, holder: Holder) -> bool:
         has_place = self._limit.take(holder, connection)

@@ -80,7 +80,7 @@ class ZmqClient:
         self,
         dispatcher: Dispatcher,
         routing_id: bytes,
-        address: str,
+        holder: Holder,
         session: int,
         now: float,
         on_output: Callable[["ZmqClient"], None],
@@ -90,7 +90,7 @@ class ZmqClient:
         self.session = session
         self.name = ""
         """What the client calls itself."""
-        self.holder = Holder(address, int(1000 * now))
+        self.holder = holder
         self.credentials = Credentials(holder=self.holder)
         self.connected_at = self.last_received_at = now
         self.bytes_sent = 0
@@ -125,6 +125,9 @@ class ZmqClient:
             if method is None:
                 self._reply(call_id, ErrorCode.UNIMPLEMENTED, b"")
             elif len(calls) >= CALLS_OPEN_MAX or call_id in calls or self._bytes_open + size > CALL_BYTES_OPEN_MAX:
+                self._dispatcher.core.streams.meter.refused(
+                    self.holder, method.service, method.name, "TOO_MANY_REQUESTS"
+                )
                 self._reply(call_id, ErrorCode.TOO_MANY_REQUESTS, b"")
             else:
                 deadline = Millis(now + wait_ms) if wait_ms > 0 else None
@@ -308,7 +311,7 @@ class ZmqClient:
     def describe(self, now: float) -> ClientConnection:
         streams = tuple([stream.call for stream in self._streams.values()])
         connected_ms, silent_ms = int(1000 * (now - self.connected_at)), int(1000 * (now - self.last_received_at))
-        return ClientConnection("ZeroMQ", "", self.name, connected_ms, silent_ms, streams, self.buffered_bytes)
+        return ClientConnection("ZeroMQ", self.holder, self.name, connected_ms, silent_ms, streams, self.buffered_bytes)
 
 
 def _frame_bounds(sizes: list[int]) -> list[tuple[int, int]]:

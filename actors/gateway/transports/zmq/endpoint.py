@@ -123,8 +123,10 @@ class ZmqEndpoint:
         return not [client for client in self.clients.values() if client.waits_for_reply]
 
     def client_connections(self) -> list[ClientConnection]:
+        """Return the clients whose TCP connection is open: ZeroMQ does not tell when one is gone."""
         now = time.monotonic()
-        return [client.describe(now) for client in self.clients.values()]
+        connected = {traffic.routing_id for traffic, _ in self._traffic.measure(now)}
+        return [client.describe(now) for routing_id, client in self.clients.items() if routing_id in connected]
 
     def buffering_connections(self) -> dict[Holder, BufferingClient]:
         now = time.monotonic()
@@ -314,8 +316,9 @@ class ZmqEndpoint:
         self._sessions += 1
         session = self._identity.incarnation << 32 | self._sessions
         traffic = self._traffic.by_routing_id.get(routing_id)
-        address = "" if traffic is None else traffic.address
-        client = ZmqClient(self._dispatcher, routing_id, address, session, now, self._schedule_flush)
+        address, peer = ("", "") if traffic is None else (traffic.address, traffic.peer)
+        holder = Holder(address, int(1000 * now), peer=peer)
+        client = ZmqClient(self._dispatcher, routing_id, holder, session, now, self._schedule_flush)
         if not self._limit.take(client.holder, routing_id):
             return None
         self.clients[routing_id] = client

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from actors.gateway.core.sharing import Holder
+from actors.links.sockets import describe_address
 
 CHECK_S: Final = 0.1
 USED_FRACTION_MAX: Final = 0.75
@@ -145,12 +146,14 @@ def _lowest_free() -> int:
 class Traffic:
     """What the endpoint has exchanged with one connection."""
 
-    __slots__ = ("address", "holder", "received_bytes", "routing_id", "sent_bytes")
+    __slots__ = ("address", "holder", "peer", "received_bytes", "routing_id", "sent_bytes")
 
     def __init__(self, now: float) -> None:
         self.holder = Holder("", int(1000 * now))
         """Used while the connection has no registered client."""
         self.address = ""
+        self.peer = ""
+        """The address with its port."""
         self.routing_id: bytes | None = None
         self.received_bytes = HELLO_BYTES_MAX
         self.sent_bytes = 0
@@ -183,6 +186,8 @@ class TrafficTable:
         if traffic.routing_id != frames[0]:
             traffic.routing_id, traffic.address = frames[0], address
             self.by_routing_id[frames[0]] = traffic
+            with suppress(OSError), _borrow_socket(descriptor) as borrowed:
+                traffic.peer = describe_address(borrowed.getpeername())
         for frame in frames:
             traffic.received_bytes += len(frame) + FRAMING_BYTES
 

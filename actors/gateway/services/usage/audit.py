@@ -1,0 +1,132 @@
+"""The audit log: a line of JSON for each write, administrative call and refusal (docs/usage.md has the fields).
+
+A method that is not known as a read counts as administrative, so a new one is logged without anybody's doing.
+"""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from actors.gateway.core.meter import Activity
+from actors.gateway.core.router import Core
+from actors.gateway.services.usage.audit_file import AuditFile
+from actors.gateway.services.usage.subject import V2_COMMANDS, keys_of, method_name, request_of, user_of
+from protocol.documents.usage import key_text
+from protocol.errors import WIRE_ERRORS
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.v2 import decode_v2_command
+from storage.spool import part_of
+from storage.v2.apply import unpack_v2_response
+from storage.v2.records import INDEXES_PER_REVISION
+
+FIELDS_MAX: Final = 2000
+"""Fields of a request in one line: enough for the largest txn without nested ones, at the default `max_txn_ops`."""
+FIELD_BYTES_MAX: Final = 1024
+_SECRETS: Final = frozenset({"value", "password", "hashedPassword"})
+_READS: Final = frozenset(
+    """KV.Range KV.RangePage KV.Txn Watch.Watch Watch.Permit Lease.LeaseKeepAlive Lease.LeaseTimeToLive
+    Lease.LeaseLeases Election.Leader Election.Observe Cluster.MemberList Maintenance.Status Maintenance.Alarm
+    Auth.AuthStatus Auth.PermitRoot Health.Watch Raft.Trace Clients.List Usage.Top Usage.DiskUsage
+    Usage.SlowRequests Usage.Permit Usage.Count Usage.Measure v2.Read v2.Wait v2.PermitWait v2.PermitWrite
+    v2.VerifyPassword""".split()  # noqa: SIM905
+)
+"""They are logged only if they are refused, or go through the log as a txn or an alarm can."""
+_UNKNOWN: Final = frozenset({"CANCELED"} | {code.name for code, error in WIRE_ERRORS.items() if error.outcome_unknown})
+_HEADER_BYTES_MAX: Final = 64
+
+
+@contextmanager
+def recording(core: Core) -> Iterator[None]:
+    """Write the audit log within this context, if one is configured."""
+    if not core.config.usage.audit_file:
+        yield
+        return
+    with closing(AuditFile(core.config.usage.audit_file, core.identity.name)) as file:
+        register(core, file.write)
+        core.on_measure.append(lambda: core.metrics.counters.update(actd_audit_lines_lost_total=file.lost_lines))
+        yield
+
+
+def register(core: Core, write: Callable[[bytes], None]) -> None:
+    """Pass each line to `write`, which must not wait."""
+
+    def observe(activity: Activity) -> None:
+        name, result = method_name(activity), activity.result
+        is_unknown = result in _UNKNOWN
+        if not result or (name in _READS and not activity.is_command and (result == "OK" or is_unknown)):
+            return
+        line: dict[str, Any] = {
+            "time": datetime.fromtimestamp(core.unix_ns() / 1e9, UTC).isoformat(),
+            "member": core.identity.name,
+            "user": user_of(activity),
+            "address": activity.holder.peer,
+            "method": name,
+            "request": _request(activity),
+            "result": result,
+        }
+        if is_unknown:
+            line["outcome_unknown"] = True
+        if activity.response:
+            line |= _response(activity)
+        write(json.dumps(line, separators=(",", ":")).encode() + b"\n")
+
+    core.meter.wants_results, core.meter.weight_min = True, 0
+    core.meter.observers.append(observe)
+
+
+def _request(activity: Activity) -> dict[str, Any]:
+    if activity.request and method_name(activity) in V2_COMMANDS and keys_of(activity):
+        command = decode_v2_command(activity.request)
+        return {"action": command.action.name, "key": _shown(command.path), "recursive": command.recursive}
+    request = request_of(activity)
+    if request is not None:
+        return _fields(request, iter(range(FIELDS_MAX, 0, -1)))
+    keys = keys_of(activity)
+    return {} if keys is None else {"key": key_text(keys[0])}
+
+
+def _fields(message: Message, budget: Iterator[int]) -> dict[str, Any]:
+    """Return a message without its secrets. Each field takes an item of `budget`; "..." marks where that has ended."""
+    fields: dict[str, Any] = {}
+    for field, content in message.ListFields():
+        is_list = not isinstance(content, Message | bytes | str | int)
+        shown: list[Any] = []
+        for item in () if field.name in _SECRETS else content if is_list else (content,):
+            if not next(budget, 0):
+                shown.append("...")
+                break
+            if isinstance(item, Message):
+                shown.append(_fields(item, budget))
+            elif field.enum_type is not None and item in field.enum_type.values_by_number:
+                shown.append(field.enum_type.values_by_number[item].name)
+            else:
+                shown.append(item if isinstance(item, int) else _shown(item))
+        if shown:
+            fields[field.name] = shown if is_list else shown[0]
+    return fields
+
+
+def _shown(text: bytes | str) -> str:
+    start = text[:FIELD_BYTES_MAX]
+    return (key_text(start) if isinstance(start, bytes) else start) + ("..." if len(text) > len(start) else "")
+
+
+def _response(activity: Activity) -> dict[str, Any]:
+    """Return the revision and what else tells the result, without reading a response that can have gigabytes."""
+    if method_name(activity) in V2_COMMANDS:
+        v2 = unpack_v2_response(activity.response)
+        result = "OK" if v2.http_status < 300 else f"HTTP_{v2.http_status}"
+        return {"result": result, "revision": v2.etcd_index // INDEXES_PER_REVISION}
+    if not activity.service:
+        return {}
+    # Each response of etcd's API begins with its header, and that of a txn continues with `succeeded`.
+    start = part_of(activity.response, 0, _HEADER_BYTES_MAX)
+    end = 2 + start[1]
+    fields: dict[str, Any] = {"revision": rpc.ResponseHeader.FromString(start[2:end]).revision}
+    if activity.name == "Txn":
+        fields["succeeded"] = start[end : end + 2] == b"\x10\x01"
+    return fields
