@@ -10,6 +10,7 @@ from typing import Final
 
 from actors.gateway.core.sharing import Holder
 from actors.runtime.internal_errors import InternalErrors
+from protocol.documents.rpc import Document
 from protocol.documents.usage import BYTES_PER_REQUEST
 from storage.spool import Body
 
@@ -33,8 +34,10 @@ class Activity:
         self.out_bytes = 0
         self.keys: tuple[bytes, bytes] | None = None
         """Key and range end of a stream's message."""
+        self.document: Document | None = None
+        """The request of one of actd's own RPCs."""
         self.request: bytes | None = None
-        """Only a call has this and the following fields."""
+        """Only a call, or a whole `RangeStream`, has this and the following fields."""
         self.response: Body = b""
         self.is_command = False
         """Whether it was meant for the log."""

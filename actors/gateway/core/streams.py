@@ -26,6 +26,7 @@ from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.core.sharing import SharedLimit
 from actors.runtime.internal_errors import InternalErrors
+from protocol.documents.rpc import Document
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER, MemberId, Millis
 from storage.spool import Body
@@ -103,6 +104,7 @@ class Stream:
         "_table",
         "buffered_bytes",
         "call_id",
+        "document",
         "events",
         "handler",
         "head",
@@ -145,6 +147,8 @@ class Stream:
         """False if the meter gets the same as the calls that the service makes for the client."""
         self.keys: tuple[bytes, bytes] | None = None
         """For the meter: the key and range end that messages concern, until the client's next message."""
+        self.document: Document | None = None
+        """For the meter: the request of one of actd's own RPCs."""
         self.events = 0
         """For the meter: the watch events in the next message."""
         self._table = table
@@ -178,19 +182,20 @@ class Stream:
         meter, events = self._table.meter, self.events
         self.events = 0
         if self.is_metered and meter.count(self.head.credentials.holder, requests, in_bytes, out_bytes, events):
-            activity = self._activity("")
+            activity = self.activity("")
             activity.requests, activity.events = requests, events
             activity.in_bytes, activity.out_bytes = in_bytes, out_bytes
             meter.report(activity)
 
     def measure_end(self, code: ErrorCode) -> None:
         if self.is_metered and self._table.meter.wants_results:
-            self._table.meter.report(self._activity(code.name))
+            self._table.meter.report(self.activity(code.name))
 
-    def _activity(self, result: str) -> Activity:
+    def activity(self, result: str) -> Activity:
+        """Return an activity of this stream's client and method, without counts."""
         holder = self.head.credentials.holder
         activity = Activity(holder, self.user or holder.user, self.method.service, self.method.name, result)
-        activity.keys = self.keys
+        activity.keys, activity.document = self.keys, self.document
         return activity
 
     def end(self, code: ErrorCode = ErrorCode.OK) -> None:

@@ -67,7 +67,7 @@ MOVE_LEADER: Final = Method(
 HOLD_VERSION: Final = stream_method(documents.HOLD_VERSION)
 MARK_SPARE: Final = stream_method(documents.MARK_SPARE)
 METHODS: Final = (LIST, ADD, REMOVE, UPDATE, PROMOTE, MOVE_LEADER, HOLD_VERSION, MARK_SPARE)
-_OWN_CHANGE: Final = internal("change", None, _ROOT, AtLearner.ALWAYS)
+_OWN_CHANGE: Final = internal("Cluster.Change", None, _ROOT, AtLearner.ALWAYS)
 """The call behind the streams of `actd.Cluster`; its body is `_KIND_AND_MEMBER`."""
 _KIND_AND_MEMBER: Final = Struct(">BQ")
 

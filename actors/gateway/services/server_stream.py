@@ -63,6 +63,7 @@ class _DocumentStream(ServerStream, Generic[D]):
         except MalformedMessage:
             self._stream.end(ErrorCode.MALFORMED)
         else:
+            self._stream.document = request
             self._service = self._start(self._stream, request)
 
     def on_writable(self, now: Millis) -> None:

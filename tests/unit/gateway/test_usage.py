@@ -10,10 +10,12 @@ from core_parts import get, lead, make_core, method, put, served, tell
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Stream, StreamHead
+from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.table import METHODS, STREAM_METHODS_BY_NUMBER
 from actors.gateway.services.usage import audit, top
 from actors.gateway.services.usage.slow_log import LINES_PER_INTERVAL_MAX
 from actors.runtime.effects import Log, Send
+from protocol.documents.cluster import MARK_SPARE, Spare
 from protocol.documents.rpc import D, Document, Rpc, decode, encode
 from protocol.documents.usage import (
     DISK_USAGE,
@@ -325,6 +327,28 @@ def test_slow_log_has_write_that_its_client_gave_up_but_no_wait_for_a_lock() -> 
     ]
 
 
+@pytest.mark.parametrize("result", ["OK", "CANCELED"])
+def test_slow_log_has_range_stream_whose_pages_are_large_only_together(result: str) -> None:
+    node = Node()
+    for number in range(4):
+        node.submit("Put", put(b"a/%d" % number, bytes(600_000)))
+        node.turn()
+    streams, now = node.core.streams, Millis(node.now)
+    streams.open(99, RANGE_STREAM, StreamHead(credentials=client()), now)
+    streams.message(99, rpc.RangeRequest(key=b"a/", range_end=b"a0").SerializeToString(), now)
+    pages = 4 if result == "OK" else 2
+    for _ in range(pages):
+        node.turn()
+        streams.take(streams.dirty.pop())
+        streams.held(99, 0, now)
+    streams.cancel(99)
+    node.turn(1000)
+    assert [(log.fields["method"], log.fields["key"], log.fields["result"]) for log in node.logs] == [
+        ("KV.RangeStream", "a/", result)
+    ]
+    assert node.logs[0].fields["response_bytes"] == pytest.approx(pages * 600_000, rel=0.01)
+
+
 # --- the audit log -------------------------------------------------------------------------------
 
 
@@ -370,3 +394,12 @@ def test_audit_line_of_huge_request_is_bounded() -> None:
         node.turn(1)
     assert sorted(line["result"] for line in lines) == ["OK", "TOO_MANY_OPERATIONS"]
     assert all(len(json.dumps(line)) < 30_000 and "..." in json.dumps(line) for line in lines)
+
+
+def test_audit_has_the_request_of_an_rpc_that_only_actd_has() -> None:
+    node = Node()
+    lines = audited(node)
+    node.open(MARK_SPARE, Spare(member=0, is_spare=True))
+    assert [lines[-1][name] for name in ("method", "request", "result")] == [
+        "Cluster.MarkSpare", {"member": 0, "is_spare": True}, "MEMBER_NOT_FOUND"
+    ]  # fmt: skip

@@ -38,6 +38,8 @@ class _RangeStream(ServerStream):
         self._header = rpc.ResponseHeader()
         """The header of the first page, which the last one gets."""
         self._sent = 0
+        self._whole = stream.activity("CANCELED")
+        """The sum of all pages, for the slow log: a read of gigabytes has no page that is large or slow."""
 
     def on_message(self, body: bytes, now: Millis) -> None:
         """Request the first page; ignore further messages."""
@@ -53,6 +55,7 @@ class _RangeStream(ServerStream):
             self._stream.end(code)
             return
         self._stream.keep(len(body))
+        self._whole.request, self._whole.in_bytes = body, len(body)
         request.ClearField("sort_order")
         if request.count_only:
             self._ask(RANGE, request.SerializeToString(), self._on_count)
@@ -63,8 +66,22 @@ class _RangeStream(ServerStream):
         """Request the next page."""
         self._ask_page()
 
+    def on_cancel(self) -> None:
+        """Report what has been read."""
+        self._core.meter.report(self._whole)
+
     def _ask(self, method: Method, body: bytes, on_answer: OnAnswer) -> None:
-        self._core.request(method, body, self._stream.head.credentials, partial(self._stream.run, on_answer))
+        measured = partial(self._stream.run, self._on_answer, self._core.scheduler.now, on_answer)
+        self._core.request(method, body, self._stream.head.credentials, measured)
+
+    def _on_answer(self, asked_at: Millis, on_answer: OnAnswer, code: int, body: bytes) -> None:
+        if self._stream.outcome is not None:
+            return
+        whole, took_ms = self._whole, self._core.scheduler.now - asked_at
+        whole.total_ms += took_ms
+        whole.store_ms += took_ms if self._header.revision else 0  # only the first page waits for raft
+        whole.out_bytes += len(body)
+        on_answer(code, body)
 
     def _ask_page(self) -> None:
         assert self._request is not None, "there was a first message"
@@ -136,6 +153,8 @@ class _RangeStream(ServerStream):
         last.more = more
         last.count = count
         self._send(last)
+        self._whole.result = "OK"
+        self._core.meter.report(self._whole)
         self._stream.end()
 
     def _send(self, page: rpc.RangeResponse) -> None:

@@ -28,11 +28,11 @@ FIELDS_MAX: Final = 2000
 FIELD_BYTES_MAX: Final = 1024
 _SECRETS: Final = frozenset({"value", "password", "hashedPassword"})
 _READS: Final = frozenset(
-    """KV.Range KV.RangePage KV.Txn Watch.Watch Watch.Permit Lease.LeaseKeepAlive Lease.LeaseTimeToLive
-    Lease.LeaseLeases Election.Leader Election.Observe Cluster.MemberList Maintenance.Status Maintenance.Alarm
-    Auth.AuthStatus Auth.PermitRoot Health.Watch Raft.Trace Clients.List Usage.Top Usage.DiskUsage
-    Usage.SlowRequests Usage.Permit Usage.Count Usage.Measure v2.Read v2.Wait v2.PermitWait v2.PermitWrite
-    v2.VerifyPassword""".split()  # noqa: SIM905
+    """KV.Range KV.RangePage KV.RangeStream KV.Txn Watch.Watch Watch.Permit Lease.LeaseKeepAlive
+    Lease.LeaseTimeToLive Lease.LeaseLeases Election.Leader Election.Observe Cluster.MemberList
+    Maintenance.Status Maintenance.Alarm Auth.AuthStatus Auth.PermitRoot Health.Watch Raft.Trace Clients.List
+    Usage.Top Usage.DiskUsage Usage.SlowRequests Usage.Permit Usage.Count Usage.Measure v2.Read v2.Wait
+    v2.PermitWait v2.PermitWrite v2.VerifyPassword""".split()  # noqa: SIM905
 )
 """They are logged only if they are refused, or go through the log as a txn or an alarm can."""
 _UNKNOWN: Final = frozenset({"CANCELED"} | {code.name for code, error in WIRE_ERRORS.items() if error.outcome_unknown})
@@ -79,6 +79,9 @@ def register(core: Core, write: Callable[[bytes], None]) -> None:
 
 
 def _request(activity: Activity) -> dict[str, Any]:
+    if activity.document is not None:
+        fields = activity.document.model_dump(mode="json").items()
+        return {name: _shown(content) if isinstance(content, str) else content for name, content in fields}
     if activity.request and method_name(activity) in V2_COMMANDS and keys_of(activity):
         command = decode_v2_command(activity.request)
         return {"action": command.action.name, "key": _shown(command.path), "recursive": command.recursive}
