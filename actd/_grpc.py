@@ -14,7 +14,8 @@ one process. Callbacks run on grpcio's threads, and only append to the inbox.
 import os
 import ssl
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +26,7 @@ from actd import protobuf
 from actd._methods import GRPC_PATHS, needs_leader
 from actd._session import AUTHENTICATE_METHOD, Session
 from actd._tls import TlsFiles
+from actd.calls import WATCH_METHOD
 from actd.errors import code_of_text
 from protocol.errors import ErrorCode
 from protocol.messages.client import (
@@ -52,6 +54,7 @@ MESSAGE_BYTES_MAX: Final = 2**31 - 1
 """The limit of protobuf. The server has its own for requests."""
 DEADLINE_MARGIN_S: Final = 0.1
 """The session ends a call that is late, with the better text; gRPC's deadline only frees the server."""
+_KEEP_ALIVE_METHOD: Final = 11
 _MEMBER_LIST: Final = GRPC_PATHS[8]
 _HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 _HEADER: Final = {1: protobuf.IDENTITY[1]}
@@ -93,6 +96,10 @@ def _code_of(call: Any) -> int | None:
 
 def _path(method: int) -> str:
     return GRPC_PATHS.get(method, f"/actd.Unknown/{method}")
+
+
+def _start_thread(read: Callable[..., None], *arguments: Any) -> None:
+    threading.Thread(target=read, args=arguments, name="actd stream", daemon=True).start()
 
 
 def _credentials(tls: TlsFiles) -> Any:
@@ -139,8 +146,11 @@ class _Connection:
                 # etcd 3.4 refuses a password that comes with an expired token.
                 token = "" if method == AUTHENTICATE_METHOD else self._token
                 metadata = _metadata(token, needs_leader(method, body))
-                on_done = partial(self._on_reply, call_id, method)
-                self._call(_path(method), body, metadata, on_done, timeout_ms / 1000 + DEADLINE_MARGIN_S)
+                timeout_s = timeout_ms / 1000 + DEADLINE_MARGIN_S
+                if method == _KEEP_ALIVE_METHOD:
+                    _start_thread(self._read_first, call_id, *self._two_way_call(method, body, metadata, timeout_s))
+                else:
+                    self._call(_path(method), body, metadata, partial(self._on_reply, call_id, method), timeout_s)
         elif isinstance(message, ClientHello):
             self._cluster = message.cluster
             self._call(_HEALTH_CHECK if self._hello else _MEMBER_LIST, b"", (), self._on_hello_reply)
@@ -168,9 +178,26 @@ class _Connection:
     def _open_stream(self, message: OpenStream) -> None:
         (request,) = message.messages
         metadata = _metadata(self._token, message.require_leader)
-        call = self.channel.unary_stream(_path(message.method))(request, metadata=metadata)
+        if message.method == WATCH_METHOD:
+            call, _ = self._two_way_call(message.method, request, metadata, None)
+        else:
+            call = self.channel.unary_stream(_path(message.method))(request, metadata=metadata)
         stream = self._streams[message.call_id] = _Stream(call)
-        threading.Thread(target=self._read, args=(message.call_id, stream), name="actd stream", daemon=True).start()
+        _start_thread(self._read, message.call_id, stream)
+
+    def _two_way_call(
+        self, method: int, request: bytes, metadata: Any, timeout_s: float | None
+    ) -> tuple[Any, threading.Event]:
+        """Return a call whose requests end with the event. etcd's proxy answers no more once they have ended."""
+        ended = threading.Event()
+
+        def requests() -> Iterator[bytes]:
+            yield request
+            ended.wait()
+
+        call = self.channel.stream_stream(_path(method))(requests(), timeout=timeout_s, metadata=metadata)
+        call.add_done_callback(lambda _call: ended.set())
+        return call, ended
 
     # --- on other threads --------------------------------------------------------------------------
 
@@ -223,15 +250,23 @@ class _Connection:
         elif method != AUTHENTICATE_METHOD or not self._is_other_cluster(_decoded(_HEADER, call).get("header", {})):
             self._receive(ReplyBatch.make(replies=((call_id, code, call.result() or b""),)))
 
+    def _read_first(self, call_id: int, call: Any, ended: threading.Event) -> None:
+        with suppress(grpc.RpcError, ValueError):
+            for body in call:
+                self._receive(ReplyBatch.make(replies=((call_id, ErrorCode.OK, body),)))
+                ended.set()
+        call.cancel()
+        if call.code() is not grpc.StatusCode.OK:  # the session ignores this if it has the response
+            self._on_reply(call_id, _KEEP_ALIVE_METHOD, call)
+
     def _read(self, call_id: int, stream: _Stream) -> None:
         received = 0
-        try:
+        with suppress(grpc.RpcError, ValueError):  # the second: the channel is closed
             for body in stream.call:
                 self._receive(StreamMessages.make(call_id=call_id, messages=(body,)))
                 received += len(body)
                 stream.wait_for_room(received)
-        except (grpc.RpcError, ValueError):  # the second: the channel is closed
-            stream.call.cancel()
+        stream.call.cancel()
         del self._streams[call_id]
         code = _code_of(stream.call)
         if code is None:

@@ -48,16 +48,22 @@ class Servers(NamedTuple):
 
 @contextlib.contextmanager
 def running(
-    kind: str, directory: Path, nodes: int = 1, flags: dict[str, object] | None = None, **options: Any
+    kind: str,
+    directory: Path,
+    nodes: int = 1,
+    flags: dict[str, object] | None = None,
+    *,
+    proxied: bool = False,
+    **options: Any,
 ) -> Iterator[Servers]:
     """Start servers. `flags` are etcd's, and not for ZeroMQ. `options` are what a client needs."""
     cluster: Cluster
     scheme = "https" if "ca" in options else "http"
     if kind == ZMQ:
-        cluster = ActdCluster(directory, nodes)
+        cluster = ActdCluster(directory, nodes, proxied=proxied)
     else:
         program = str(ACTD) if kind == GRPC else etcd_version(kind.removeprefix("etcd-")).server
-        cluster = EtcdCluster(directory, [program], nodes, flags)
+        cluster = EtcdCluster(directory, [program], nodes, flags, proxied=proxied)
         for name, own in cluster.flags.items():
             own["listen-client-urls"] = own["advertise-client-urls"] = f"{scheme}://{cluster.client_address(name)}"
     with contextlib.closing(cluster):

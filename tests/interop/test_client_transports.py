@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from client_servers import ETCD, GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
-from clusters import ROOT, put_until_acknowledged, wait_until
+from client_servers import ETCD, ETCD_37, GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
+from clusters import ROOT, free_ports, put_until_acknowledged, wait_until
+from etcd_versions import etcd_version
 
 import actd
 from actd import AsyncClient, CallTimedOut, Client, Get, Put, Unavailable, calls
@@ -20,6 +21,7 @@ from actd._methods import GRPC_PATHS
 from actd.recipes import Lock
 from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from protocol.documents.clients import LIST
+from testing.launcher.process import Process
 
 pytestmark = pytest.mark.processes
 MB = 1_000_000
@@ -222,6 +224,32 @@ def test_client_works_after_fork_and_need_not_be_closed(servers: Servers) -> Non
     command = [sys.executable, "-W", "ignore", "-c", FORK, servers.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.long
+def test_watch_and_keep_alive_pass_the_proxy_of_etcd(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with running(ETCD_37, tmp_path) as servers:
+        command = [etcd_version("3.7").server, "grpc-proxy", "start", f"--endpoints={servers.endpoint}"]
+        proxy = Process([*command, f"--listen-addr={address}"], tmp_path / "proxy.log", cwd=tmp_path)
+        try:
+            with Client(f"http://{address}", timeout_s=TIMEOUT_S, discover=False) as client, client.watch("k") as watch:
+                assert client.lease_keep_alive(client.lease_grant(60)).ttl_s == 60
+                assert client.put("k").revision == watch.next(TIMEOUT_S).revision
+                assert watch._queue.epoch == 1
+        finally:
+            proxy.kill_tree()
+
+
+@pytest.mark.parametrize("kind", kinds(only=(ZMQ, ETCD, ETCD_37)))
+def test_client_leaves_a_member_that_is_cut_off(kind: str, tmp_path: Path) -> None:
+    with running(kind, tmp_path, 3, proxied=True) as servers, Client(servers.endpoint, timeout_s=TIMEOUT_S) as client:
+        watch = client.watch("k")
+        links = [link for link in itertools.permutations(servers.cluster.names, 2) if "n1" in link]
+        servers.cluster.network.shape(links, mode="cut")
+        with Client(servers.endpoint_of("n2"), discover=False) as other:
+            put_until_acknowledged(other, "k", "v")
+        assert watch.next(TIMEOUT_S).value == client.get("k").value == b"v"
 
 
 @pytest.mark.parametrize("kind", kinds())
