@@ -811,7 +811,8 @@ class Session:
             self._on_answers_lost()
             self.login.sent_token = ""
         self.hello = hello
-        self.endpoints.accepted(hello.cluster, hello.endpoints)
+        is_alone = is_zmq(self.endpoint) and len(hello.endpoints) == 1  # it names itself, maybe by another address
+        self.endpoints.accepted(hello.cluster, () if is_alone else hello.endpoints)
         if self.state is ConnectionState.HELLO_SENT:
             self.state = ConnectionState.READY
             # The server may wait for this report before it sends more.

@@ -104,7 +104,7 @@ def register(client: Client, service: str, address: str, command: Sequence[str])
                 continue
             try:
                 with client.lease(TTL_S) as lease:
-                    client.put(f"services/{service}/{address}", address, lease=lease.id)
+                    client.put(f"services/{service}/{address}", address, lease=lease)
                     while process.poll() is None and accepts_connections(address):
                         if lease.lost.wait(CHECK_INTERVAL_S):
                             break  # the cluster was unavailable for too long: register again

@@ -368,6 +368,7 @@ def test_silent_server_gets_one_hello_before_failover(pair: SessionHarness) -> N
 
 def test_only_endpoint_is_kept_while_a_write_is_open(harness: SessionHarness) -> None:
     (call_id,) = harness.begin(PUT)
+    harness.reply_to_hello(1, "tcp://its-own-name")
     for _ in range(10):
         harness.turn(HELLO_TIMEOUT_S)
     harness.answer(call_id)
@@ -403,7 +404,7 @@ def test_broken_connection_ends_only_the_writes_that_may_have_started() -> None:
 def test_endpoint_that_a_server_has_named_must_be_of_its_cluster(harness: SessionHarness) -> None:
     harness.ask(GET)
     harness.turn()
-    harness.reply_to_hello(1, "tcp://localhost")
+    harness.reply_to_hello(1, "tcp://a", "tcp://localhost")
     harness.turn()
     harness.turn(CALL_SILENCE_S)
     assert [hello.cluster for _ in range(2) for hello in harness.turn(HELLO_TIMEOUT_S)] == [1, 0]
