@@ -63,7 +63,7 @@ class Connection:
     def _make(self, kind: type[AnyClient]) -> AnyClient:
         try:
             return kind(self.endpoints, name="actdctl", **self.options())
-        except ValueError as error:
+        except (ValueError, ImportError) as error:
             raise typer.BadParameter(str(error)) from error
 
 

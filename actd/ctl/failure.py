@@ -4,7 +4,7 @@ import tempfile
 import traceback
 from enum import IntEnum
 
-from actd.errors import ActdError, RequestRefused
+from actd.errors import ActdError, AuthenticationFailed, PermissionDenied, RequestRefused, Unsupported
 
 
 class Exit(IntEnum):
@@ -21,8 +21,6 @@ class Exit(IntEnum):
     BUG = 70
     LOCK_BUSY = 124
     LOCK_LOST = 125
-    NOT_EXECUTABLE = 126
-    NOT_FOUND = 127
     INTERRUPTED = 130
     CLOSED_PIPE = 141
 
@@ -39,8 +37,13 @@ def failure_of(error: Exception) -> Failure:
     """Return what the user gets for an exception. The traceback of a bug goes to a file that the line names."""
     if isinstance(error, Failure):
         return error
+    if isinstance(error, AuthenticationFailed):
+        return Failure(f"{error}: give a valid --user or --cert", Exit.DENIED)
     if isinstance(error, ActdError):
-        return Failure(str(error), Exit.REFUSED if isinstance(error, RequestRefused) else Exit.UNAVAILABLE)
+        if error.outcome_unknown:
+            return Failure(f"{error}; the change may still take effect", Exit.UNKNOWN)
+        codes = {PermissionDenied: Exit.DENIED, Unsupported: Exit.UNSUPPORTED, RequestRefused: Exit.REFUSED}
+        return Failure(str(error), next((codes[kind] for kind in codes if isinstance(error, kind)), Exit.UNAVAILABLE))
     if isinstance(error, OSError):
         return Failure(
             f"{error.filename}: {error.strerror}" if error.filename else error.strerror or str(error), Exit.USAGE

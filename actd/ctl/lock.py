@@ -5,7 +5,6 @@ Invariant: the lock is released only after the command has ended.
 """
 
 import contextlib
-import ctypes
 import os
 import signal
 import subprocess
@@ -17,6 +16,7 @@ from typing import Annotated, Final
 import typer
 
 from actd import ActdError, CallTimedOut, Watch
+from actd.ctl import tether
 from actd.ctl.connection import Connection, duration_option, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.output import note
@@ -26,7 +26,6 @@ FORWARDED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM
 POLL_S: Final = 0.05
 KILL_AFTER_S: Final = 2.0
 """The time between SIGTERM and SIGKILL after the lock is lost. It is short, because the next holder may be running."""
-_PR_SET_PDEATHSIG: Final = 1
 
 
 @with_connection
@@ -74,15 +73,8 @@ def _run(command: list[str], held: Lock, deletions: Watch) -> int:
     received: list[int] = []
     _on_signals(FORWARDED, received.append)
     variables = {"ETCD_LOCK_KEY": os.fsdecode(held.key), "ETCD_LOCK_REV": str(held.token)}
-    # If this process is killed, nothing keeps the lock, so Linux is asked to kill the command too.
-    prctl = getattr(ctypes.CDLL(None), "prctl", lambda *_: None)
-    try:
-        child = subprocess.Popen(
-            command, env=os.environ | variables, preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        )
-    except OSError as error:
-        code = Exit.NOT_FOUND if isinstance(error, FileNotFoundError) else Exit.NOT_EXECUTABLE
-        raise Failure(f"{command[0]}: {error.strerror}", code) from error
+    tethered = [sys.executable, "-I", "-S", tether.__file__, str(os.getpid()), *command]
+    child = subprocess.Popen(tethered, env=os.environ | variables)
     while not _has_ended(child, POLL_S):
         while received:
             number = received.pop(0)

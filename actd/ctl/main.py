@@ -8,13 +8,13 @@ import importlib
 import os
 import sys
 from collections.abc import Callable
-from typing import Final, NoReturn
+from typing import Annotated, Final, NoReturn
 
 import typer
 
 from actd.ctl.connection import FLAGS
 from actd.ctl.failure import Exit, failure_of
-from actd.ctl.output import note, print_line
+from actd.ctl.output import note
 from protocol.release import describe
 
 COMMANDS: Final = {
@@ -26,6 +26,10 @@ COMMANDS: Final = {
     "lock": "lock:lock",
     "export": "transfer:export",
     "import": "transfer:import_",
+    "status": "health:status",
+    "doctor": "health:doctor",
+    "top": "usage:top",
+    "du": "usage:du",
     "upgrade": "upgrade:app",
     "spare": "spare:app",
 }
@@ -48,12 +52,21 @@ def _take_word(arguments: list[str]) -> list[str]:
     return []
 
 
+def _show_version(is_wanted: bool) -> None:
+    if is_wanted:
+        typer.echo(f"actdctl {describe()}")
+        raise typer.Exit
+
+
+def _options(
+    _version: Annotated[bool, typer.Option("--version", callback=_show_version, help="Show the release.")] = False,
+) -> None:
+    """Do nothing. With this function typer wants the name of a command, also if it knows only one."""
+
+
 def _run(arguments: list[str]) -> None:
-    if arguments == ["--version"]:
-        print_line(f"actdctl {describe()}")
-        return
     app = typer.Typer(help=__doc__, no_args_is_help=True, rich_markup_mode=None)
-    app.callback()(lambda: None)  # without it, typer would run a single command without its name
+    app.callback()(_options)
     # typer knows the connection flags only behind the command, so the command's words move to the front.
     words = _take_word(arguments)
     for name in words if words and words[0] in COMMANDS else COMMANDS:

@@ -80,9 +80,9 @@ def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
 
 @contextlib.contextmanager
 def progress(what: str, total: int | None = None, *, is_wanted: bool = True) -> Iterator[Callable[..., Any]]:
-    """Return a context with a function that takes the amount done so far. Only a terminal shows it."""
+    """Return a context with a function that takes the amount done, and maybe a new total. Only a terminal shows it."""
     if not (is_wanted and sys.stderr.isatty()):
-        yield lambda _done: None
+        yield lambda *_: None
         return
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress
@@ -90,7 +90,7 @@ def progress(what: str, total: int | None = None, *, is_wanted: bool = True) -> 
     columns = (what, BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
         task = bar.add_task(what, total=total)
-        yield lambda done: bar.update(task, completed=done)
+        yield lambda done, of=total: bar.update(task, completed=done, total=of)
 
 
 def confirm(question: str, yes: bool) -> None:

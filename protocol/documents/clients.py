@@ -41,6 +41,8 @@ class Watcher(Document):
     range_end: str
     state: str
     lag_revisions: int
+    next_revision: int = 0
+    """Where it continues, if it has a lag."""
 
 
 class ClientList(Document):

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pty
+import re
 import signal
 import subprocess
 import sys
@@ -33,7 +34,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture
 def client(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A client of the node, which has no keys. `actdctl` finds the node through its variable."""
-    monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.zmq("n1"))
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.client_address("n1"))
     with node.client() as made:
         made.delete_prefix("")
         yield made
@@ -109,6 +110,35 @@ def test_output_that_cannot_be_written_is_an_error(client: Client) -> None:
     with Path("/dev/full").open("wb") as full, spawn("get", "k", stdout=full) as process:
         assert process.stderr.read() == b"actdctl: the output is incomplete: No space left on device\n"
         assert process.wait() == Exit.USAGE
+
+
+def test_exit_code_tells_a_write_without_an_answer_from_one_that_was_not_sent(node: Cluster, client: Client) -> None:
+    refused = ctl("put", "k", "v", "--endpoints=127.0.0.1:1", "--command-timeout=500ms", code=Exit.UNAVAILABLE)
+    assert "127.0.0.1:1" in refused.err
+    ctl("status", "--endpoints=127.0.0.1:1", "--command-timeout=500ms", code=Exit.UNAVAILABLE)
+    wal = node.processes_of("n1")["wal"]
+    wal.suspend()
+    try:
+        assert "may still take effect" in ctl("put", "k", "v", "--command-timeout=3s", code=Exit.UNKNOWN).err
+    finally:
+        wal.resume()
+    wait_until(lambda: client.get("k"), 60)
+
+
+def test_top_and_du_name_the_heaviest_prefix(client: Client) -> None:
+    client.put("large/" + "[bold]\x1b/1", bytes(100_000))
+    client.put("small/1", "x")
+    assert [line.split()[-1] for line in ctl("du", "--limit", 1).lines] == ["name", "large/", "more)", "(all)"]
+    assert ctl("du", "large/").lines[1].endswith(r"large/[bold]\x1b/")
+    with spawn("top", "--seconds", 1) as top:
+        wait_until(lambda: client.get_prefix("large/") and top.poll() is not None, 60)
+        assert re.search(r"^method +KV.Range .*\n(.*\n)*prefix +large/", top.stdout.read().decode(), re.MULTILINE)
+
+
+def test_bug_is_one_line_that_names_the_file_with_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keys, "_children", lambda *_: 1 / 0)
+    (line,) = ctl("ls", code=Exit.BUG).err.splitlines()
+    assert "ZeroDivisionError" in Path(line.split()[-1]).read_text()
 
 
 def test_flags_stand_before_or_after_the_command_and_override_variables(node: Cluster, monkeypatch) -> None:
@@ -232,7 +262,7 @@ def test_lock_runs_one_command_at_a_time_and_passes_on_signals_and_the_status(cl
             assert (first.wait(), first.stdout.read()) == (42, b"got TERM\n")
             assert second.wait() == 128 + signal.SIGKILL
     with spawn("lock", "job", "--", "/missing") as missing:
-        assert (missing.wait(), missing.stderr.read()) == (127, b"actdctl: /missing: No such file or directory\n")
+        assert (missing.wait(), missing.stderr.read()) == (127, b"actdctl: '/missing': No such file or directory\n")
     assert not client.get_prefix("job/")
 
 

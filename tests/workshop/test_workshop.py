@@ -115,6 +115,12 @@ def test_chapter_with_three_hosts_shows_what_its_commands_print() -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
+def test_pages_of_actdctl_show_what_their_commands_print() -> None:
+    follow([ROOT / "docs" / "actdctl.md", ROOT / "docs" / "doctor.md"])
+
+
+@pytest.mark.processes
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_whole_workshop_shows_what_its_commands_print() -> None:

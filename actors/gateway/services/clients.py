@@ -75,4 +75,5 @@ class ClientListService:
             range_end="00" if watcher.end is None else watcher.end.hex(),
             state=watcher.state.value,
             lag_revisions=self._hub.lag(watcher),
+            next_revision=watcher.next,
         )

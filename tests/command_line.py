@@ -51,7 +51,7 @@ def ctl(*arguments: object, stdin: bytes = b"", code: int | None = 0) -> Ran:
 
 def run_page(name: str) -> Iterator[str]:
     """Run the commands of a page of docs/ whose blocks have one `actdctl` each; yield each after its output matched."""
-    page = (Path(__file__).parents[2] / "docs" / name).read_text()
+    page = (Path(__file__).parents[1] / "docs" / name).read_text()
     for command, output in re.findall(r"^```console\n\$ (.*?)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
         assert ctl(*command.split()[1:]).out.decode() == output
         yield command

@@ -1,0 +1,185 @@
+"""`actdctl status` and `actdctl doctor`: how the cluster is, and what is wrong with it. Neither needs a quorum."""
+
+import asyncio
+import errno
+import json
+import os
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from actd import RequestRefused
+from actd.ctl.connection import Connection, with_connection
+from actd.ctl.failure import Exit
+from actd.ctl.output import Json, note, print_json, print_line, print_table, progress
+from actd.doctor import ROOT_ONLY_KINDS, Doctor, Finding, MemberReading, Reading
+from actd.doctor.findings import tolerance_text
+from actd.units import size_text
+from protocol.release import describe
+
+PAUSE_S: Final = 2.0
+"""Between the two readings of `doctor`: what is over by then is no finding."""
+NOT_AT_ETCD: Final = "links, clocks, elections, free disk space, certificates, users and clients"
+
+
+async def _examine(connection: Connection, times: int) -> tuple[list[Reading], list[Finding]]:
+    """Return readings and their findings. Raise the cluster's error if there is nothing to show."""
+    readings: list[Reading] = []
+    async with connection.async_client() as client, Doctor(client, connection.timeout_s) as examining:
+        with progress("reading the members", times) as show:
+            for done in range(1, times + 1):
+                await asyncio.sleep(PAUSE_S if readings else 0)
+                readings.append(await examining.read(with_clients=times > 1))
+                error = readings[-1].error
+                if isinstance(error, RequestRefused) or (error and not readings[-1].members):
+                    raise error
+                show(done)
+        if error:
+            note(f"there is no member list: {error}")
+        return readings, examining.findings()
+
+
+def _role(reading: Reading, member: MemberReading) -> str:
+    if not reading.works(member):
+        return "no leader" if member.answers and not member.has_leader else "cut off" if member.answers else "down"
+    if {"member": member.id} in reading.info("actd_spare_info"):
+        return "spare"
+    return "leader" if member is reading.leader else "learner" if member.member.is_learner else "follower"
+
+
+def _repairs(reading: Reading) -> list[dict[str, str]]:
+    """Return the last repair of each member, and those that wait."""
+    names = {each.id: each.name for each in reading.members}
+    repairs = []
+    for member in reading.answering:
+        for labels in member.labels("actd_repair_info"):
+            at = datetime.fromtimestamp(member.value("actd_repair_info", **labels) or 0, UTC)
+            repairs.append({**labels, "member": member.name, "time": f"{at:%Y-%m-%d %H:%M:%S} UTC"})
+        repairs += [
+            {**labels, "member": names.get(labels["member"], labels["member"]), "state": "waiting"}
+            for labels in member.labels("actd_repair_waiting_info")
+        ]
+    return repairs
+
+
+def _story(repair: dict[str, str]) -> str:
+    if repair["state"] == "waiting":
+        return f"{repair['member']} needs a repair ({repair['cause']}), and waits for {repair['waits_for']}."
+    verb = "has repaired itself" if repair["state"] == "done" else "is catching up after a repair"
+    story = f"{repair['member']} {verb} ({repair['time']}): {repair['reason'].rstrip('.')}."
+    story += f" Its id was {repair['replaced']}." if repair["replaced"] else ""
+    return story + (f" Its old data is in {repair['kept']}." if repair["kept"] else "")
+
+
+def _summary(reading: Reading) -> dict[str, Any]:
+    (version, *_) = reading.info("actd_cluster_version_info") or reading.info("etcd_cluster_version") or [{}]
+    members = [
+        {
+            "name": each.name,
+            "id": each.id,
+            "role": _role(reading, each),
+            "is_voter": not each.member.is_learner,
+            "release": each.release or None,
+            "lag_entries": reading.lag(each),
+            "size_bytes": int(each.size_bytes) if each.answers else None,
+            "quota_bytes": int(each.quota_bytes) if each.answers else None,
+            "client_urls": each.member.client_urls,
+            "peer_urls": each.member.peer_urls,
+            "error": each.error or None,
+        }
+        for each in reading.members
+    ]
+    return {
+        "members": members,
+        "failures_tolerated": reading.failures_tolerated,
+        "revision": int(max(each.value("etcd_debugging_mvcc_current_revision") or 0 for each in reading.members)),
+        "cluster_version": version.get("version") or version.get("cluster_version"),
+        "is_version_held": version.get("held") == "true",
+        "alarms": reading.alarms,
+        "repairs": _repairs(reading),
+    }
+
+
+@with_connection
+def status(connection: Connection, as_json: Json = False) -> None:
+    """Show the members, and how many more failures the cluster tolerates."""
+    (reading,), _ = asyncio.run(_examine(connection, 1))
+    summary = _summary(reading)
+    if as_json:
+        print_json(summary)
+    else:
+        rows = []
+        for each in summary["members"]:
+            facts = ["-"] * 3
+            if each["size_bytes"] is not None:
+                quota = f" of {size_text(each['quota_bytes'])}" if each["quota_bytes"] else ""
+                facts = [each["release"], f"{each['lag_entries']:,}", size_text(each["size_bytes"]) + quota]
+            rows.append([each["name"], each["id"], each["role"], *facts, ",".join(each["client_urls"])])
+        print_table(("member", "id", "role", "release", ">lag", ">size", "clients"), rows)
+        version = f"{summary['cluster_version'] or 'unknown'}{' (held)' if summary['is_version_held'] else ''}"
+        lines = ["", tolerance_text(reading)]
+        lines.append(
+            f"Revision {summary['revision']}, cluster version {version}, alarms: {', '.join(reading.alarms) or 'none'}."
+        )
+        lines += [f"{each.name}: {each.error}" for each in reading.members if each.error]
+        for line in (*lines, *map(_story, summary["repairs"])):
+            print_line(line)
+    is_well = all(each.answers and reading.works(each) for each in reading.members) and not reading.alarms
+    raise typer.Exit(Exit.OK if is_well else Exit.UNAVAILABLE if reading.failures_tolerated < 0 else Exit.NO)
+
+
+@with_connection
+def doctor(
+    connection: Connection,
+    bundle: Annotated[
+        Path | None, typer.Option(dir_okay=False, help="also write a new file for support, without keys or secrets")
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Say what is wrong with the cluster, show the evidence, and name the commands that repair it."""
+    if bundle is not None and bundle.exists():
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), bundle)
+    readings, findings = asyncio.run(_examine(connection, 2))
+    gaps = [f"{NOT_AT_ETCD}: etcd does not report them"] * any(not each.is_actd for each in readings[-1].answering)
+    gaps += [f"the clients of {each.name}: {each.error}" for each in readings[-1].answering if each.error]
+    gaps += ["other users' clients: only root sees them"] * any(
+        each.load.is_restricted for each in readings[-1].members if each.load
+    )
+    if as_json:
+        print_json({"findings": [finding._asdict() for finding in findings], "not_checked": gaps})
+    else:
+        for finding in findings:
+            print_line(f"{finding.severity.upper()}: {finding.title}")
+            for line in (finding.evidence, finding.remedy, *(f"  $ {command}" for command in finding.commands)):
+                print_line(f"  {line}")
+            print_line()
+        if not findings:
+            print_line(f"Nothing is wrong. {tolerance_text(readings[-1])}")
+        for gap in gaps:
+            print_line(f"Not checked: {gap}.")
+    if bundle is not None:
+        _write_bundle(bundle, readings, findings)
+    raise typer.Exit(Exit.NO if findings else Exit.OK)
+
+
+def _write_bundle(path: Path, readings: list[Reading], findings: list[Finding]) -> None:
+    """Write what the members have said about themselves. Not what they have said about clients: keys can be secret."""
+    shown = [each._replace(evidence="left out") if each.kind in ROOT_ONLY_KINDS else each for each in findings]
+    content = {
+        "actdctl": describe(),
+        "findings": [finding._asdict() for finding in shown],
+        "readings": [
+            {
+                "time": reading.time,
+                **_summary(reading),
+                "status": {each.name: each.status.model_dump() for each in reading.members if each.status},
+                "metrics": {each.name: dict(each.metrics) for each in reading.members if each.metrics},
+            }
+            for reading in readings
+        ],
+    }
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        json.dump(content, file)
+    note(f"the support bundle is in {path}")

@@ -1,0 +1,386 @@
+"""The rules by which readings become findings. docs/doctor.md lists them with their thresholds.
+
+Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause.
+"""
+
+import statistics
+from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime
+from itertools import permutations
+from typing import Final, Literal, NamedTuple
+
+from actd.doctor.reading import SILENT_S, MemberReading, Reading
+from actd.units import duration_text, size_text
+from protocol.documents.usage import OTHERS, Load, key_text
+from protocol.urls import parse_url
+
+DAY_S: Final = 86400
+SLOW_FSYNC_S: Final = 0.05
+ROUND_TRIPS_PER_ELECTION_TIMEOUT: Final = 10
+"""As etcd's guide "Tuning" demands."""
+LEADER_CHANGES_MAX: Final = 3
+CLOCK_SKEW_S: Final = 1.0
+FULL_SHARE: Final = 0.8
+LOW_DISK_SHARE: Final = 0.1
+LOW_DISK_BYTES: Final = 5 << 30
+"""A disk is nearly full if it has less free space than both."""
+HISTORY_REVISIONS: Final = 100_000
+HISTORY_SHARE: Final = 0.1
+"""Of the quota. History matters above this or `HISTORY_REVISIONS`, if there are `REVISIONS_PER_KEY`."""
+REVISIONS_PER_KEY: Final = 5
+CERTIFICATE_DAYS: Final = 30
+FLOOD_OPEN_REQUESTS: Final = 100
+FLOOD_BYTES_PER_S: Final = 10 << 20
+"""With `FLOOD_OPEN_REQUESTS` the limits of one connection. Those of a host are `HOST_CONNECTIONS` times as high."""
+HOST_CONNECTIONS: Final = 5
+ROOT_ONLY_KINDS: Final = frozenset({"flood", "stalled_watcher"})
+"""The findings that name clients and keys."""
+_COMPACT: Final = "etcdctl compaction --physical $(actdctl status --json | grep -o '\"revision\": [0-9]*' | cut -c13-)"
+_DEFRAG: Final = "etcdctl defrag --cluster"
+
+
+class Finding(NamedTuple):
+    """One problem. `remedy` says what to do, and `commands` are its steps in order."""
+
+    kind: str
+    severity: Literal["bad", "warn"]
+    title: str
+    evidence: str
+    remedy: str
+    commands: tuple[str, ...] = ()
+
+
+def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | None]) -> list[Finding]:
+    """Return the problems of `now`, the worst first. `before` is some seconds older, or the same if there is none."""
+    if not now.answering:
+        reasons = [f"{each.name}: {each.error}" for each in now.members] or [str(now.error)]
+        remedy = "Check the endpoints and the network, and start the members that do not run."
+        return [Finding("unreachable", "bad", "No member answers", "; ".join(reasons), remedy)]
+    earlier = {finding.title for finding in _passing(before)} if before is not now else set()
+    found = [*_absent(now), *(finding for finding in _passing(now) if finding.title in earlier)]
+    found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now)]
+    for member in now.answering:
+        old = next((each for each in before.answering if each.id == member.id and each is not member), None)
+        found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
+        found += _slow_disk(member, old)
+        if old is not None:
+            found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
+    return sorted(found, key=lambda finding: finding.severity != "bad")
+
+
+def _passing(reading: Reading) -> Iterator[Finding]:
+    """Yield the problems that a healthy cluster has for a moment. Their titles have no measured numbers."""
+    yield from _leadership(reading)
+    yield from _links(reading)
+    if reading.leader is not None:  # without one, the requests of every client pile up
+        for member in reading.answering:
+            yield from _flood(member)
+
+
+def _sentence(reason: str) -> str:
+    return f"{reason[0].upper()}{reason[1:]}." if reason.partition(" ")[0].isalpha() else f"{reason}."
+
+
+def _names(members: Iterable[MemberReading]) -> str:
+    *first, last = [each.name for each in members] or ["none"]
+    return f"{', '.join(first)} and {last}" if first else last
+
+
+# --- members and their links ---------------------------------------------------------------------------
+
+
+def tolerance_text(reading: Reading) -> str:
+    """Return a sentence on how many more failures the cluster tolerates."""
+    more = reading.failures_tolerated
+    working = f"{sum(map(reading.works, reading.voters))} of {len(reading.voters)} voters work"
+    if more < 0:
+        return f"{working}: there is no quorum, so no write is served."
+    return f"{working}: the cluster tolerates {more or 'no'} more {'failure' if more == 1 else 'failures'}."
+
+
+def _absent(reading: Reading) -> Iterator[Finding]:
+    absent = [each for each in reading.members if not each.answers]
+    down = [each for each in absent if not reading.works(each)]
+    waiting = {
+        labels["member"]: labels for each in reading.members for labels in each.labels("actd_repair_waiting_info")
+    }
+    lost = [each for each in down if not each.member.is_learner]
+    if len(reading.voters) - len(lost) <= len(reading.voters) // 2:
+        evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
+        remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
+        yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, ("actd recover",))
+    for each in absent:
+        if repair := waiting.get(each.id):
+            evidence = f"Cause: {repair['cause']}. It waits for {repair['waits_for']}."
+            yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, "It goes on by itself.")
+        elif each in down:
+            evidence = f"{_sentence(each.error)} {tolerance_text(reading)}"
+            remedy = "Look at its log, and start it with its usual command. If it is gone for good, replace it:"
+            steps = (f"etcdctl member remove {each.id}", "etcdctl member add NAME --peer-urls URL")
+            yield Finding("down", "bad" if each in lost else "warn", f"{each.name} is down", evidence, remedy, steps)
+        else:
+            evidence = f"{_sentence(each.error)} The other members hear it."
+            remedy = "Check its firewall and its --advertise-client-urls. Nothing else is known of it from here."
+            yield Finding("unreachable", "warn", f"{each.name} does not answer clients", evidence, remedy)
+
+
+def _leadership(reading: Reading) -> Iterator[Finding]:
+    lacking = [each for each in reading.answering if not each.has_leader]
+    remedy = "Check that the members reach each other's peer URLs, and look at their logs."
+    if len(lacking) < len(reading.answering):
+        for each in lacking:
+            evidence = f"It runs, but does not hear the leader of the others. {tolerance_text(reading)}"
+            yield Finding("cut_off", "bad", f"{each.name} is cut off", evidence, remedy)
+    elif sum(each.answers for each in reading.voters) > len(reading.voters) // 2:
+        yield Finding("no_leader", "bad", "No leader", f"{_names(lacking)} run, but elect none.", remedy)
+
+
+def _behind(member: MemberReading, before: Reading, now: Reading) -> Iterator[Finding]:
+    """A number of entries says nothing without their rate, so a member is behind if it lacks what is seconds old."""
+    if member.applied < max(each.applied for each in before.answering) and now.works(member):
+        age = duration_text(now.time - before.time)
+        evidence = f"It lacks {now.lag(member):,} entries, also some that others had applied {age} ago."
+        remedy = "It may be catching up after a restart. If this lasts, check its disk, its processor and its link."
+        yield Finding("behind", "warn", f"{member.name} is behind", evidence, remedy, ("actdctl status",))
+
+
+def _links(reading: Reading) -> Iterator[Finding]:
+    for one, other in permutations(reading.answering, 2):
+        silence_s, back_s = other.silence_s(one), one.silence_s(other)
+        if silence_s is None or back_s is None:
+            continue
+        address = ", ".join(other.member.peer_urls) or "its peer URL"
+        if silence_s >= SILENT_S:
+            evidence = f"{other.name} has had no ping of {one.name} for {duration_text(silence_s)}"
+            evidence += ", but the other direction works." if back_s < SILENT_S else "."
+            remedy = f"Let {one.name} connect to {address}: check firewalls, routes and the members' certificates."
+            yield Finding("broken_link", "bad", f"{one.name} does not reach {other.name}", evidence, remedy)
+        round_trip_s = one.value("actd_peer_shortest_round_trip_seconds", member=other.id) or 0
+        timeout_s = one.value("actd_election_timeout_seconds") or 0
+        needed_s = round_trip_s * ROUND_TRIPS_PER_ELECTION_TIMEOUT
+        if needed_s > timeout_s and one.name < other.name:
+            evidence = f"Round trips take {duration_text(round_trip_s)}; the election timeout is {timeout_s:g} s."
+            remedy = "Repair the network. If the distance is the reason, start all members with:"
+            flags = f"actd --heartbeat-interval={needed_s * 200:.0f} --election-timeout={needed_s * 2000:.0f} ..."
+            title = f"The link between {one.name} and {other.name} is slow"
+            yield Finding("slow_link", "warn", title, evidence, remedy, (flags,))
+
+
+def _elections(reading: Reading) -> Iterator[Finding]:
+    changes = max(each.value("actd_recent_leader_changes") or 0 for each in reading.answering)
+    # A restart of one member after the other can move the leadership once for each.
+    if changes > max(LEADER_CHANGES_MAX, len(reading.voters)):
+        evidence = f"The leader has changed {changes:.0f} times in ten minutes, and each time requests wait."
+        remedy = "Look for a slow disk, a slow link or a busy processor. If they must stay, raise the timeout:"
+        timeout_s = max(each.value("actd_election_timeout_seconds") or 0 for each in reading.answering)
+        flags = f"actd --election-timeout={timeout_s * 2000:.0f} ..."
+        yield Finding("elections", "warn", "Frequent elections", evidence, remedy, (flags,))
+
+
+def _clocks(reading: Reading) -> Iterator[Finding]:
+    """A clock is wrong if it differs from that of each member that has compared it, so that the odd one is named."""
+    differing: dict[str, list[float]] = {}
+    for one, other in permutations(reading.members, 2):
+        ahead_s = one.value("actd_peer_clock_offset_seconds", member=other.id)
+        error_s = (one.value("actd_peer_shortest_round_trip_seconds", member=other.id) or 0) / 2
+        if ahead_s is not None:
+            differing.setdefault(other.name, []).append(ahead_s if abs(ahead_s) - error_s > CLOCK_SKEW_S else 0)
+    odd = {name: found for name, found in differing.items() if all(found)}
+    for name, found in (odd or {name: found for name, found in differing.items() if any(found)}).items():
+        ahead_s = statistics.median(filter(None, found))
+        evidence = f"It is {duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} other members."
+        remedy = "Certificates, tokens and the times in logs depend on it. On its machine:"
+        yield Finding("clock", "warn", f"The clock of {name} differs", evidence, remedy, ("timedatectl set-ntp true",))
+
+
+def _setup(reading: Reading) -> Iterator[Finding]:
+    voters = len(reading.voters)
+    if voters % 2 == 0 and reading.error is None:  # only the member list tells learners from voters
+        evidence = f"{voters} voters tolerate no more failures than {voters - 1}, and need one more for a quorum."
+        steps = ("etcdctl member add NAME --peer-urls URL",)
+        yield Finding(
+            "even_voters", "warn", "An even number of voters", evidence, "Add a member, or remove one:", steps
+        )
+    if len({each.release for each in reading.answering}) > 1:
+        evidence = ", ".join(f"{each.name} runs {each.release}" for each in reading.answering) + "."
+        remedy = "Finish the upgrade: restart the older members with the new release, one after the other."
+        yield Finding("mixed_versions", "warn", "Mixed versions", evidence, remedy, ("actdctl status",))
+        return
+    for cluster in reading.info("actd_cluster_version_info"):
+        newest = reading.info("actd_build_info")[0]["newest_version"]
+        if cluster["held"] == "true" and cluster["version"] != newest:
+            evidence = f"The members can use {newest}, but the cluster version is held at {cluster['version']}."
+            remedy = "If you do not want to go back any more:"
+            yield Finding("held_version", "warn", "An upgrade is held", evidence, remedy, ("actdctl upgrade resume",))
+
+
+# --- disks and space -----------------------------------------------------------------------------------
+
+
+def _alarms(reading: Reading) -> Iterator[Finding]:
+    if "NOSPACE" in reading.alarms:
+        evidence = "A store has reached its quota, and the alarm NOSPACE is active."
+        remedy = "See what fills it, delete keys if the history is small, free the space, and clear the alarm:"
+        steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "etcdctl alarm disarm")
+        yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
+    if "CORRUPT" in reading.alarms:
+        evidence = "The alarm CORRUPT is active, usually because of a faulty disk."
+        remedy = "A single member of actd repairs itself. If the alarm stays, replace the member that it names:"
+        steps = ("etcdctl alarm list", "etcdctl member remove ID", "etcdctl alarm disarm")
+        yield Finding("corrupt", "bad", "The data of a member differs", evidence, remedy, steps)
+
+
+def _slow_disk(member: MemberReading, old: MemberReading | None) -> Iterator[Finding]:
+    took_s = member.value("actd_recent_fsync_seconds") or 0
+    if not member.is_actd and old is not None:
+        names = [f"etcd_disk_wal_fsync_duration_seconds_{part}" for part in ("sum", "count")]
+        total_s, syncs = ((member.value(name) or 0) - (old.value(name) or 0) for name in names)
+        took_s = total_s / syncs if syncs >= 5 else 0
+    if took_s > SLOW_FSYNC_S:
+        evidence = f"A sync of its log takes {duration_text(took_s)}; a good disk needs less than 10 ms."
+        remedy = "Give the log a faster disk (--wal-dir), or move other programs away. Until then, let another lead:"
+        steps = ("etcdctl move-leader ID",)
+        yield Finding("slow_disk", "warn", f"The disk of {member.name} is slow", evidence, remedy, steps)
+
+
+def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
+    name, size, quota = member.name, member.size_bytes, member.quota_bytes
+    is_soon = full_in_s is not None and full_in_s < 7 * DAY_S
+    if is_soon or size > FULL_SHARE * quota > 0:
+        evidence = f"Its store has {size_text(size)} of {size_text(quota)}. At the quota, writes are refused"
+        evidence += "." if full_in_s is None else f": at this rate in {duration_text(full_in_s)}."
+        remedy = "See what fills it, and delete keys or history, or raise --quota-backend-bytes:"
+        severity: Literal["bad", "warn"] = "bad" if full_in_s is not None and full_in_s < DAY_S else "warn"
+        yield Finding(
+            "quota", severity, f"{name} runs out of quota", evidence, remedy, ("actdctl du", _COMPACT, _DEFRAG)
+        )
+    unused = size - (member.value("etcd_mvcc_db_total_size_in_use_in_bytes") or size)
+    if unused > quota / 2 > 0:
+        evidence = f"Compactions have freed {size_text(unused)}, which still count against the quota."
+        yield Finding(
+            "unused_space", "warn", f"The store of {name} is mostly empty", evidence, "Return it:", (_DEFRAG,)
+        )
+    for disk in member.labels("actd_disk_size_bytes"):
+        free, whole = (member.value(f"actd_disk_{what}_bytes", **disk) or 0 for what in ("free", "size"))
+        if free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
+            evidence = f"{disk['directory']} has {size_text(free)} of {size_text(whole)} free."
+            remedy = "A member stops when its disk is full. Delete other files or enlarge the disk; on its machine:"
+            steps = (f"df -h {disk['directory']}",)
+            yield Finding("disk_full", "bad", f"The disk of {name} is nearly full", evidence, remedy, steps)
+    files, limit = member.value("process_open_fds") or 0, member.value("process_max_fds") or 0
+    if files > FULL_SHARE * limit > 0:
+        evidence = f"It has {files:.0f} of {limit:.0f}. At the limit, connections are refused."
+        remedy = "Raise LimitNOFILE of its systemd unit, or before its start:"
+        yield Finding("open_files", "warn", f"{name} runs out of files", evidence, remedy, ("ulimit -n 65536",))
+
+
+def _history(reading: Reading) -> Iterator[Finding]:
+    member = reading.leader or reading.answering[0]
+    revision, compacted, keys, compacted_at = (
+        max(0, member.value(f"etcd_debugging_mvcc_{name}") or 0)
+        for name in ("current_revision", "compact_revision", "keys_total", "db_compaction_last")
+    )
+    revisions, in_use = revision - compacted, member.value("etcd_mvcc_db_total_size_in_use_in_bytes") or 0
+    is_large = revisions > HISTORY_REVISIONS or in_use > HISTORY_SHARE * member.quota_bytes > 0
+    # A client such as Kubernetes may compact, and etcd does not tell whether it will: so they get a day.
+    is_automatic = member.value("actd_auto_compaction_enabled")
+    is_old = reading.time - max(compacted_at, member.value("process_start_time_seconds") or 0) > DAY_S
+    is_neglected = not is_automatic and (is_old or (is_automatic == 0 and not compacted))
+    if is_large and is_neglected and revisions > REVISIONS_PER_KEY * keys:
+        evidence = f"The store keeps {revisions:,.0f} revisions of {keys:,.0f} keys, {size_text(in_use)} in all."
+        remedy = "Drop the history now, and start all members with automatic compaction:"
+        steps = (_COMPACT, "actd --auto-compaction-retention=1h ...")
+        yield Finding("no_compaction", "warn", "Nobody compacts the history", evidence, remedy, steps)
+
+
+# --- security ------------------------------------------------------------------------------------------
+
+
+def _ports(member: MemberReading) -> Iterator[Finding]:
+    ports = [(each["port"], each["address"], each["security"]) for each in member.labels("actd_exposed_port_info")]
+    if not member.is_actd:  # etcd tells only what it advertises
+        for port, urls in (("client", member.member.client_urls), ("peer", member.member.peer_urls)):
+            addresses = [parse_url(url) for url in urls if url.startswith("http://")]
+            ports += [(port, address.host_port, "none") for address in addresses if not address.is_local]
+    if plain := [address for _, address, security in ports if security == "none"]:
+        evidence = f"Other machines can read and change what goes to {' and '.join(plain)}."
+        remedy = "Listen on 127.0.0.1, or use https:// URLs with certificates (docs/security.md):"
+        yield Finding(
+            "no_tls", "warn", f"{member.name} has ports without TLS", evidence, remedy, ("actd keygen --help",)
+        )
+    anonymous = [(port, address) for port, address, security in ports if security != "mutual"]
+    if (clients := [at for port, at in anonymous if port != "peer"]) and member.value("actd_auth_enabled") == 0:
+        evidence = f"Whoever reaches {' or '.join(clients)} can read and delete all keys."
+        remedy = "Give the applications users and roles (docs/security.md), then:"
+        steps = ("etcdctl user add root", "etcdctl user grant-role root root", "etcdctl auth enable")
+        yield Finding("no_users", "bad", f"{member.name} is open to everybody", evidence, remedy, steps)
+    if peers := [address for port, address in anonymous if port == "peer" and address not in plain]:
+        evidence = f"{' and '.join(peers)} has TLS, but asks for no certificate."
+        flags = "actd --peer-client-cert-auth --peer-trusted-ca-file=FILE ..."
+        yield Finding("open_peer_port", "warn", f"{member.name} accepts any peer", evidence, "Start it with:", (flags,))
+
+
+def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
+    metric = "actd_tls_certificate_expiry_timestamp_seconds"
+    for file in {labels["file"]: labels for labels in member.labels(metric)}.values():
+        end = member.value(metric, **file) or 0
+        is_overdue = file["use"] != "ca" and member.value("actd_tls_certificate_renewal_overdue")
+        renews = file["renews"] == "true"
+        if end > now and not (is_overdue if renews else end - now < CERTIFICATE_DAYS * DAY_S):
+            continue
+        when = f"ends in {duration_text(end - now)}" if end > now else "has ended"
+        evidence = f"{file['file']} {when}: {datetime.fromtimestamp(end, UTC):%Y-%m-%d %H:%M} UTC."
+        steps: tuple[str, ...]
+        if renews:
+            remedy, steps = "Its renewal fails, and its log says why.", ()
+        elif file["use"] == "ca":
+            remedy, steps = "Replace the authority. In a cluster from `actd init`:", ("actd rotate",)
+        else:
+            remedy, steps = "Replace the file; the member loads it without a restart:", ("actd keygen --help",)
+        title = f"A certificate of {member.name} expires"
+        yield Finding("certificate", "bad" if end - now < 7 * DAY_S else "warn", title, evidence, remedy, steps)
+
+
+# --- clients -------------------------------------------------------------------------------------------
+
+
+def _floods(load: Load, connections: int) -> bool:
+    # By Little's law, the time of requests in each second is the number of open requests.
+    has_many = load.time_ms_per_s / 1000 > FLOOD_OPEN_REQUESTS * connections
+    has_large = load.in_bytes_per_s + load.out_bytes_per_s > FLOOD_BYTES_PER_S * connections
+    return load.name != OTHERS and (has_many or has_large)
+
+
+def _flood(member: MemberReading) -> Iterator[Finding]:
+    top = member.load
+    if top is None:
+        return
+    flooding = [load for load in top.connections if _floods(load, 1)]
+    for load in (flooding or [load for load in top.addresses if _floods(load, HOST_CONNECTIONS)])[:1]:
+        size = size_text(load.in_bytes_per_s + load.out_bytes_per_s)
+        heaviest = [rows[0].name for rows in (top.methods, top.prefixes, top.users) if rows]
+        evidence = (
+            f"{load.name} makes {load.requests_per_s:,.0f} requests with {size} a second, and keeps "
+            f"{load.time_ms_per_s / 1000:,.0f} open. Heaviest at this member: {', '.join(filter(None, heaviest))}."
+        )
+        remedy = "Slow the program down, or let it watch instead of reading again and again. To see its load:"
+        yield Finding("flood", "warn", f"A client floods {member.name}", evidence, remedy, ("actdctl top",))
+
+
+def _stalled_watchers(member: MemberReading, old: MemberReading) -> Iterator[Finding]:
+    if member.clients is None or old.clients is None:
+        return
+    waited = {(each.stream, each.key, each.next_revision) for each in old.clients.watchers if each.state == "behind"}
+    stalled = [each for each in member.clients.watchers if (each.stream, each.key, each.next_revision) in waited]
+    worst = max((each for each in stalled if each.state == "behind"), key=lambda each: each.lag_revisions, default=None)
+    if worst is not None and worst.lag_revisions:
+        owners = [
+            (each.address, each.name, each.user) for each in member.clients.connections if worst.stream in each.streams
+        ]
+        who = ", ".join(filter(None, owners[0])) if owners else "a client"
+        evidence = (
+            f"The watcher of {key_text(bytes.fromhex(worst.key))} ({who}) is {worst.lag_revisions:,} revisions behind"
+        )
+        evidence += f" and does not move; {len(stalled) - 1:,} more do not." if stalled[1:] else " and does not move."
+        remedy = "Restart that program. It misses every change, and after a compaction its watch ends."
+        yield Finding("stalled_watcher", "warn", f"A watcher at {member.name} does not read", evidence, remedy)

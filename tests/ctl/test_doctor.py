@@ -1,0 +1,286 @@
+"""`actdctl doctor` names each fault that is planted in real processes, and nothing else; `status` shows the members."""
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import stat
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from itertools import permutations
+from pathlib import Path
+
+import psutil
+import pytest
+from certificate_files import HOSTS, CertificateFiles
+from clusters import Cluster, put_until_acknowledged, running, wait_until
+from command_line import ctl, spawn
+from etcd_server import CTL_ENVIRONMENT, need_etcd
+from mounts import SmallDisk
+
+from actd import ActdError, AsyncClient, Client, NoSpace
+from actd.ctl.failure import Exit
+from actd.doctor import Doctor, Finding
+from actors.tls.x509 import issue
+from testing.chaos.cluster.target import ActdTarget
+from testing.launcher.cluster import Cluster as AnyCluster
+from testing.launcher.machine import free_ports
+
+pytestmark = pytest.mark.processes
+SOON = ("--command-timeout", "5s")
+
+
+def urls(cluster: AnyCluster, *names: str) -> str:
+    return ",".join(f"http://{cluster.client_address(name)}" for name in names or cluster.names)
+
+
+def await_findings(endpoints: str, *titles: str, **options: object) -> dict[str, Finding]:
+    """Wait until a doctor with two readings finds exactly these titles; return the findings by kind."""
+    found: list[Finding] = []
+
+    async def watch() -> None:
+        async with AsyncClient(endpoints, **options) as client, Doctor(client) as doctor:
+            await doctor.read()
+            while True:
+                await asyncio.sleep(1)
+                await doctor.read()
+                found[:] = doctor.findings()
+                if sorted(finding.title for finding in found) == sorted(titles):
+                    return
+
+    try:
+        asyncio.run(asyncio.wait_for(watch(), 120))
+    except TimeoutError:
+        pytest.fail(f"expected {titles}, found {found}")
+    return {finding.kind: finding for finding in found}
+
+
+@contextlib.contextmanager
+def repeating(endpoints: str, action: Callable[[Client], object], pause_s: float = 0.2) -> Iterator[None]:
+    """Return a context in which a client does something again and again."""
+    done = threading.Event()
+
+    def repeat() -> None:
+        with Client(endpoints, discover=False) as client:
+            while not done.wait(pause_s):
+                with contextlib.suppress(ActdError):
+                    action(client)
+
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def write(client: Client) -> None:
+    client.put("written", "secret value")
+
+
+@pytest.fixture
+def three(tmp_path: Path) -> Iterator[ActdTarget]:
+    """Three members with an election timeout of 3 s, whose links, disks and clocks can have faults."""
+    with contextlib.closing(ActdTarget(tmp_path / "three", 3, {"auth": {"bcrypt_cost": 4}})) as cluster:
+        cluster.launch_separately()
+        cluster.await_leader()
+        yield cluster
+
+
+def roles(cluster: ActdTarget) -> tuple[str, str, str]:
+    """Return the leader and the two followers."""
+    leader = cluster.await_leader()
+    one, other = (name for name in cluster.names if name != leader)
+    return leader, one, other
+
+
+def test_faults_of_links_disks_and_clocks_are_named_while_they_last(three: ActdTarget) -> None:
+    leader, one, other = roles(three)
+    with repeating(urls(three, leader), write):
+        await_findings(urls(three))
+        three.network.shape([(one, other)], mode="cut")
+        three.network.shape([(other, leader)], delay_ms=400)
+        three.switches[other].set("fsync_delay_ms", 120)
+        three.switches[one].set("clock_ahead_ms", 2500)  # less than an election timeout, because timers jump too
+        found = await_findings(
+            urls(three),
+            f"{one} does not reach {other}",
+            f"The link between {min(leader, other)} and {max(leader, other)} is slow",
+            f"The disk of {other} is slow",
+            f"The clock of {one} differs",
+        )
+        assert "the other direction works" in found["broken_link"].evidence
+        assert three.peer_url(other) in found["broken_link"].remedy
+        assert re.match(r"It is [23] s ahead", found["clock"].evidence)
+        three.network.heal()
+        three.switches[other].clear()
+        three.switches[one].set("clock_ahead_ms", 0)
+        await_findings(urls(three))
+
+
+def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_path: Path) -> None:
+    leader, one, other = roles(three)
+    endpoints = ("--endpoints", urls(three), *SOON)
+    await_findings(urls(three))
+    table = ctl("status", *endpoints).lines
+    assert re.fullmatch(r"member +id +role +release +lag +size +clients", table[0])
+    row = rf"{leader} +\w+ +leader +actd [\d.]+ \(\w+\) +\d+ +[\d.]+ kB of 2.15 GB +{urls(three, leader)}"
+    assert re.fullmatch(row, table[1 + three.names.index(leader)])
+    assert table[5] == "3 of 3 voters work: the cluster tolerates 1 more failure."
+
+    with Client(urls(three)) as client:
+        put_until_acknowledged(client, "secret key", "secret value")
+        client.auth.user_add("root", "secret password")
+        client.auth.role_add("root")
+        client.auth.user_grant_role("root", "root")
+        client.auth.enable()
+    assert "user name is empty" in ctl("doctor", *endpoints, code=Exit.DENIED).err
+    endpoints += ("--user", "root:secret password")
+    three.kill_node(one)
+    down = await_findings(urls(three), f"{one} is down", user="root", password="secret password")["down"]
+    assert "tolerates no more failure" in down.evidence
+    (summary,) = ctl("status", "--json", *endpoints, code=Exit.NO).json
+    assert {each["name"]: each["role"] for each in summary["members"]} == {
+        leader: "leader",
+        one: "down",
+        other: "follower",
+    }
+    assert summary["failures_tolerated"] == 0
+
+    three.kill_node(other)
+    with Client(urls(three, leader), discover=False) as client:
+        wait_until(lambda: not client.metrics().value("etcd_server_has_leader"), 60)
+    bundle = tmp_path / "bundle.json"
+    ran = ctl("doctor", *endpoints, "--command-timeout", "2s", "--bundle", bundle, code=Exit.NO)
+    assert ran.lines[0] == "BAD: No quorum"
+    assert "    $ actd recover" in ran.lines
+    assert stat.S_IMODE(bundle.stat().st_mode) == 0o600
+    assert "secret" not in bundle.read_text()
+    content = json.loads(bundle.read_text())
+    assert [finding["kind"] for finding in content["findings"]] == ["no_quorum", "down", "down"]
+    assert all("etcd_mvcc_put_total" in metrics for each in content["readings"] for metrics in each["metrics"].values())
+    assert "File exists" in ctl("doctor", *endpoints, "--bundle", bundle, code=Exit.USAGE).err
+
+
+def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_path: Path) -> None:
+    need_etcd("etcdctl")
+    files = CertificateFiles(tmp_path / "pki")  # its CA and certificate end in ten days
+    (exposed,) = free_ports(1)
+    cluster = Cluster(tmp_path / "node", 1, storage={"quota_bytes": 1 << 20})
+    cluster.node_lines["n1"] = [
+        f'listen_client_urls = ["{urls(cluster)}", "https://0.0.0.0:{exposed}"]',
+        f'listen_peer_urls = ["http://0.0.0.0:{cluster.ports["n1"].peer}"]',
+        f'advertise_client_urls = ["{urls(cluster)}"]',
+        "allow_insecure_listen = true",
+        f'client_transport_security = {{cert_file = "{files.cert_file}", key_file = "{files.key_file}"}}',
+    ]
+    cluster.write_file(cluster.file)
+    setup = ("n1 has ports without TLS", "n1 is open to everybody", "A certificate of n1 expires")
+    with running(cluster), cluster.client() as client:
+        cluster.start()
+        with pytest.raises(NoSpace):
+            list(map(client.put, ["big"] * 100, [bytes(50_000)] * 100))
+        space = ("No space: writes are refused", "n1 runs out of quota", "Nobody compacts the history")
+        found = await_findings(urls(cluster), *setup, *space)
+        assert f"0.0.0.0:{exposed}" in found["no_users"].evidence
+        assert f"0.0.0.0:{cluster.ports['n1'].peer}" in found["no_tls"].evidence
+        assert re.match(f"{files.cert_file} ends in (9|10) days", found["certificate"].evidence)
+        assert "alarms: NOSPACE." in ctl("status", "--endpoints", urls(cluster), code=Exit.NO).lines[-1]
+        run_commands(found["no_space"], urls(cluster))
+        client.put("big", "small")
+        files.write("server", issue(files.ca, "server", HOSTS, 365, server=True))
+        await_findings(urls(cluster), *setup[:2])
+
+
+def run_commands(finding: Finding, endpoints: str) -> None:
+    script = "\n".join(['actdctl() { "$PYTHON" -m actd.ctl "$@"; }', *finding.commands])
+    environment = CTL_ENVIRONMENT | {"ETCDCTL_ENDPOINTS": endpoints, "PYTHON": sys.executable}
+    subprocess.run(["sh", "-ec", script], env=environment, check=True, capture_output=True)
+
+
+def test_flooding_client_and_stalled_watcher_are_named(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path / "node", 1)) as cluster, cluster.client() as client:
+        cluster.start()
+        with Client(urls(cluster)) as deaf, deaf.watch_prefix("large/"):
+            for number in range(40):
+                client.put(f"large/{number}", bytes(1 << 20))
+            twelve_megabytes = ("large/10", "large/21")
+            with repeating(urls(cluster), lambda reader: reader.range(*twelve_megabytes), pause_s=0.1):
+                found = await_findings(urls(cluster), "A client floods n1", "A watcher at n1 does not read")
+        assert re.match(r"127.0.0.1:\d+ makes .* MB a second.* KV.Range, large/", found["flood"].evidence)
+        assert re.match(r"The watcher of large/ \(127.0.0.1:\d+", found["stalled_watcher"].evidence)
+        await_findings(urls(cluster))
+
+
+@pytest.mark.long
+def test_busy_cluster_has_no_findings(three: ActdTarget) -> None:
+    def many(client: Client) -> None:
+        with client.pipeline(max_open_calls=30) as pipeline:
+            for _ in range(200):
+                pipeline.put(os.urandom(8), bytes(200))
+                pipeline.get("written")
+
+    await_findings(urls(three))
+    with contextlib.ExitStack() as stack:
+        for name in three.names:
+            stack.enter_context(repeating(urls(three, name), many, pause_s=0))
+        for _ in range(3):
+            with spawn("doctor", "--endpoints", urls(three)) as doctor:
+                assert doctor.communicate()[0].startswith(b"Nothing is wrong. 3 of 3 voters work")
+
+
+@pytest.mark.long
+def test_member_that_is_behind_or_cut_off_is_named(three: ActdTarget) -> None:
+    leader, one, other = roles(three)
+    with repeating(urls(three, leader), write):
+        applier = three.processes_of(one)["applier"]
+        applier.suspend()
+        await_findings(urls(three), f"{one} is behind")
+        with contextlib.suppress(psutil.NoSuchProcess):  # its supervisor may have replaced it
+            applier.resume()
+        three.network.shape([(leader, other), (one, other)], mode="stall")
+        await_findings(
+            urls(three), f"{other} is cut off", *(f"{name} does not reach {other}" for name in (leader, one))
+        )
+    three.network.shape(mode="cut")
+    links = [f"{source} does not reach {target}" for source, target in permutations(three.names, 2)]
+    await_findings(urls(three), "No leader", *links)
+
+
+@pytest.mark.long
+def test_elections_even_voters_and_mixed_versions_are_named(three: ActdTarget, tmp_path: Path) -> None:
+    await_findings(urls(three))
+    with Client(urls(three)) as client:
+        ids = {member.name: member.id for member in client.members()}
+        for _ in range(4):
+            leader, one, _ = roles(three)
+            with client.at(urls(three, leader)) as at_leader:
+                at_leader.move_leader(ids[one])
+        await_findings(urls(three), "Frequent elections")
+        _, one, other = roles(three)
+        three.kill_node(other)
+        three.environment["GIT_DIR"] = str(tmp_path)  # so it reports another commit
+        three.launch(other)
+        found = await_findings(urls(three), "Frequent elections", "Mixed versions")
+        assert re.search(rf"{other} runs actd [\d.]+ \(unknown\)", found["mixed_versions"].evidence)
+        client.member_remove(ids[other])
+    await_findings(urls(three, one), "Frequent elections", "An even number of voters")
+
+
+@pytest.mark.long
+def test_nearly_full_disk_is_named(tmp_path: Path) -> None:
+    with (
+        contextlib.closing(SmallDisk(tmp_path / "small", "400m")) as disk,
+        running(Cluster(tmp_path / "node", 1, storage={"wal_segment_bytes": 1 << 20})) as cluster,
+    ):
+        cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
+        cluster.await_leader()
+        await_findings(urls(cluster))
+        with (disk.path / "filler").open("wb") as filler:
+            os.posix_fallocate(filler.fileno(), 0, disk.free_bytes() - 30_000_000)
+        found = await_findings(urls(cluster), "The disk of n1 is nearly full")
+        assert re.match(rf"{tmp_path}/small/n1 has [\d.]+ MB of 419 MB free", found["disk_full"].evidence)

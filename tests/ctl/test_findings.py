@@ -1,0 +1,152 @@
+"""The rules of `doctor` at their thresholds, and for what takes days or other programs to happen."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from actd import Member, Metrics
+from actd.ctl.health import _role, _story, _summary
+from actd.doctor import Doctor, MemberReading, Reading, doctor
+from actd.doctor.findings import DAY_S, diagnose
+
+NOW = 1_800_000_000
+HEALTHY = f"""
+actd_build_info{{release="0.2.0",commit="c",newest_version="0.2"}} 1
+etcd_server_has_leader 1
+etcd_server_quota_backend_bytes 1e9
+etcd_network_active_peers{{Remote="1"}} 1
+etcd_network_active_peers{{Remote="2"}} 1
+etcd_network_active_peers{{Remote="3"}} 1
+actd_auto_compaction_enabled 0
+actd_election_timeout_seconds 1
+process_start_time_seconds {NOW - 100 * DAY_S}
+etcd_server_leader_changes_seen_total 500
+"""
+HISTORY = "etcd_debugging_mvcc_current_revision 900000;etcd_debugging_mvcc_compact_revision 5"
+CERTIFICATE = 'actd_tls_certificate_expiry_timestamp_seconds{{use="certificate",file="f",renews="{}"}} {}'.format
+EXPOSED = 'actd_exposed_port_info{{port="{}",address="a:1",security="{}"}} 1'.format
+
+
+def member(number: int, lines: str | None = "", **fields: object) -> MemberReading:
+    """Return a healthy member, of which 1 leads. `lines` replace its metrics of the same names; None: it is silent."""
+    listed = Member(id=number, name=f"n{number}", **fields)
+    if lines is None:
+        return MemberReading(listed, error="refused")
+    healthy = Metrics.parse(f"{HEALTHY}etcd_server_is_leader {int(number == 1)}")
+    return MemberReading(listed, Metrics({**healthy, **Metrics.parse(lines.replace(";", "\n"))}))
+
+
+def kinds(*members: MemberReading) -> list[str]:
+    return [each.kind for each in diagnose(Reading(NOW - 3, members), Reading(NOW, members), lambda _name: None)]
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ("", ""),
+        (f"{HISTORY};etcd_debugging_mvcc_db_compaction_last {NOW - 300}", ""),
+        (f"{HISTORY};etcd_debugging_mvcc_db_compaction_last {NOW - 2 * DAY_S}", "no_compaction"),
+        (f"{HISTORY};process_start_time_seconds {NOW - 60}", ""),
+        (f"{HISTORY};actd_auto_compaction_enabled 1", ""),
+        (f"{HISTORY};etcd_debugging_mvcc_keys_total 800000", ""),
+        (CERTIFICATE("false", NOW + 31 * DAY_S), ""),
+        (CERTIFICATE("false", NOW + 29 * DAY_S), "certificate"),
+        (CERTIFICATE("true", NOW + 60), ""),
+        (CERTIFICATE("true", NOW + 99 * DAY_S) + ";actd_tls_certificate_renewal_overdue 1", "certificate"),
+        (CERTIFICATE("true", NOW - 1), "certificate"),
+        (EXPOSED("client", "mutual") + ";actd_auth_enabled 0", ""),
+        (EXPOSED("client", "encrypted") + ";actd_auth_enabled 1", ""),
+        (EXPOSED("zmq", "none") + ";actd_auth_enabled 0", "no_users no_tls"),
+        (EXPOSED("peer", "encrypted") + ";actd_auth_enabled 0", "open_peer_port"),
+        ('actd_cluster_version_info{version="0.2",held="true"} 1', ""),
+        ('actd_cluster_version_info{version="0.1",held="true"} 1', "held_version"),
+        ('actd_disk_size_bytes{directory="d"} 1e12;actd_disk_free_bytes{directory="d"} 5e10', ""),
+        ('actd_disk_size_bytes{directory="d"} 1e10;actd_disk_free_bytes{directory="d"} 0', "disk_full"),
+        ("etcd_mvcc_db_total_size_in_bytes 6e8;etcd_mvcc_db_total_size_in_use_in_bytes 1e6", "unused_space"),
+        ("etcd_mvcc_db_total_size_in_bytes 9e8;etcd_server_quota_backend_bytes 0", ""),
+        ('etcd_debugging_server_alarms{server_id="1",alarm_type="CORRUPT"} 1', "corrupt"),
+        ("process_open_fds 900;process_max_fds 1024", "open_files"),
+        ("actd_recent_leader_changes 3", ""),
+        ("actd_recent_leader_changes 4", "elections"),
+    ],
+)
+def test_metrics_of_one_member_give_these_findings(lines: str, expected: str) -> None:
+    assert kinds(member(1, lines)) == expected.split()
+
+
+def test_member_that_only_this_machine_cannot_reach_still_counts() -> None:
+    members = (member(1), member(2, None), member(3, None))
+    assert kinds(*members) == ["unreachable", "unreachable"]
+    assert Reading(NOW, members).failures_tolerated == 1
+    assert kinds(member(1, None), member(2), member(3, None)) == ["unreachable", "unreachable"]
+    assert kinds(member(1, None), member(2, None), member(3, None)) == ["unreachable"]
+
+
+def test_election_between_two_readings_is_no_finding() -> None:
+    electing = Reading(
+        NOW, tuple(member(number, "etcd_server_has_leader 0;etcd_server_is_leader 0") for number in (1, 2, 3))
+    )
+    assert diagnose(Reading(NOW - 3, (member(1), member(2), member(3))), electing, lambda _name: None) == []
+    assert diagnose(electing, electing, lambda _name: None) == []
+    assert kinds(*electing.members) == ["no_leader"]
+
+
+def test_clock_is_not_blamed_for_a_long_round_trip() -> None:
+    measured = (
+        'actd_peer_clock_offset_seconds{{member="2"}} -1.5;actd_peer_shortest_round_trip_seconds{{member="2"}} {}'
+    )
+    assert kinds(member(1, measured.format(3)), member(2), member(3)) == []
+    assert kinds(member(1, measured.format(0.01)), member(2), member(3)) == ["clock"]
+
+
+def test_etcd_is_judged_by_its_urls_and_by_the_syncs_between_the_readings() -> None:
+    def etcd(syncs: int, total_s: float) -> tuple[MemberReading]:
+        lines = f"etcd_disk_wal_fsync_duration_seconds_count {syncs};etcd_disk_wal_fsync_duration_seconds_sum {total_s}"
+        return (
+            member(
+                1,
+                f"actd_build_info 0;{lines}",
+                client_urls=("http://10.0.0.1:2379",),
+                peer_urls=("http://localhost:1",),
+            ),
+        )
+
+    for total_s, expected in ((900.01, ["no_tls"]), (901, ["no_tls", "slow_disk"])):
+        found = diagnose(Reading(NOW - 3, etcd(1000, 900)), Reading(NOW, etcd(1010, total_s)), lambda _name: None)
+        assert [each.kind for each in found] == expected
+
+
+def test_status_shows_spares_and_the_story_of_repairs() -> None:
+    leader = 'actd_spare_info{member="3"} 1;actd_repair_waiting_info{member="4",cause="log",waits_for="its turn"} 1'
+    repaired = f'actd_repair_info{{cause="empty",state="done",replaced="ab",reason="no data",kept="/d"}} {NOW}'
+    members = (member(1, leader), member(2, repaired), member(3, is_learner=True), member(4, None))
+    reading = Reading(NOW, members)
+    assert [_role(reading, each) for each in members] == ["leader", "follower", "spare", "down"]
+    assert [_story(repair) for repair in _summary(reading)["repairs"]] == [
+        "n4 needs a repair (log), and waits for its turn.",
+        "n2 has repaired itself (2027-01-15 08:00:00 UTC): no data. Its id was ab. Its old data is in /d.",
+    ]
+    assert kinds(*members) == ["repair"]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "full_in_s"),
+    [([1e6 * at for at in range(101)], 9000), ([1e6] * 50 + [5e8] * 51, None), ([1e6 * at for at in range(50)], None)],
+    ids=["steady growth", "one import", "too short a time"],
+)
+def test_forecast_needs_ten_minutes_of_steady_growth(sizes: list[float], full_in_s: float | None) -> None:
+    examining = Doctor(mock.AsyncMock(members=mock.AsyncMock(return_value=())))
+
+    async def read_every_ten_seconds() -> None:
+        for at, size in enumerate(sizes):
+            clock.monotonic.return_value = 10 * at
+            examining._read_endpoints = mock.AsyncMock(
+                return_value=[member(1, f"etcd_mvcc_db_total_size_in_bytes {size}")]
+            )
+            await examining.read()
+
+    with mock.patch.object(doctor, "time", mock.Mock(time=lambda: NOW)) as clock:
+        asyncio.run(read_every_ten_seconds())
+    assert examining.full_in_s("n1") == (full_in_s and pytest.approx(full_in_s))
+    assert [(each.kind, each.severity) for each in examining.findings()] == [("quota", "bad")] * bool(full_in_s)
