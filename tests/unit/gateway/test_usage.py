@@ -171,7 +171,7 @@ def test_top_of_flood_with_random_keys_and_addresses_takes_few_samples_and_finds
     assert result.total.requests_per_s == pytest.approx(10_020, rel=0.15)
     assert [load.name for load in result.addresses[:2]] == ["10.0.0.7", "10.0.0.8"]
     assert [load.name for load in result.prefixes[:2]] == ["/users/", "hot/"]
-    assert result.prefixes[1].requests_per_s == pytest.approx(2000, rel=0.25)
+    assert result.prefixes[1].requests_per_s == pytest.approx(2000, rel=0.45), "three standard deviations"
     for name in TOP_TABLES:
         table = getattr(result, name)
         assert len(table) <= TOP_ROWS_MAX + 1

@@ -7,6 +7,7 @@ that clients can cause. An activity of weight w is a sample with the probability
 
 import heapq
 import math
+import operator
 import re
 from random import Random
 from typing import Final
@@ -40,8 +41,8 @@ from protocol.types import Millis
 TOP_METHOD: Final = stream_method(TOP)
 VIEWERS_MAX: Final = 16
 TICK_MS: Final = 250
-SAMPLES_PER_TICK: Final = 100
-"""The gap doubles after each this many samples of a tick, and halves after a tick with less than a quarter of them."""
+SAMPLES_PER_TICK: Final = 64
+"""The gap doubles after each this many samples of a tick, and halves after a tick with less than half of them."""
 _SEGMENTS: Final = re.compile(rb"([/:]*[^/:]+[/:])([/:]*[^/:]+[/:])?")
 Counts = list[float]
 """The `RATES` of a `Load`, and its weight."""
@@ -59,7 +60,7 @@ def prefixes_of(key: bytes, below: bytes) -> tuple[bytes, bytes]:
 
 def _add(table: dict[str, Counts], name: str, counts: Counts) -> None:
     known = table.get(name)
-    table[name] = counts if known is None else [first + second for first, second in zip(known, counts, strict=True)]
+    table[name] = counts if known is None else list(map(operator.add, known, counts))
 
 
 class _Window:
@@ -151,7 +152,7 @@ class TopService:
         now = self._core.scheduler.now
         ticks = (now - self._ticked_at) // TICK_MS
         if ticks:
-            self._gap >>= ticks - (self._samples >= SAMPLES_PER_TICK // 4)
+            self._gap >>= ticks - (self._samples >= SAMPLES_PER_TICK // 2)
             self._samples, self._ticked_at = 0, now
         ended = next((window for window in self._windows if window.ends_at <= now), None)
         if ended is not None:
