@@ -11,8 +11,9 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
 from config.cluster import StorageConfig
+from protocol.damage import Damage
 from protocol.entries import Entry, HardState
-from protocol.errors import Corruption, DiskFailed, StartRefused
+from protocol.errors import Corruption, DiskFailed, NewerVersion, StartRefused
 from protocol.message import Message
 from protocol.messages import lifecycle, raft_wal
 from protocol.node import NodeIdentity
@@ -65,7 +66,10 @@ class WalActor:
         """Recover the log; halt with the reason if that fails."""
         try:
             self._wal = Wal.open(self._disk, self._owner, self._config.wal_segment_bytes, self._on_progress)
-        except (Corruption, StartRefused, DiskFailed) as error:
+        except (Corruption, StartRefused) as error:
+            damage = None if isinstance(error, NewerVersion) else Damage.LOG
+            return [Halt(str(error), failed=True, fatal=True, damage=damage)]
+        except DiskFailed as error:
             return [Halt(str(error), failed=True, fatal=True)]
         self._unsent_entries.extend(self._wal.recovered)
         self._wal.recovered = ()

@@ -310,5 +310,9 @@ class Corruption(ActdError):
     """Data on disk differs from what was written: halt, and name the file and offset."""
 
 
+class StoreDamaged(Corruption):
+    """The files of the store are damaged. Unlike an entry that cannot be applied, this concerns only one member."""
+
+
 class DiskFailed(ActdError):
     """A write or sync failed: halt. It is never retried, because the page cache can then differ from the disk."""

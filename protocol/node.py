@@ -3,6 +3,7 @@
 import hashlib
 from typing import Final, NamedTuple
 
+from protocol.damage import RepairStory
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import NEWEST, Version
 
@@ -57,6 +58,8 @@ class NodeIdentity(NamedTuple):
     """Where this node is reached according to its own settings. The member table can say something else."""
     newest_version: Version = NEWEST
     """The newest cluster version that this node can read. Only the simulator has nodes of several builds."""
+    repair: RepairStory | None = None
+    """The last repair of this node."""
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

@@ -31,6 +31,8 @@ RECORD_FIELDS_OF_V0_1 = 5
 REMOVED_REMEMBERED_MAX = 1000
 """Number of removed members that are kept. Their ids depend on the time of creation, so old ones are not issued again.
 """
+RETURNING_REMEMBERED_MAX = 32
+"""Number of removed members that can return."""
 
 
 class MemberRecord(NamedTuple):
@@ -64,6 +66,10 @@ class Configuration:
     """The cluster version (`protocol.versions`). It never falls."""
     is_held: bool = False
     """The operator keeps the version from rising."""
+    returning: dict[MemberId, MemberRecord] = field(default_factory=dict)
+    """Members that a repair or `actd recover` has removed, the latest last. Unlike those that an operator has removed,
+    their machines return under a new id, as voters if the record has `auto_promote`. A record without URLs only lets
+    the old identity learn of its end: another member has its place."""
 
     @property
     def joint(self) -> bool:
@@ -86,6 +92,7 @@ class Configuration:
         version, is_held = values.pop("version"), values.pop("is_held")
         records = [(member, *_trimmed(self.members[member], RECORD_FIELDS_OF_V0_1)) for member in sorted(self.members)]
         values["members"] = records
+        values["returning"] = [(member, *record) for member, record in self.returning.items()]
         parts = _trimmed(list(values.values()), FIELDS_OF_V0_1)
         head: tuple[object, ...] = (CONFIGURATION_FORMAT_VERSION, version, is_held)
         if version == V0_1:
@@ -111,6 +118,8 @@ class Configuration:
             if number == CONFIGURATION_FORMAT_VERSION:
                 version, is_held, voters, outgoing, learners, learners_next, auto_leave, members, removed, *rest = parts
                 records = {member: MemberRecord(*record) for member, *record in members}
+                if rest:
+                    rest[0] = {member: MemberRecord(*record) for member, *record in rest[0]}
                 return cls(
                     voters, outgoing, learners, learners_next, auto_leave, records, removed, version, is_held, *rest
                 )
@@ -142,6 +151,20 @@ class Configuration:
     def with_member(self, member: MemberId, record: MemberRecord) -> "Configuration":
         """Return a copy with `record` for `member`; roles do not change."""
         return replace(self, members={**self.members, member: record})
+
+    def with_returning(self, before: "Configuration", lost: Collection[MemberId]) -> "Configuration":
+        """Return a copy in which the members `lost` of the configuration `before` are removed, and can return."""
+        returning = dict(self.returning)
+        for member in lost:
+            record = before.members[member]
+            returning[member] = record._replace(auto_promote=record.auto_promote or before.is_voter(member))
+        taken = {url for record in self.members.values() for url in record.peer_urls}
+        for member, record in returning.items():
+            if not taken.isdisjoint(record.peer_urls):
+                returning[member] = MemberRecord("", (), (), record.store)
+        gone = [member for member in lost if member not in self.removed and member not in self.members]
+        kept = dict(list(returning.items())[-RETURNING_REMEMBERED_MAX:]) if self.version > V0_1 else {}
+        return replace(self, removed=(*self.removed, *gone), returning=kept)
 
     def enter_joint(
         self,

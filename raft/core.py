@@ -246,7 +246,7 @@ class Raft(MemberState):
     def can_apply_more(self) -> bool:
         """Whether there are committed entries for the applier and it is not too far behind."""
         applying = self.applying
-        if self.commit <= applying or self.log.durable <= applying:
+        if self.commit <= applying or self.log.durable <= applying or self.lacks_store:
             return False
         config = self.config
         return (

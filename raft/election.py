@@ -55,6 +55,8 @@ class Elections:
         self.avoids_leadership = False
         """Another actor of this node is stalled: skip one election timeout, so that another member can campaign first.
         """
+        self.abstains = False
+        """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
         self._skipped_one = False
         self._set_first_timeout()
 
@@ -91,7 +93,7 @@ class Elections:
         state = self._state
         self.attempts += 1
         can_campaign = self._can_campaign()
-        if not can_campaign or state.disk_stuck:
+        if not can_campaign or state.disk_stuck or state.lacks_store or self.abstains:
             self._reset_timeout()
             if not can_campaign:
                 self.ask_whether_removed()
@@ -255,7 +257,7 @@ class Elections:
         """Vote, once a term, for a candidate whose log is at least as up to date as ours."""
         state = self._state
         # The candidate need not be in our configuration: it may know a newer one (thesis, section 4.2.2).
-        if not message.transfer and self._has_live_leader():
+        if self.abstains or (not message.transfer and self._has_live_leader()):
             return
         if message.term > state.term and not message.pre_vote:
             self.become_follower(message.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
@@ -312,5 +314,5 @@ class Elections:
         """Start an election immediately, without a pre-vote, if our leader asks for it (thesis, section 3.10)."""
         state = self._state
         from_leader = message.term == state.term and sender == state.leader and state.role is Role.FOLLOWER
-        if from_leader and state.configuration.is_voter(state.member) and not state.disk_stuck:
+        if from_leader and state.configuration.is_voter(state.member) and not (state.disk_stuck or state.lacks_store):
             self._campaign(Cause.TIMEOUT_NOW_RECEIVED)

@@ -164,13 +164,16 @@ class Follower:
         """Answer a heartbeat, unless our disk is stuck: the leader then does not count this member as active.
 
         Raises:
-            EntriesLost: the commit index is beyond our log, although a leader sends none that we have not acknowledged.
+            EntriesLost: our log lacks the entry at the commit index, although a leader sends none that we have not
+                acknowledged.
         """
         if not self._accept_leader(sender, message):
             return
         state = self._state
         if message.commit > state.log.last.index:
             raise EntriesLost(f"it has acknowledged entry {message.commit}, and its log ends at {state.log.last.index}")
+        if message.commit_term and state.log.term_at(message.commit) not in (None, message.commit_term):
+            raise EntriesLost(f"it has acknowledged entry {message.commit}, and its log has an older one in its place")
         state.commit_to(message.commit)
         if not state.disk_stuck:
             reply = HeartbeatReply.make(
@@ -178,5 +181,6 @@ class Follower:
                 round=message.round,
                 serving_clients=state.serving_clients,
                 newest_version=state.newest_version,
+                lacks_store=state.lacks_store,
             )
             state.send(sender, reply)

@@ -81,7 +81,9 @@ class Replication:
                     leading.lazy_round_due = Millis(state.now + state.config.lazy_replication_delay_ms)
                 continue
             commit = Index(min(progress.matched, state.commit))
-            state.send(member, Heartbeat.make(term=state.term, commit=commit, round=leading.round))
+            commit_term = state.log.term_at(commit) or 0
+            heartbeat = Heartbeat.make(term=state.term, commit=commit, round=leading.round, commit_term=commit_term)
+            state.send(member, heartbeat)
             progress.commit_sent = max(progress.commit_sent, commit)
             if progress.timed_round is None or progress.timed_round[0] != leading.round:
                 progress.timed_round = (leading.round, state.now)
@@ -302,6 +304,7 @@ class Replication:
         if timed is not None and timed[0] == message.round:
             self.observe_round_trip(sender, state.now - timed[1])
             progress.timed_round = None
+        progress.lacks_store = message.lacks_store
         if message.serving_clients:
             progress.serving_clients_until = Millis(state.now + state.config.election_timeout_ms)
         if message.round > progress.round_acked:

@@ -147,6 +147,27 @@ def swap(state: MemberState, voter: MemberId, spare: MemberId) -> ErrorCode:
     return change_members(state, voters, tuple([member for member in table if member not in voters]), table)
 
 
+def replace_member(state: MemberState, old: MemberId, new: MemberId, store: StoreId) -> None:
+    """Propose that the learner `new`, with the data directory `store`, takes the place of `old`.
+
+    `old` is a member or a returning one. If it was a voter, `new` becomes one when it has caught up.
+    """
+    configuration = state.configuration
+    table = dict(configuration.members)
+    record = table.pop(old) if old in table else configuration.returning[old]
+    table[new] = record._replace(store=store, auto_promote=record.auto_promote or configuration.is_voter(old))
+    voters = tuple([member for member in configuration.voters if member != old])
+    learners = tuple([member for member in table if member not in voters])
+    code = change_members(state, voters, learners, table, lost=(old,) if old in configuration.members else ())
+    assert code is ErrorCode.OK, f"the caller has checked that {old:x} can be replaced: {code.name}"
+
+
+def has_quorum_without(state: MemberState, member: MemberId) -> bool:
+    """Whether the active voters other than `member` are a quorum."""
+    voters = state.configuration.voters
+    return _connected(state, [voter for voter in voters if voter != member]) >= majority(len(voters))
+
+
 def change_members(
     state: MemberState,
     voters: tuple[MemberId, ...],
@@ -154,11 +175,12 @@ def change_members(
     members: dict[MemberId, MemberRecord],
     *,
     auto_leave: bool = True,
+    lost: tuple[MemberId, ...] = (),
 ) -> ErrorCode:
     """Start the change to exactly `voters` and `learners`, with the member table `members`.
 
     A change of voters uses a joint configuration; with `auto_leave` the leader ends it when it is committed. A change
-    of learners alone needs one step.
+    of learners alone needs one step. Of the members that leave, only those in `lost` can return.
 
     Returns:
         OK if the entry is in the log; NOT_LEADER; MEMBER_NOT_FOUND if lists and table do not match; UNHEALTHY during
@@ -177,11 +199,10 @@ def change_members(
     ordered = tuple(sorted(voters))
     if ordered == tuple(sorted(current.voters)):
         removed = current.removed_without(members)
-        _propose(
-            state, replace(current, voters=ordered, learners=tuple(sorted(learners)), members=members, removed=removed)
-        )
+        changed = replace(current, voters=ordered, learners=tuple(sorted(learners)), members=members, removed=removed)
     else:
-        _propose(state, current.enter_joint(ordered, tuple(sorted(learners)), members, auto_leave=auto_leave))
+        changed = current.enter_joint(ordered, tuple(sorted(learners)), members, auto_leave=auto_leave)
+    _propose(state, changed.with_returning(current, lost))
     return ErrorCode.OK
 
 
@@ -495,6 +516,10 @@ class MembershipChangeQueue(RequestTable[MemberChange]):
                     {"change": ChangeKind(request.change.kind).name, "member": f"{request.change.member:x}"},
                 )
 
+    def is_idle(self) -> bool:
+        """Whether this leader can start a change of its own."""
+        return self.in_flight is None and self._can_start_change()
+
     def _can_start_change(self) -> bool:
         """Whether a new change can start: no other change and no leadership transfer is in progress."""
         state = self._state
@@ -537,7 +562,7 @@ class MembershipChangeQueue(RequestTable[MemberChange]):
         if self.waiting:
             self.process_waiting_changes()
         version = next_version(state, leading)
-        if self.in_flight is not None or not self._can_start_change():
+        if not self.is_idle():
             return
         learners = learners_to_promote(state)
         dead, spares = replacement(state, leading) or (NO_MEMBER, [])

@@ -60,9 +60,15 @@ class Progress:
         """The quorum does not need this follower: its entries may be delayed to send more of them in one append."""
         self.serving_clients_until = now
         """Until this time the follower's clients would notice delayed entries."""
+        self.lacks_store = False
+        """The follower needs a snapshot although it takes entries."""
         self.round_acked = 0
         self.timed_round: tuple[int, Millis] | None = None
         """The heartbeat round whose round-trip time is measured; one at a time."""
+
+    @property
+    def needs_snapshot(self) -> bool:
+        return self.state is ProgressState.SNAPSHOT or self.lacks_store
 
     def replied_since(self, instant: Millis) -> bool:
         """Whether the follower has replied at or after `instant`."""

@@ -1,8 +1,11 @@
 """The timeouts and limits that the owner of a member chooses."""
 
-from typing import Self
+from typing import Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
+
+REPAIR_WINDOW_S: Final = 3600
+"""The time in which `max_repairs` counts."""
 
 
 class RaftConfig(BaseModel):
@@ -41,6 +44,9 @@ class RaftConfig(BaseModel):
     max_learners: int = Field(1, ge=0, description="maximum number of learners; etcd's max-learners")
     spare_after_ms: int = Field(
         300_000, ge=1, description="time without a reply after which a spare takes the place of a voter"
+    )
+    max_repairs: int = Field(
+        3, ge=0, le=100, description="how often in an hour a damaged member repairs itself before it stops; 0: never"
     )
     learners_serve_clients: bool = Field(
         False, description="a learner serves clients as a follower does, also watches and linearizable reads"

@@ -93,6 +93,15 @@ def install(raft: Raft, stage: str, position: LogPosition, configuration: bytes)
     return LogMark(position.index, position.term, configuration, stage)
 
 
+def replaces_only_store(state: MemberState, position: LogPosition) -> bool:
+    """Take a staged snapshot in place of a lost store, if the durable log continues it; return whether it does."""
+    if not (state.lacks_store and state.log.holds(position) and position.index <= state.log.durable):
+        return False
+    state.commit_to(position.index)
+    state.applying = state.applied = position.index
+    return True
+
+
 def mark_durable(state: MemberState) -> None:
     """Note that the mark of the snapshot being installed is on disk, so that held messages can leave."""
     state.pending_writes.mark_durable()

@@ -116,11 +116,15 @@ class MemberState:
         state = recovered.hard_state
         self.term = max(state.term, self.log.last.term)
         self.voted_for = state.voted_for if self.term == state.term else NO_MEMBER
-        self.commit = Index(max(state.commit, recovered.applied))
+        self.lacks_store = recovered.applied < recovered.mark.index
+        """The store is gone, and the log cannot rebuild it. The member votes and acknowledges, but until it has got a
+        snapshot it applies nothing and does not lead."""
+        applied = max(recovered.applied, recovered.mark.index)
+        self.commit = Index(max(state.commit, applied))
         assert self.commit <= self.log.last.index, f"commit {self.commit} is not in the log, it ends at {self.log.last}"
-        self.applying = recovered.applied
+        self.applying = applied
         """Index of the last entry that the applier has received."""
-        self.applied = recovered.applied
+        self.applied = applied
         self.pending_writes = PendingWrites(HardState(self.term, self.voted_for, self.commit), self.log.last.index)
         self.configurations = LoggedConfigurations(founding, recovered.mark, recovered.entries)
         self.newest_version = founding.version

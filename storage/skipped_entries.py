@@ -10,7 +10,7 @@ from typing import Final
 
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, entry_kind_name
-from protocol.errors import Corruption, DiskFailed, InvariantViolation
+from protocol.errors import Corruption, DiskFailed, InvariantViolation, StoreDamaged
 from storage.engine.engine import Engine
 from storage.mvcc.records import META
 
@@ -45,11 +45,11 @@ def origin_of(entry: Entry) -> Origin | None:
 
 
 def apply_error(entry: Entry, error: Exception) -> Exception:
-    """Return an error that names the entry and the cause; return disk and memory errors unchanged.
+    """Return an error that names the entry and the cause; return errors of disk, store and memory unchanged.
 
-    Those are not caused by the entry, which is applied after a restart.
+    Those are not caused by the entry, which is applied after a restart or a repair.
     """
-    if isinstance(error, DiskFailed | MemoryError):
+    if isinstance(error, DiskFailed | StoreDamaged | MemoryError):
         return error
     what = f"entry {entry.index} ({entry_kind_name(entry.kind)}, {len(entry.data)} bytes) cannot be applied"
     text = f"{what}: {type(error).__name__}: {error}; {ADVICE}"

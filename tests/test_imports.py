@@ -50,7 +50,9 @@ ZMQ_FILES = {
 
 CYCLES_LEFT = {
     "testing.simulator.clients": "alarms history",
-    "testing.simulator.cluster": "actor_factory actor_process joining_node node peer_packets watchdog world",
+    "testing.simulator.cluster": (
+        "actor_factory actor_process joining_node node peer_packets repairing_node watchdog world"
+    ),
     "testing.simulator.faults": "injector",
     "testing.simulator.runs": "status_lines",
 }

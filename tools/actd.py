@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, TextIO, cast
 
 from actors.gateway.services.usage.audit_file import check_audit_file
 from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
-from actors.supervisor.data_dir import IDENTITY_FILE
+from actors.supervisor.data_dir import IDENTITY_FILE, has_identity
 from actors.supervisor.force_new_cluster import force_new_cluster
 from actors.supervisor.log_file import RotatingLog
 from actors.supervisor.ports import check_ports, wait_for_previous_process
@@ -96,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
         directory = node_directory(etcd_directory)
         settings.given["data-dir"] = str(directory)
-        has_data = takes_over or (directory / IDENTITY_FILE).exists()
+        has_data = takes_over or has_identity(directory)
         advertise_own_address(settings, own_address())
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)

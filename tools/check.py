@@ -57,6 +57,7 @@ FULL: Final[tuple[Part, ...]] = (
     ("members by the API, 300 seeds", ["tools.simulate", "--members", "--seeds", "0..300", "--jobs", "2"]),
     ("two releases, 300 seeds", ["tools.simulate", "--upgrades", "--seeds", "0..300", "--jobs", "2"]),
     ("spares, 300 seeds", ["tools.simulate", "--spares", "--seeds", "0..300", "--jobs", "2"]),
+    ("repairs, 5,000 seeds", ["tools.simulate", "--repair", "--seeds", "0..4999", "--jobs", "2"]),
     ("v2 clients, 300 seeds", ["tools.simulate", "--v2", "--seeds", "0..300", "--jobs", "2"]),
     ("small limits, bytes", ["tools.simulate", "--small-limits=bytes", "--bursts", "--seeds", "0..600", "--jobs", "2"]),
     *(

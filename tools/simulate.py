@@ -41,6 +41,7 @@ from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.minimize import minimize as shrink
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.phases import run_seed
+from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.runs.report import Report
 from testing.simulator.runs.spares import run_spare_seed
 from testing.simulator.runs.status_lines import Show
@@ -60,6 +61,7 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "bursts": run_burst_seed,
     "upgrades": run_upgrade_seed,
     "spares": run_spare_seed,
+    "repair": run_repair_seed,
 }
 """Workloads for whole nodes other than keys, by option name."""
 _FAULTS_HELP: Final = f"Kinds: {', '.join(FAULT_KINDS)}."
@@ -90,6 +92,7 @@ def main(
     bursts: Annotated[bool, typer.Option(help="Bursts of requests have large responses and events.")] = False,
     upgrades: Annotated[bool, typer.Option(help="Members change to a planted next release, and back.")] = False,
     spares: Annotated[bool, typer.Option(help="Spares replace voters that are cut off.")] = False,
+    repair: Annotated[bool, typer.Option(help="Files are damaged, and members repair themselves.")] = False,
     _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
     minimize: Annotated[bool, typer.Option(help="Reduce the first failing run to a smaller one.")] = False,
     status: Annotated[bool, typer.Option(help="Print one line per event (only with --seed).")] = False,
@@ -103,7 +106,6 @@ def main(
     During the faults, every safety property must hold. Then the faults end, and the cluster must serve again and all
     stores become equal within a time limit. Exit status 1 if a seed fails.
     """
-    console = Console(stderr=True)
     options = Options(
         core=core or member_requests,
         member_requests=member_requests,
@@ -115,6 +117,7 @@ def main(
         bursts=bursts,
         upgrades=upgrades,
         spares=spares,
+        repair=repair,
         nodes=nodes,
         clients=clients,
         ticks=ticks,
@@ -126,7 +129,7 @@ def main(
         return
     _check_seeds(seed, seeds, is_recorded=record is not None, can_record=not (status or options.core))
     _check_mode(options, minimize=minimize)
-    began = time.perf_counter()
+    console, began = Console(stderr=True), time.perf_counter()
     if seed is not None:
         reports = [
             _timed(seed, options, print if status else None) if record is None else _record(seed, options, record)

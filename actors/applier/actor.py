@@ -22,8 +22,9 @@ from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
 from config.cluster import ClusterConfig, RaftConfig
 from protocol.commands import decode_batch
+from protocol.damage import Damage
 from protocol.entries import Entry
-from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation
+from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, StoreDamaged
 from protocol.message import LocalMessage, Message
 from protocol.messages.gateway_applier import (
     AuthChanged,
@@ -485,7 +486,7 @@ class ApplierActor:
                 )
             )
         if store.has_hash_checks:
-            effects += self._hash_checks.on_applied(store, leads=leads)
+            effects += self._hash_checks.on_applied(store)
         if self._held_until_applied:
             effects += self._handle_after_entry()
         return effects
@@ -691,4 +692,5 @@ class ApplierActor:
         if isinstance(error, InvariantViolation) and error.__cause__ is not None:
             fields["cause"] = "".join(format_exception(error.__cause__))  # a bug: show where
         unusable = Log("critical", "store_unusable", fields)
-        return [unusable, Halt(reason, failed=True, fatal=True)]
+        damage = Damage.STORE if isinstance(error, StoreDamaged) else None
+        return [unusable, Halt(reason, failed=True, fatal=True, damage=damage)]

@@ -144,14 +144,12 @@ class HashChecks:
             self._slices.close()
         self._check = self._slices = None
 
-    def on_applied(self, store: MvccStore, *, leads: bool) -> list[Effect]:
-        """Start the check that the applied entries request. On the leader, return the hashes in the log."""
+    def on_applied(self, store: MvccStore) -> list[Effect]:
+        """Start the check that the applied entries request, and return the hashes in the log."""
         check, member_hashes = store.take_hash_checks()
         if check is not None:
             self.store_opened()
             self._check, self._slices = check, hash_check_slices(store.engine, check)
-        if not leads:
-            return []
         return [
             Send("gateway", MemberHashLogged(number=each.number, member=each.member, crc=each.crc))
             for each in member_hashes

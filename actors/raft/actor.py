@@ -21,6 +21,7 @@ from actors.raft.lost_data import LostData
 from actors.raft.members import MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
 from actors.raft.probes import PeerProbes
+from actors.raft.repairs import Repairs
 from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source
@@ -28,6 +29,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Send, SendPeer
 from config.cluster import RaftConfig
 from protocol import codec
+from protocol.damage import Damage
 from protocol.entries import Entry
 from protocol.errors import Corruption, EntriesLost, ErrorCode, InvariantViolation, NewerVersion, PeerFault
 from protocol.message import Message
@@ -70,18 +72,24 @@ class LogReplay:
             self._final_part = part
 
     def begin(self, applied: Index, now: Millis) -> RecoveredState | None:
-        """Return the state that the core starts with. Halt and return None if the store does not belong to the log."""
+        """Return the state that the core starts with. Halt and return None if the store does not belong to the log.
+
+        After a repair of the store the member starts with an empty one, and takes a snapshot.
+        """
         end = self._final_part
         if end is None:
             raise InvariantViolation("the store was opened before the log was complete")
         entries, self.entries = tuple(self.entries), []
         last = entries[-1].index if entries else end.mark.index
-        if not end.mark.index <= applied <= last:
+        story = self._actor.identity.repair
+        is_set_aside = applied == 0 and story is not None and story.damage == Damage.STORE and not story.replaced
+        if not (end.mark.index <= applied <= last or is_set_aside):
             reason = (
                 f"store and log do not belong together: the log holds {end.mark.index + 1}..{last}, the store has "
-                f"applied {applied}; restore the node's whole data directory, or remove it and re-join"
+                f"applied {applied}"
             )
-            self._actor.halt(Halt(reason, failed=True, fatal=True))
+            damage = Damage.LOG if applied > last else Damage.STORE
+            self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage))
             return None
         self._last = last
         self._logged_at = now
@@ -164,6 +172,7 @@ class RaftActor(ActorEffects):
         self.health = NodeHealth(self)
         self.probes = PeerProbes(self)
         self.lost_data = LostData(self)
+        self.repairs = Repairs(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
         self._trace = RaftTrace(identity)
         self._is_traced = False
@@ -195,6 +204,7 @@ class RaftActor(ActorEffects):
         handlers.add(lifecycle.ActorStarted, self._on_actor_started)
         handlers.add(lifecycle.ActorStalled, self.health.on_stalled)
         handlers.add(lifecycle.StopActor, self._on_stop)
+        handlers.add(peer.RepairRequest, self.repairs.on_request)
         self.members.add_handlers(handlers)
         self.snapshots.add_handlers(handlers)
 
@@ -216,6 +226,8 @@ class RaftActor(ActorEffects):
             due = self.probes.due
         if self.members.publish_at is not None:
             due = min(due, self.members.publish_at)
+        if core.elections.abstains:
+            due = min(due, self.removal.ask_at)
         if self.removal.stop_at is not None:
             due = min(due, self.removal.stop_at)
         if self._stopping_until is not None:
@@ -278,7 +290,7 @@ class RaftActor(ActorEffects):
             self.admission.tell_leaving_members(core)
         if self._is_traced:
             self._report_trace(core, ready)
-        if not self.snapshots.installing:
+        if not self.snapshots.installing and not core.lacks_store:
             self._emit_to_applier(core)
         self.snapshots.end_turn(core, now)
         if self._stopping_until is not None and core.leading is None:
@@ -288,6 +300,7 @@ class RaftActor(ActorEffects):
     def measure(self) -> None:
         if self.core is not None:
             metrics.measure(self.core, self.metrics, self.is_connected)
+            self.repairs.measure(self.core)
 
     def check_invariants(self) -> None:
         if self.core is not None:
@@ -344,6 +357,7 @@ class RaftActor(ActorEffects):
         core.replication.observe_round_trip = self._observe_round_trip
         core.elections.avoids_leadership = self.health.avoids_leadership
         self.core = core
+        self.removal.on_start(core, now)
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
 
     def _observe_round_trip(self, member: MemberId, elapsed_ms: int) -> None:
@@ -363,6 +377,10 @@ class RaftActor(ActorEffects):
         if type(message) is peer.ClusterDescription and message.store not in (NO_STORE, self.identity.store):
             # Before the admission: the only member with the data may have been added later, and be unknown here.
             self.lost_data.on_known_with_other_directory(core, source.member, now)
+        if type(message) is peer.PeerRefused and message.may_return and message.store == self.identity.store:
+            # Likewise. Only a member knows the id of this data directory, so one is enough.
+            self.removal.return_as_new_member(core)
+            return
         record = core.configuration.members.get(source.member)
         # This cheap check is for the hot path: a member that sends from the data directory it is bound to.
         known = record is not None and record.store == source.store and source.store != NO_STORE
@@ -372,6 +390,8 @@ class RaftActor(ActorEffects):
             if isinstance(message, peer.PeerMessage):
                 if CHECKS.has(message):
                     CHECKS.of(message)(message, source.member)
+                if core.elections.abstains:
+                    self.removal.on_heard(core, source.member, message)
                 core.step(source.member, message, now)
                 if known and isinstance(message, peer.ConfirmMembership):
                     self.addresses.on_announced(core, source.member, message.peer_urls)
@@ -388,7 +408,7 @@ class RaftActor(ActorEffects):
         except PeerFault as error:
             self.admission.on_fault(source.member, error, now)
         except EntriesLost as lost:
-            self.lost_data.on_entries_lost(core, lost, now)
+            self.lost_data.on_entries_lost(core, lost)
 
     def is_known_member(self, member: MemberId, store: StoreId) -> bool:
         """Whether `member` belongs to the cluster and uses the data directory `store`."""

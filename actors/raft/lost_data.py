@@ -1,8 +1,8 @@
 """What a member does when other members know more about it than its own disk does.
 
 A member that has forgotten votes or entries must not vote: it could help to elect a leader without committed entries.
-So it stops if its directory is empty or an older copy. If it has data that the others do not know, two clusters exist.
-Both go on and report it, because only the operator knows whose data counts.
+So it halts for a repair if its directory is empty or an older copy. If it has data that the others do not know, two
+clusters exist. Both go on and report it, because only the operator knows whose data counts.
 """
 
 from typing import Final
@@ -10,8 +10,8 @@ from typing import Final
 from actors.links.peers import PEER_WARNING_INTERVAL_MS
 from actors.raft.effects import ActorEffects
 from actors.runtime.effects import Halt, Log
+from protocol.damage import Damage
 from protocol.errors import EntriesLost
-from protocol.messages import peer
 from protocol.types import MemberId, Millis
 from raft.core import Raft
 
@@ -22,33 +22,19 @@ TWO_CLUSTERS: Final = (
 )
 
 
-def how_to_replace(member: MemberId) -> str:
-    """Return the remedy for a member that has lost data."""
-    return (
-        f"Bring its own directory back; or remove the member (`etcdctl member remove {member:x}`), add it again, and "
-        "start it with an empty directory and the initial cluster state `existing`. If most members have lost their "
-        "data, first start one that has it with --force-new-cluster"
-    )
-
-
 def empty_directory(member: MemberId) -> str:
-    """Return why a member that has run before cannot start without data, and the remedy."""
+    """Return why a member that has run before cannot start without data."""
     return (
         f"member {member:x} has already been bootstrapped: the cluster knows it with another data directory, and this "
-        f"one is empty. {how_to_replace(member)}"
+        "one is empty"
     )
 
 
 class LostData:
-    """Stops this member if it has lost data, and reports a second cluster."""
+    """Halts this member if it has lost data, and reports a second cluster."""
 
     def __init__(self, actor: ActorEffects) -> None:
         self._actor = actor
-        self.reason: str | None = None
-        """Why this member has halted."""
-        self._lost_since: Millis | None = None
-        """The first of the recent heartbeats that show lost entries."""
-        self._lost_at = Millis(0)
         self._reported_at: Millis | None = None
 
     def on_known_with_other_directory(self, core: Raft, sender: MemberId, now: Millis) -> None:
@@ -56,22 +42,14 @@ class LostData:
         if core.log.last.index > 0:
             self.report_two_clusters(sender, now)
         else:
-            self._halt(empty_directory(core.member))
+            self._halt(Damage.EMPTY, empty_directory(core.member))
 
-    def on_entries_lost(self, core: Raft, lost: EntriesLost, now: Millis) -> None:
-        """Tell the leader, and halt when its heartbeats have shown the loss for an election timeout.
-
-        So a single packet stops no member, and the link to the leader has time to open.
-        """
-        reason = f"member {core.member:x} runs on an older copy of its data directory: {lost}. "
-        reason += how_to_replace(core.member)
-        timeout_ms = core.config.election_timeout_ms
-        if self._lost_since is None or now - self._lost_at >= timeout_ms:
-            self._lost_since = now
-        self._lost_at = now
-        self._actor.send_peer(core.leader, peer.PeerRefused(reason=reason))
-        if now - self._lost_since >= timeout_ms:
-            self._halt(reason if core.log.last.index > 0 else empty_directory(core.member))
+    def on_entries_lost(self, core: Raft, lost: EntriesLost) -> None:
+        """Halt at once: the leader may be the only member that knows, and may fail in the next moment."""
+        if core.log.last.index == 0:
+            self._halt(Damage.EMPTY, empty_directory(core.member))
+        else:
+            self._halt(Damage.OUTDATED, f"member {core.member:x} runs on an older copy of its data directory: {lost}")
 
     def report_two_clusters(self, sender: MemberId, now: Millis) -> None:
         """Count and log a message from a member of another cluster with this cluster's id."""
@@ -80,6 +58,5 @@ class LostData:
             self._reported_at = now
             self._actor.emit(Log("error", "two_clusters", {"peer": f"{sender:x}", "reason": TWO_CLUSTERS}))
 
-    def _halt(self, reason: str) -> None:
-        self.reason = reason
-        self._actor.halt(Halt(reason, failed=True, fatal=True))
+    def _halt(self, damage: Damage, reason: str) -> None:
+        self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage))

@@ -5,6 +5,7 @@ rules for changes, `actors.raft.peers` those for peers.
 
 Invariants: every `ChangeMembers` and `ListMembers` is answered once, unless the gateway restarts; a node stops as
 removed only if its own log has the removal, or if its leader or a majority of the other known voters confirm it.
+A member that restarts votes only after the other voters have had the time to tell it of its removal.
 """
 
 from typing import Final
@@ -14,6 +15,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import empty_directory
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Halt, Log, Send
+from protocol.damage import Damage
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
@@ -48,32 +50,38 @@ class MembershipRequests:
         Only the committed table is used: a node keeps its id even if the change that added it is rolled back.
         """
         configuration = raft_membership.committed_configuration(core)
-        peer_urls = {member: record.peer_urls for member, record in configuration.members.items()}
+        records = configuration.members | configuration.returning
+        peer_urls = {member: record.peer_urls for member, record in records.items() if record.peer_urls}
         if request.founds is not None:
             initial = self._actor.identity.initial_members
             peer_urls |= {each.member: each.peer_urls for each in initial if each.member in configuration.removed}
         found = [member for member, urls in peer_urls.items() if set(urls) == set(request.peer_urls)]
+        # A member that has lost its data can have other URLs in its flags than `member update` has given it.
+        bound = [member for member, record in records.items() if record.store != NO_STORE]
+        found += [member for member in bound if not set(records[member].peer_urls).isdisjoint(request.peer_urls)]
         if not found or core.now < self._join_answered_at.get(found[0], core.now):
             return
         member = found[0]
         self._join_answered_at[member] = Millis(core.now + JOIN_ANSWER_INTERVAL_MS)
+        # The latest table: after a restart this member may not know that it is committed.
+        record = core.configuration.members.get(member) or records.get(member)
+        lost_store = NO_STORE
         if core.log.last.index > 0 and core.configuration.version > request.newest_version:
             refusal = too_old_reason(core.configuration.version, request.newest_version)
+        elif record is not None and record.store != NO_STORE:
+            refusal, lost_store = empty_directory(member), record.store
         else:
             refusal = self._refusal(core, member, request.founds)
         if refusal and core.now >= self._log_refusal_at.get(member, core.now):
             self._log_refusal_at[member] = Millis(core.now + PEER_WARNING_INTERVAL_MS)
             self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": refusal}))
-        described = peer.ClusterDescription(members=configuration.views(), refusal=refusal)
+        described = peer.ClusterDescription(members=configuration.views(), refusal=refusal, store=lost_store)
         self._actor.emit(DialPeer(member))
         self._actor.send_peer(member, described, peer.JOINER)
 
     def _refusal(self, core: Raft, member: MemberId, founds: ClusterId | None) -> str:
-        """Return why a node without data must not start as `member`; "" if it can."""
-        # The latest table: after a restart this member may not know that it is committed.
+        """Return why a node without data must not start as `member`, which has never run; "" if it can."""
         members = core.configuration.members
-        if member in members and members[member].store:
-            return empty_directory(member)
         if founds is None or core.log.last.index == 0:
             return ""
         if member not in members or founds != self._actor.identity.cluster:
@@ -138,6 +146,31 @@ class OwnRemoval:
         """How this node knows that it was removed."""
         self._removal_confirmed: set[MemberId] = set()
         """Members that confirm the removal of this one."""
+        self.ask_at = Millis(0)
+        """While this member abstains: when it next asks the other voters."""
+        self._abstains_until = Millis(0)
+        self._unheard: set[MemberId] = set()
+
+    def on_start(self, core: Raft, now: Millis) -> None:
+        """Abstain until a leader or all other voters have spoken, but at most for an election timeout.
+
+        Members that `actd recover` has removed can be a quorum of their old configuration. They must not elect a leader
+        before a survivor has told them. And the leader can tell a member that runs on an older copy of its directory.
+        """
+        self._unheard = set(core.configuration.all_voters()) - {core.member}
+        core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
+        self._abstains_until = Millis(now + core.config.election_timeout_ms)
+        self.ask_at = now
+
+    def on_heard(self, core: Raft, sender: MemberId, message: peer.PeerMessage) -> None:
+        """Note a raft message: nobody sends one to a member whose removal it knows."""
+        self._unheard.discard(sender)
+        if not self._unheard or (isinstance(message, peer.Heartbeat) and message.term >= core.term):
+            core.elections.abstains = False
+
+    def return_as_new_member(self, core: Raft) -> None:
+        reason = f"member {core.member:x} was removed by a repair or by `actd recover`, and can return under a new id"
+        self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED))
 
     def on_confirmed(self, core: Raft, sender: MemberId, now: Millis) -> None:
         """Note that `sender` refuses this member as removed; stop if that is enough, otherwise ask the others."""
@@ -158,7 +191,9 @@ class OwnRemoval:
 
         It waits an election timeout if a client may wait here for the response to the removal.
         """
-        if self.stop_at is None:
+        if core.member in core.configuration.returning:
+            self.return_as_new_member(core)
+        elif self.stop_at is None:
             self._actor.log("removed_from_cluster", {"member": f"{core.member:x}", "reason": reason})
             changes = core.changes
             has_requests = changes.pending or changes.answered or changes.refused
@@ -167,7 +202,11 @@ class OwnRemoval:
             self._removal_reason = reason
 
     def wake(self, core: Raft, now: Millis) -> None:
-        """Halt the actor if `stop_at` has passed."""
+        """Ask the other voters while this member abstains; halt the actor if `stop_at` has passed."""
+        if core.elections.abstains and now >= self.ask_at:
+            core.elections.abstains = now < self._abstains_until
+            self.ask_at = Millis(now + core.config.heartbeat_interval_ms)
+            core.elections.ask_whether_removed()
         if self.stop_at is None or now < self.stop_at:
             return
         reason = (
@@ -175,3 +214,8 @@ class OwnRemoval:
             "add it as a new member (`etcdctl member add`) and start it with a new data directory"
         )
         self._actor.halt(Halt(reason, fatal=True))
+
+
+def _is_bound(core: Raft) -> bool:
+    own = core.configuration.members.get(core.member)
+    return own is not None and own.store != NO_STORE

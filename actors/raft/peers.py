@@ -139,7 +139,7 @@ class PeerAddresses:
 
     def addresses(self, core: Raft) -> Addresses:
         """Return the URLs to try for each member."""
-        records = self.leaving | core.configuration.members
+        records = core.configuration.returning | self.leaving | core.configuration.members
         urls = {member: connect_urls(record.peer_urls) for member, record in sorted(records.items())} | self._described
         taken = {url for each in urls.values() for url in each}
         for member, announced in self._announced.items():
@@ -293,7 +293,7 @@ class PeerAdmission:
         if self._may_report("store", member, now):
             reason = (
                 f"member {member:x} is bound to another data directory than {store:x}. If that was wiped or replaced, "
-                "remove the member and add it again, so that it gets a new id; otherwise another process uses its id"
+                "the member needs a repair, which gives it a new id; otherwise another process uses its id"
             )
             self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": reason}))
             self._actor.send_peer(member, peer.PeerRefused(reason=reason, store=store))
@@ -303,25 +303,30 @@ class PeerAdmission:
     def _tell_removed(self, core: Raft, member: MemberId, message: Message, now: Millis) -> None:
         # `ConfirmMembership` has an interval of its own, because it contains the address for the reply.
         peer_urls = message.peer_urls if isinstance(message, peer.ConfirmMembership) else ()
-        if not self._may_report("removed, asked" if peer_urls else "removed", member, now, REMOVAL_INTERVAL_MS):
+        # One that can return asks only for an election timeout, and then votes.
+        may_return = member in core.configuration.returning
+        interval_ms = core.config.heartbeat_interval_ms // 2 if may_return else REMOVAL_INTERVAL_MS
+        if not self._may_report("removed, asked" if peer_urls else "removed", member, now, interval_ms):
             return
         if urls := connect_urls(peer_urls):
             # The member table has no address of a removed member any more.
             self._actor.emit(UpdatePeers({**self._addresses.addresses(core), member: urls}))
-        self._send_removal(member)
+        self._send_removal(core, member)
 
     def tell_leaving_members(self, core: Raft) -> None:
         """Send the notice to members whose removal is committed now, and close their links."""
         leaving, removed = self._addresses.leaving, membership.committed_configuration(core).removed
         for member in list(leaving):
             if member in removed and member != core.member:
-                self._send_removal(member)
+                self._send_removal(core, member)
             if member in removed or member not in core.configuration.removed:
                 del leaving[member]
                 self._addresses.update_peers(core)
 
-    def _send_removal(self, member: MemberId) -> None:
+    def _send_removal(self, core: Raft, member: MemberId) -> None:
         refused = peer.PeerRefused(reason=f"member {member:x} was removed from this cluster", removed=True)
+        if (record := core.configuration.returning.get(member)) is not None and record.store != NO_STORE:
+            refused = peer.PeerRefused(reason=refused.reason, removed=True, may_return=True, store=record.store)
         self._actor.send_peer(member, refused)
 
     def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:

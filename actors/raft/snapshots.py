@@ -19,7 +19,6 @@ from protocol.types import NO_MEMBER, MemberId, Millis
 from raft import snapshot
 from raft.configuration import Configuration
 from raft.core import Raft
-from raft.progress import ProgressState
 
 RETRY_ELECTION_TIMEOUTS: Final = 2
 """Election timeouts until the next snapshot for a follower after a failed transfer."""
@@ -139,8 +138,11 @@ class SnapshotScheduler:
         staged = self._staged
         if staged is not None and message.ticket == self._install_ticket:
             snapshot.mark_durable(core)
-            install = raft_applier.InstallSnapshot(stage=staged.stage, index=staged.index, term=staged.term)
-            self._actor.emit(Send("applier", install))
+            self._install(staged)
+
+    def _install(self, staged: raft_applier.SnapshotStaged) -> None:
+        install = raft_applier.InstallSnapshot(stage=staged.stage, index=staged.index, term=staged.term)
+        self._actor.emit(Send("applier", install))
 
     # --- sent snapshots ----------------------------------------------------------------------------
 
@@ -217,7 +219,8 @@ class SnapshotScheduler:
         Configuration.received(offer.configuration, core.newest_version)
         if offer.term > core.term:
             raise PeerFault(f"snapshot {offer.name} is of term {offer.term}, this member is in {core.term}")
-        if offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index)):
+        is_in_log = offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index))
+        if is_in_log and not (core.lacks_store and offer.index >= core.log.mark.index):
             # The log needs no snapshot: report our position to the leader and end the transfer.
             snapshot.report_position(core)
             refusal = peer.SnapshotProgress(transfer=offer.transfer, next_chunk=0, state="refused")
@@ -250,21 +253,25 @@ class SnapshotScheduler:
         if self.installing:
             return
         position = LogPosition(message.term, message.index)
-        mark = snapshot.install(core, message.stage, position, message.configuration)
-        if mark is None:
+        keeps_log = snapshot.replaces_only_store(core, position)
+        mark = None if keeps_log else snapshot.install(core, message.stage, position, message.configuration)
+        if mark is None and not keeps_log:
             snapshot.report_position(core)
             return
         self.installing = True
         self._actor.metrics.gauge(INSTALLING_METRIC, 1)
         self._staged = message
-        self._emit_cut(mark)
-        self._install_ticket = self._cut_ticket
+        if mark is None:
+            self._install(message)  # without a mark: if this is interrupted, the member still lacks its store
+        else:
+            self._emit_cut(mark)
+            self._install_ticket = self._cut_ticket
         self._actor.log("snapshot_install_started", {"index": message.index, "term": message.term})
 
     def _on_installed(self, message: raft_applier.SnapshotInstalled, core: Raft, _now: Millis) -> None:
         if self._staged is None or message.index != self._staged.index:
             return
-        self.installing = False
+        self.installing = core.lacks_store = False
         self._actor.metrics.gauge(INSTALLING_METRIC, 0)
         self._staged = None
         self._actor.log("snapshot_installed", {"index": message.index})
@@ -275,7 +282,7 @@ def _followers_needing_snapshot(core: Raft) -> list[MemberId]:
     """Return the active followers that need a snapshot, sorted."""
     if core.leading is None:
         return []
-    waiting = [progress for progress in core.leading.progress.values() if progress.state is ProgressState.SNAPSHOT]
+    waiting = [progress for progress in core.leading.progress.values() if progress.needs_snapshot]
     since = Millis(core.now - core.config.election_timeout_ms)
     return sorted(progress.member for progress in waiting if progress.replied_since(since))
 
@@ -296,4 +303,4 @@ def _is_in_the_way(core: Raft, to: MemberId) -> bool:
 
 def _needs_snapshot(core: Raft, member: MemberId) -> bool:
     progress = core.leading.progress.get(member) if core.leading is not None else None
-    return progress is not None and progress.state is ProgressState.SNAPSHOT
+    return progress is not None and progress.needs_snapshot

@@ -30,8 +30,10 @@ from actors.links.zmtp import pack_packet, unpack_packet
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.codec import MESSAGE_BYTES_MAX
+from protocol.damage import Damage, Damaged
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
+from protocol.messages.membership import MemberView
 from protocol.node import InitialCluster, InitialMember
 from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, MemberId
@@ -47,6 +49,7 @@ JOIN_TIMEOUT_S: Final = 30.0
 """Time after which a joining node gives up."""
 
 ASK_INTERVAL_MS: Final = 25
+URL_CHARS_MAX: Final = 200
 RETRY_MS: Final = (75, 300)
 """First and longest pause between attempts to connect."""
 
@@ -59,7 +62,7 @@ class JoinedCluster:
         self.member = member
 
     @classmethod
-    def from_reply(cls, header: PeerHeader, description: peer.ClusterDescription) -> "JoinedCluster":
+    def from_reply(cls, header: PeerHeader, members: Sequence[MemberView]) -> "JoinedCluster":
         """Return the content of an answer. The joining node itself is a learner until its log promotes it."""
         initial_members = tuple(
             InitialMember(
@@ -70,7 +73,7 @@ class JoinedCluster:
                 is_learner=view.is_learner or view.member == header.receiver,
                 auto_promote=view.member == header.receiver and not view.is_learner,
             )
-            for view in description.members
+            for view in members
         )
         return cls(InitialCluster(header.cluster, initial_members), header.receiver)
 
@@ -156,9 +159,8 @@ def parse_join_reply(packet: bytes) -> JoinedCluster | None:
         for body in unpack_packet(packet, PEER_HEADER_BYTES):
             description = codec.decode(body, ("ClusterDescription",))
             assert isinstance(description, peer.ClusterDescription), "other kinds are not decoded"
-            if description.refusal:
-                raise StartRefused(description.refusal)
-            return JoinedCluster.from_reply(header, description)
+            _raise_refusal(description)
+            return JoinedCluster.from_reply(header, description.members)
     except (PeerFault, ValueError):
         return None
     return None
@@ -166,6 +168,11 @@ def parse_join_reply(packet: bytes) -> JoinedCluster | None:
 
 class ClusterStarted(StartRefused):
     """A member has answered that its cluster has started."""
+
+
+def _raise_refusal(answer: peer.ClusterDescription) -> None:
+    if answer.refusal:
+        raise Damaged(Damage.EMPTY, answer.refusal) if answer.store != NO_STORE else ClusterStarted(answer.refusal)
 
 
 class Reach(IntEnum):
@@ -196,18 +203,22 @@ class Inquiry:
 
         Raises:
             ClusterStarted: a member knows the cluster as started; the text says what to do.
+            Damaged: this node has lost its data.
         """
         try:
             header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
             if header.version != PEER_WIRE_VERSION:
                 return
             for body in unpack_packet(packet, PEER_HEADER_BYTES):
-                message = codec.decode(body, ("JoinRequest", "ClusterDescription"))
+                message = codec.decode(body, ("JoinRequest", "RepairRequest", "ClusterDescription"))
+                if isinstance(message, peer.RepairRequest) and message.damage != Damage.EMPTY.value:
+                    # It may have the only copy of the data, however damaged.
+                    where = ", ".join(message.peer_urls)[:URL_CHARS_MAX]
+                    raise Damaged(Damage.EMPTY, f"this node has no data, and the member at {where} has run before")
                 if isinstance(message, peer.JoinRequest):
                     self._answered(header.sender, message.peer_urls)
                 elif isinstance(message, peer.ClusterDescription) and header.actor == peer.JOINER:
-                    if message.refusal:
-                        raise ClusterStarted(message.refusal)
+                    _raise_refusal(message)
                     urls = [url for view in message.members if view.member == header.sender for url in view.peer_urls]
                     self._answered(header.sender, urls)
         except (PeerFault, ValueError):

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from protocol.damage import Damage
 from protocol.message import Message
 from protocol.types import MemberId
 
@@ -102,12 +103,13 @@ class Halt:
     """End this actor.
 
     If it `failed`, the loop logs `reason` and the recent events, and the supervisor restarts the actor. A `fatal`
-    failure (corruption, full disk) stops the node, because a restart does not help.
+    failure (corruption, full disk) stops the node, because a restart does not help. With `damage` a repair can.
     """
 
     reason: str
     failed: bool = False
     fatal: bool = False
+    damage: Damage | None = None
 
 
 Effect = Send | SendPeer | UpdatePeers | DialPeer | RunInBackground | SpawnHelper | Log | Halt

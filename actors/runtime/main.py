@@ -19,7 +19,6 @@ from actors.links.poller import SocketPoller
 from actors.links.sockets import Connect
 from actors.runtime.actor import Actor
 from actors.runtime.loop import ActorLoop, now_ms
-from actors.supervisor.data_dir import remember_refusal
 from actors.supervisor.link import SupervisorLink
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
@@ -159,7 +158,7 @@ def run_raft(context: ProcessContext) -> int:
     rng = random.Random(os.urandom(16))
     actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
     actor.probes.start(context.unix_ms)
-    status = run_actor_loop(
+    return run_actor_loop(
         context,
         actor,
         connects_to_peers=True,
@@ -167,9 +166,6 @@ def run_raft(context: ProcessContext) -> int:
         is_known_member=actor.is_known_member,
         on_peer_links=lambda links: setattr(actor, "is_connected", links.is_connected),
     )
-    if actor.lost_data.reason is not None:
-        remember_refusal(context.data_dir, context.identity.store, actor.lost_data.reason)
-    return status
 
 
 def run_wal(context: ProcessContext) -> int:

@@ -141,6 +141,7 @@ class ActorProcesses:
             self._directory.founding.initial_members,
             self._node.client_urls,
             self._node.served_peer_urls,
+            repair=self._directory.last_repair,
         )
         directory = self._directory
         return ProcessContext(

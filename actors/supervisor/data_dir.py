@@ -21,6 +21,7 @@ import os
 import secrets
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import StrEnum
@@ -31,12 +32,15 @@ import structlog
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
+from actors.supervisor.repair import KEPT_DIR, STORIES_FILE, Repair, move_aside, read_stories
 from config.cluster import ClusterConfig
+from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import Corruption, DiskFailed, StartRefused
 from protocol.node import InitialCluster, InitialMember
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 from storage.engine.disk import PosixDisk
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
+from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
 
@@ -56,11 +60,14 @@ LOCK_FILE = "lock"
 NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset(
     (IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR)
-) | {REFUSAL_FILE, "fixtures", "lost+found"}
+) | {REFUSAL_FILE, END_FILE, STORIES_FILE, "fixtures", "lost+found"}
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
 PRIVATE_UMASK: Final = 0o077
+INCARNATION_EPOCH_S: Final = 1_767_225_600
+"""The year 2026. The seconds since then fit an incarnation until 2060."""
+INCARNATION_BY_CLOCK_MAX: Final = 1 << 30
 SOCKET_PATH_BYTES_MAX: Final = 107
 LONGEST_SOCKET_NAME: Final = f"/snapshot_exporter.{1 << 31}"
 
@@ -87,10 +94,7 @@ def check_member_path(data_dir: Path) -> None:
             "once. To start with an empty store, move this directory away"
         )
     if not member.is_dir() and (member.exists() or member.is_symlink()):
-        raise StartRefused(
-            f"{member}: is no directory, and the rest of this member's data is missing. Restore the whole data "
-            "directory; or empty it to start without its data"
-        )
+        raise Damaged(Damage.LOG, f"{member}: is no directory, and the rest of this member's data is missing")
 
 
 def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
@@ -124,22 +128,25 @@ def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
     return MemberPath.NOTE
 
 
-def remember_refusal(data_dir: Path, store: StoreId, reason: str) -> None:
+def remember_refusal(data_dir: Path, store: StoreId, refused: StartRefused) -> None:
     """Store why the node with the data directory `store` must not start. NO_STORE: it has no identity yet."""
+    damage = refused.damage if isinstance(refused, Damaged) else Damage.EMPTY
     with (data_dir / REFUSAL_FILE).open("w") as file:
-        file.write(f"{store:x}\n{reason}\n")
+        file.write(f"{store:x} {damage}\n{refused}\n")
         file.flush()
         os.fsync(file.fileno())
     PosixDisk(data_dir).sync_dir(".")
 
 
-def earlier_refusal(data_dir: Path, store: StoreId) -> str | None:
+def earlier_refusal(data_dir: Path, store: StoreId) -> Damaged | None:
     """Return the stored reason with a way out. None if there is none, or if other data was copied here since."""
     file = data_dir / REFUSAL_FILE
     refused, _, reason = file.read_text(errors="replace").partition("\n") if file.exists() else ("", "", "")
+    refused, _, name = refused.partition(" ")
     if refused != f"{store:x}":
         return None
-    return f"{reason.strip()}. (So said an earlier start. If that no longer holds, remove {file})"
+    damage = Damage(name) if name in list(Damage) else Damage.OUTDATED
+    return Damaged(damage, f"{reason.strip()}. (So said an earlier start. If that no longer holds, remove {file})")
 
 
 def sockets_directory(data_dir: Path) -> Path:
@@ -169,6 +176,18 @@ def stopped_member(data_dir: Path) -> Iterator[None]:
         raise StartRefused(f"{data_dir}: in use by a running node; stop it first") from None
     finally:
         os.close(lock)
+
+
+def has_identity(data_dir: Path) -> bool:
+    """Return whether a directory says who its member is. If not, the initial flags must name the others."""
+    try:
+        return "store" in json.loads((data_dir / IDENTITY_FILE).read_bytes())
+    except (OSError, ValueError, TypeError):
+        return False
+
+
+def new_store_id() -> StoreId:
+    return StoreId(secrets.randbits(62) | 1)
 
 
 def _file_id(path: Path) -> str:
@@ -209,6 +228,9 @@ class DataDirectory:
         self._wal_dir = next((node.wal_dir for node in config.nodes if node.name == name), "")
         self.member: MemberId = NO_MEMBER if join is not None else self.founding.member_id(name)
         self.store = StoreId(0)
+        self.last_repair: RepairStory | None = None
+        self._was_replaced = False
+        """A repair has given the node its identity, so the configuration has another one."""
         self._incarnation = 0
         self._member_path = MemberPath.NOTHING
         self._lock: int | None = None
@@ -222,20 +244,10 @@ class DataDirectory:
 
         Raises:
             StartRefused: the directory cannot be used; the text says why and what to do.
+            Damaged: its data cannot be used. It stays locked; open it again after `repair`.
         """
-        try:
-            self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            # For all files that this process and its children create, such as RocksDB's files and sockets.
-            self.umask = os.umask(PRIVATE_UMASK)
-            self._lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            self._unlock()
-            raise StartRefused(
-                f"{self.path}: in use by another running node; stop that one first, or give this one its own data_dir"
-            ) from None
-        except OSError as error:
-            raise StartRefused(f"{self.path}: cannot be used: {error.strerror}") from error
+        if self._lock is None:
+            self._take_lock()
         self._restrict_permissions()
         identity = self.path / IDENTITY_FILE
         if identity.exists():
@@ -249,33 +261,75 @@ class DataDirectory:
             else:
                 joined = self._join()
                 self.founding, self.member = joined.founding, joined.member
-            self.store = StoreId(secrets.randbits(62) | 1)
+            self.store = new_store_id()
             self._link_log()
             self._write()
         (self.path / REFUSAL_FILE).unlink(missing_ok=True)
         if not (self.path / WAL_DIR).exists():
             self._create_log()
+        self.last_repair = next(reversed(read_stories(PosixDisk(self.path))), None)
         self._remove_sockets()
         self._make_sockets_directory()
+
+    def _take_lock(self) -> None:
+        try:
+            self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            # For all files that this process and its children create, such as RocksDB's files and sockets.
+            self.umask = os.umask(PRIVATE_UMASK)
+            self._lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._unlock()
+            raise StartRefused(
+                f"{self.path}: in use by another running node; stop that one first, or give this one its own data_dir"
+            ) from None
+        except OSError as error:
+            raise StartRefused(f"{self.path}: cannot be used: {error.strerror}") from error
 
     def _check_empty(self) -> None:
         """Refuse a directory without an identity if it has other parts of a member."""
         check_member_path(self.path)
-        if left := [name for name in (WAL_DIR, STORE_DIR) if (self.path / name).exists()]:
-            raise StartRefused(
-                f"{self.path}: has {' and '.join(left)} but no {IDENTITY_FILE}, so a part of this member's data is "
-                "missing. Restore the whole directory; or empty it to start without its data"
-            )
+        if left := [name for name in PosixDisk(self.path).list("") if _is_data(self.path / name)]:
+            missing = f"has {' and '.join(left)} but no {IDENTITY_FILE}, so a part of this member's data is missing"
+            raise Damaged(Damage.LOG, f"{self.path}: {missing}")
 
     def _check_complete(self) -> None:
         """Refuse a directory with an identity if the member has lost its log, or other members have said so."""
         if (refusal := earlier_refusal(self.path, self.store)) is not None:
-            raise StartRefused(refusal)
+            raise refusal
         if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
-            raise StartRefused(
-                f"{(self.path / WAL_DIR).resolve()} is missing, so this member has lost its votes and entries. Mount "
-                "or restore it; or remove the member and add it again with an empty directory"
-            )
+            log = (self.path / WAL_DIR).resolve()
+            raise Damaged(Damage.LOG, f"{log} is missing, so this member has lost its votes and entries")
+
+    def repair(self, repair: Repair) -> RepairStory:
+        """Move the old data aside after the cluster has granted a repair, and store the new identity if there is one.
+
+        Raises:
+            StartRefused: the directory cannot be written.
+        """
+        try:
+            if repair.joined is not None:
+                self._move_linked_log()
+            story = repair.set_aside(PosixDisk(self.path), int(time.time()))
+            if repair.joined is not None:
+                if story.kept and (self.path / IDENTITY_FILE).exists():
+                    shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
+                self.founding, self.member, self.store = repair.joined.founding, repair.joined.member, repair.store
+                self._incarnation, self._was_replaced = 0, True
+                self._link_log()
+                self._write()
+        except (OSError, DiskFailed) as error:
+            raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
+        return story
+
+    def _move_linked_log(self) -> None:
+        """Move a log outside of the data directory aside where it is, because that can be another file system."""
+        link = self.path / WAL_DIR
+        for log in {link.resolve(), (self._log_parent / WAL_DIR).resolve()} - {self.path.resolve() / WAL_DIR}:
+            move_aside(PosixDisk(log.parent), (log.name,))
+        for name in (WAL_DIR, PARTIAL_DIR):
+            if (self.path / name).is_symlink():
+                (self.path / name).unlink()
 
     def _create_log(self) -> None:
         """Create the log before the first incarnation, so that a missing log is a lost one from then on."""
@@ -328,9 +382,17 @@ class DataDirectory:
             self.store = StoreId(int(known["store"], 16))
             self._incarnation = int(known["incarnation"])
             self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
-        except (ValueError, KeyError, TypeError, OSError) as error:
-            raise StartRefused(f"{identity}: not readable as an identity: {error}; restore it from a backup") from error
-        if self._prefers_stored_identity and initial_members:
+            self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
+        except OSError as error:
+            raise StartRefused(f"{identity}: cannot be read: {error.strerror}") from error
+        except (ValueError, KeyError, TypeError) as error:
+            raise Damaged(Damage.LOG, f"{identity}: not readable as an identity: {error}") from error
+        if self._incarnation > 0:
+            # An older copy of the directory must not use a number again: its requests would pass for duplicates.
+            by_clock = min(int(time.time()) - INCARNATION_EPOCH_S, INCARNATION_BY_CLOCK_MAX)
+            self._incarnation = max(self._incarnation, by_clock)
+        is_own = self._prefers_stored_identity or (self._was_replaced and cluster == self.founding.cluster)
+        if is_own and initial_members:
             self.founding, self.member = InitialCluster(cluster, initial_members), member
         elif cluster != self.founding.cluster or member != self.member:
             raise StartRefused(
@@ -365,6 +427,7 @@ class DataDirectory:
                 "store": f"{self.store:x}",
                 "incarnation": self._incarnation,
                 "member_path": self._member_path,
+                "was_replaced": self._was_replaced,
                 "founders": [
                     {
                         "member": f"{initial_member.member:x}",
@@ -450,7 +513,8 @@ class DataDirectory:
     @property
     def _own_names(self) -> frozenset[str]:
         """The node's files and folders. A folder `member` is etcd's."""
-        return NODE_FILE_NAMES | {MEMBER_PATH} if (self.path / MEMBER_PATH).is_file() else NODE_FILE_NAMES
+        names = NODE_FILE_NAMES.union(filter(KEPT_DIR.fullmatch, PosixDisk(self.path).list("")))
+        return names | {MEMBER_PATH} if (self.path / MEMBER_PATH).is_file() else names
 
     def _node_paths(self) -> Iterator[Path]:
         """Yield the directory and all files of the node. Symbolic links are followed on the top level only."""
@@ -461,6 +525,10 @@ class DataDirectory:
             yield self.path / top
             for directory, directories, files in os.walk(self.path / top):
                 yield from (path for name in directories + files if not (path := Path(directory, name)).is_symlink())
+
+
+def _is_data(path: Path) -> bool:
+    return path.exists() and (path.name in (WAL_DIR, STORE_DIR) or KEPT_DIR.fullmatch(path.name) is not None)
 
 
 def _founder(entry: dict[str, Any]) -> InitialMember:

@@ -10,6 +10,7 @@ import signal
 from collections.abc import Callable
 from typing import Final
 
+from protocol.damage import Damage, Damaged
 from protocol.errors import StartRefused
 
 EXIT_FAILED: Final = 1
@@ -38,6 +39,8 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
             os.close(read_end)
             try:
                 result = b"1" + work()
+            except Damaged as damaged:
+                result = f"2{damaged.damage} {damaged}".encode()
             except StartRefused as refused:
                 result = b"0" + str(refused).encode()
             except Exception as error:  # noqa: BLE001 - the parent process reports it
@@ -54,6 +57,9 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
         os.waitpid(pid, 0)
     if result[:1] == b"1":
         return result[1:]
+    if result[:1] == b"2":
+        damage, _, reason = result[1:].decode(errors="replace").partition(" ")
+        raise Damaged(Damage(damage), reason)
     raise StartRefused(result[1:].decode(errors="replace") or "stopped before the start was complete")
 
 

@@ -3,7 +3,8 @@
 It owns the lock of the data directory and the incarnation numbers. It has no ZeroMQ context, thread, event loop or open
 store, so that forking is safe.
 Invariants: raft, wal and applier are restarted together, after all three are reaped; the gateway is restarted alone; a
-fatal failure, or too many restarts in a row, ends the node. An actor is killed only if it hangs
+fatal failure, or too many restarts in a row, ends the node, unless it is damage that a repair can undo
+(`actors/supervisor/repair.py`). An actor is killed only if it hangs
 (`actors/supervisor/watchdog.py`), not because it works or waits for a long time.
 """
 
@@ -30,20 +31,23 @@ from actors.supervisor.children import (
     ActorProcesses,
     RestartPolicy,
 )
-from actors.supervisor.data_dir import DataDirectory, earlier_refusal, remember_refusal
+from actors.supervisor.data_dir import DataDirectory, earlier_refusal, new_store_id, remember_refusal
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.process import EXIT_FAILED, run_in_child_process
+from actors.supervisor.repair import Repair, ask_for_repair
 from actors.supervisor.watchdog import PAUSE_S_MIN, STALLED_S_MIN
 from actors.tls.certificates import is_self_signed, make_peer_certificate
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
-from protocol.errors import PeerFault, StartRefused
+from protocol.damage import Damage, Damaged
+from protocol.errors import DiskFailed, PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle
 from protocol.node import InitialCluster
-from protocol.types import NO_STORE, Incarnation
+from protocol.types import NO_MEMBER, NO_STORE, Incarnation
 from protocol.urls import connect_urls
+from storage.engine.disk import PosixDisk
 
 WATCH_INTERVAL_S: Final = 0.5
 
@@ -93,6 +97,10 @@ class Supervisor:
         self._gateway_reported_stalled = False
         """Whether raft was notified that the gateway is stalled or not running."""
         self._stopping = False
+        self._damaged: Damaged | None = None
+        """Why the actors are being stopped for a repair."""
+        self.was_removed = False
+        """Whether the node has ended because an operator has removed its member."""
         self._failure = ""
         self._signal_read, self._signal_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
@@ -102,19 +110,14 @@ class Supervisor:
         raise_open_files_limit()
         try:
             self._catch_signals()
-            self._directory.open()
-            self._directory.guard_member_path()
-            self._make_peer_certificate()
-            self._start_group()
-            self._start_gateway()
-            self._checked_at = time.monotonic()
-            while not self._stopping:
-                self._watch()
-        except StartRefused as error:
+            while (damaged := self._run_actors()) is not None:
+                self._repair(damaged)
+        except (StartRefused, DiskFailed) as error:
             self._failure = str(error)
         except Exception as error:  # noqa: BLE001 - the actors must be stopped in order
             self._log.exception("supervisor_failed")
             self._failure = f"{type(error).__name__}: {error}"
+        self._stopping = True
         self._stop_all()
         self._directory.close()
         if self._failure:
@@ -123,6 +126,49 @@ class Supervisor:
         return EXIT_FAILED if self._failure else 0
 
     # --- starting ----------------------------------------------------------------------------------
+
+    def _run_actors(self) -> Damaged | None:
+        """Run the actors until the node is to stop, or has stopped them because of the damage that is returned."""
+        try:
+            self._directory.open()
+        except Damaged as damaged:
+            return damaged
+        self._directory.guard_member_path()
+        self._make_peer_certificate()
+        self._start_group()
+        self._start_gateway()
+        self._checked_at = time.monotonic()
+        while not self._is_ending:
+            self._watch()
+        self._stop_all()
+        damaged_now, self._damaged = self._damaged, None
+        return None if self._stopping else damaged_now
+
+    @property
+    def _is_ending(self) -> bool:
+        return self._stopping or self._damaged is not None
+
+    def _repair(self, damaged: Damaged) -> None:
+        """Wait until the cluster grants a repair, and prepare the directory for the next start."""
+        node, directory, config = self._node, self._directory, self._config.raft
+        initial = [each.peer_urls for each in directory.founding.initial_members if each.name != node.name]
+        contacts = [url for urls in (*self._other_peer_urls, *initial) for url in urls]
+        member = directory.member if directory.store != NO_STORE else NO_MEMBER
+        repair = Repair(damaged, (member, directory.store), new_store_id(), node.peer_urls, contacts)
+        repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
+        self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
+        tls = self._peer_tls()
+
+        def ask() -> bytes:
+            report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
+            ask_for_repair(repair, node.peer_listeners, tls, config, report)
+            return repair.joined.pack() if repair.joined is not None else b""
+
+        joined = run_in_child_process(ask, lambda: self._stopping)
+        repair.is_granted, repair.joined = True, JoinedCluster.unpack(joined) if joined else None
+        story = directory.repair(repair)
+        replaced = f"{story.replaced:x}" if story.replaced else ""
+        self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)
 
     def _join(self) -> JoinedCluster:
         """Ask the members of the cluster for this node's member id."""
@@ -138,7 +184,8 @@ class Supervisor:
     def _inquire(self) -> None:
         """Ask the other initial members whether this node can start without data; remember a refusal."""
         node, directory = self._node, self._directory
-        earlier = earlier_refusal(directory.path, NO_STORE)
+        refusal = earlier_refusal(directory.path, NO_STORE)
+        earlier = str(refusal) if refusal is not None else None
         inquiry = Inquiry(directory.founding, directory.member, earlier)
         if not inquiry.unanswered:
             return
@@ -149,8 +196,8 @@ class Supervisor:
         def ask() -> bytes:
             try:
                 inquire(inquiry, node.peer_listeners, tls)
-            except ClusterStarted as refused:
-                remember_refusal(directory.path, NO_STORE, str(refused))
+            except (ClusterStarted, Damaged) as refused:
+                remember_refusal(directory.path, NO_STORE, refused)
                 raise
             self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
             return b""
@@ -238,9 +285,9 @@ class Supervisor:
         self._reap_all()
         self._check_progress()
         now = time.monotonic()
-        if self._restart_group_at is not None and now >= self._restart_group_at and not self._stopping:
+        if self._restart_group_at is not None and now >= self._restart_group_at and not self._is_ending:
             self._start_group()
-        if self._restart_gateway_at is not None and now >= self._restart_gateway_at and not self._stopping:
+        if self._restart_gateway_at is not None and now >= self._restart_gateway_at and not self._is_ending:
             self._start_gateway()
 
     def _timeout_ms(self) -> int:
@@ -334,12 +381,12 @@ class Supervisor:
             ended = lifecycle.HelperEnded(helper=child.role, failure="" if ended_well else reason)
             self._children.send(HELPER_REQUESTERS.get(child.role, "raft"), ended)
             return
-        if self._stopping:
+        if self._is_ending:
             return
         message = child.supervisor_link.progress.last_message
         self._log.error("actor_died", role=child.role, pid=child.pid, reason=reason, last_message=message)
         if child.halted is not None and child.halted.fatal:
-            self._give_up(f"{child.role}: {reason}")
+            self._on_fatal(child.halted)
             return
         # raft reports that the group has started when the whole log is applied, including the entry that may have
         # caused the previous death.
@@ -362,8 +409,18 @@ class Supervisor:
         for other in [other for other in self._children.running.values() if other.role != "gateway"]:
             self._children.kill(other)
             if other.halted is not None and other.halted.fatal:
-                self._give_up(f"{other.role}: {other.halted.reason}")
+                self._on_fatal(other.halted)
         self._restart_group_at = time.monotonic() + wait
+
+    def _on_fatal(self, halted: lifecycle.ActorHalted) -> None:
+        reason = f"{halted.actor}: {halted.reason}"
+        if halted.damage is None:
+            self.was_removed = not halted.failed
+            self._give_up(reason)
+        elif self._damaged is None:
+            self._damaged = Damaged(halted.damage, reason)
+            if halted.damage not in (Damage.LOG, Damage.STORE):  # each start finds these itself
+                remember_refusal(self._directory.path, self._directory.store, self._damaged)
 
     def _give_up(self, reason: str) -> None:
         if not self._failure:
@@ -374,7 +431,6 @@ class Supervisor:
 
     def _stop_all(self) -> None:
         """Stop the gateway first, then raft, then wal and applier; kill actors that do not stop in time."""
-        self._stopping = True
         for roles in (("gateway", *HELPERS), ("raft",), ("wal", "applier")):
             for role in roles:
                 child = self._children.find(role)

@@ -414,6 +414,14 @@ CLUSTER_FLAGS: Final = (
     Flag("pre-vote", Kind.BOOLEAN, "true", _I, "pre-vote is always enabled"),
     Flag("max-learners", Kind.NUMBER, "1", _S, "maximum number of learners"),
     Flag(
+        "max-repairs",
+        Kind.NUMBER,
+        "3",
+        _S,
+        "how often in an hour a damaged member repairs itself before it stops; 0: never",
+        is_actd_only=True,
+    ),
+    Flag(
         "learners-serve-clients",
         Kind.BOOLEAN,
         "false",

@@ -40,6 +40,7 @@ RAFT_FLAGS: Final = {
     "heartbeat_interval_ms": "heartbeat-interval",
     "election_timeout_ms": "election-timeout",
     "max_learners": "max-learners",
+    "max_repairs": "max-repairs",
     "snapshot_count": "snapshot-count",
     "snapshot_catchup_entries": "snapshot-catchup-entries",
 }

@@ -1,5 +1,6 @@
 """Messages between the supervisor and the actors of its node: start, health, metrics and end."""
 
+from protocol.damage import Damage
 from protocol.message import LocalMessage
 from protocol.types import Incarnation
 
@@ -54,13 +55,17 @@ class SpawnRequested(LocalMessage):
 
 
 class ActorHalted(LocalMessage):
-    """An actor is about to end for `reason`; `recent_events` has its last log events, the newest last."""
+    """An actor is about to end for `reason`; `recent_events` has its last log events, the newest last.
+
+    `damage`: the reason is in the node's data, so a repair can help.
+    """
 
     actor: str
     reason: str
     failed: bool
     fatal: bool
     recent_events: tuple[str, ...]
+    damage: Damage | None = None
 
 
 class NodeStopped(LocalMessage):

@@ -11,7 +11,7 @@ from protocol.entries import Entry, LogPosition
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
-from protocol.types import NO_STORE, ClusterId, Count, Index, StoreId, Term
+from protocol.types import NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
 
 
@@ -76,11 +76,13 @@ class AppendEntriesReply(PeerMessage):
 class Heartbeat(PeerMessage):
     """The leader of `term` is alive; `commit` is never beyond the entries that the follower is known to have.
 
-    `round` identifies the newest ReadIndex round of the term (0: none yet).
+    `round` identifies the newest ReadIndex round of the term (0: none yet). `commit_term` is the term of the entry at
+    `commit`, or 0 if the leader no longer has it; a follower with another one has lost entries.
     """
 
     commit: Index
     round: Count
+    commit_term: Term = Term(0)
 
 
 class HeartbeatReply(PeerMessage):
@@ -88,11 +90,13 @@ class HeartbeatReply(PeerMessage):
 
     `serving_clients`: clients write, read or watch at this follower, so late replication delays them.
     `newest_version`: the newest cluster version that the follower can read.
+    `lacks_store`: the follower has its log, but needs a snapshot in place of its store.
     """
 
     round: Count
     serving_clients: bool = False
     newest_version: Version = NEWEST
+    lacks_store: bool = False
 
 
 class ForwardProposal(PeerMessage):
@@ -188,9 +192,9 @@ class TimeoutNow(PeerMessage):
 class ConfirmMembership(PeerMessage):
     """Ask another member whether the sender still belongs to the cluster. Has no effect on consensus.
 
-    A member sends it when it has no leader and cannot campaign or has campaigned without success: it may have missed
-    the notice of its removal. It also sends it while it is not where the member table says. `peer_urls` are the
-    sender's, and the receiver tries them too.
+    A member sends it at its start, and when it has no leader and cannot campaign or has campaigned without success: it
+    may have missed the notice of its removal. It also sends it while it is not where the member table says.
+    `peer_urls` are the sender's, and the receiver tries them too.
     """
 
     peer_urls: tuple[str, ...] = ()
@@ -200,12 +204,14 @@ class PeerRefused(Message):
     """The receiver's packets are refused; `reason` is for operators. It is not a raft message and has no term.
 
     `removed`: the receiver was removed from the cluster, and its id can never return.
+    `may_return`: the receiver was removed, but not by an operator, so it can repair itself.
     `store`: the data directory that was refused. A receiver with another data directory ignores the message, because
     another node has used its id.
     """
 
     reason: str
     removed: bool = False
+    may_return: bool = False
     store: StoreId = NO_STORE
 
 
@@ -239,12 +245,45 @@ class ClusterDescription(Message):
 
     It answers a `JoinRequest`. Leaders and candidates also send it to members that do not reply, because those may not
     know the cluster or the sender's address. `store` is the receiver's data directory according to the sender's log.
-    Only members know that number, so the receiver trusts a sender that its own log does not contain yet.
+    Only members know that number, so the receiver trusts a sender that its own log does not contain yet. With a
+    refusal it says that the node has lost this directory.
     """
 
     members: tuple[MemberView, ...]
     refusal: str
     store: StoreId = NO_STORE
+
+
+class RepairRequest(Message):
+    """A damaged node asks for its repair; its packet header has zeros for cluster and member.
+
+    `member` is its old id, or 0 if it knows none; `damage` is a `protocol.damage.Damage`; `store` is the id that its
+    data directory will have with a new identity; `ticket` is from the leader's last answer.
+    """
+
+    peer_urls: tuple[str, ...]
+    member: MemberId
+    damage: Literal["store", "log", "empty", "outdated", "differs", "removed"]
+    store: StoreId
+    ticket: bytes
+    newest_version: Version = NEWEST
+
+
+RepairVerdict = Literal["wait", "keep", "replaced", "refused"]
+
+
+class RepairReply(Message):
+    """The answer to the `RepairRequest` with this `store`. It goes to the address of the member in the packet header.
+
+    "wait": ask again; `reason` says for what. "keep": only replace the store. "replaced": start without data as the
+    member in the header. "refused": stop, for `reason`.
+    """
+
+    store: StoreId
+    verdict: RepairVerdict
+    reason: str
+    ticket: bytes
+    members: tuple[MemberView, ...]
 
 
 class OfferSnapshot(Message):
@@ -305,6 +344,6 @@ HELPER_KINDS: Final = {
 }
 """The helpers that other members send messages to, and the kinds that the raft process relays to each."""
 JOINER: Final = "joiner"
-"""The actor in the packet header of an answer to `JoinRequest`."""
-JOINING_NODE_KINDS: Final = frozenset({"JoinRequest"})
+"""The actor in the packet header of an answer to `JoinRequest` or `RepairRequest`."""
+JOINING_NODE_KINDS: Final = frozenset({"JoinRequest", "RepairRequest"})
 """The kinds that a node accepts with a header without cluster."""

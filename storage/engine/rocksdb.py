@@ -29,7 +29,7 @@ from rocksdict import (
 )
 
 from config.cluster import StorageConfig
-from protocol.errors import Corruption, DiskFailed
+from protocol.errors import Corruption, DiskFailed, StoreDamaged
 from storage.engine.disk import DISK_HINTS
 from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Timings, no_report
 
@@ -270,9 +270,9 @@ def _check(iterator: Any, bounds: ReadOptions) -> None:
 
 
 def _failure(what: str, error: Exception) -> Corruption | DiskFailed:
-    """Return `Corruption` if RocksDB's message names it, otherwise `DiskFailed`."""
+    """Return `StoreDamaged` if RocksDB's message names corruption or a missing file, otherwise `DiskFailed`."""
     text = f"{what}: {error}"
-    if "Corruption" in text:
-        return Corruption(text)
+    if "Corruption" in text or ("No such file" in text and "MANIFEST" in text):
+        return StoreDamaged(text)
     hint = next((hint for number, hint in DISK_HINTS.items() if os.strerror(number) in text), "")
     return DiskFailed(f"{text} ({hint})" if hint else text)

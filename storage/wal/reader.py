@@ -6,7 +6,8 @@ To distinguish a power failure from damage: a frame is written only after the sy
 failure damages only the last frame. If another frame starts after an invalid one, that is damage. A segment is used
 only after its head is durable and the previous segment is sealed. So an unreadable head after an unsealed segment is an
 unfinished segment; any other unreadable head is damage, and so is a sealed segment without a next one. The mark must
-cover all entries before the oldest segment; otherwise, a segment is missing.
+cover all entries before the oldest segment; otherwise, a segment is missing. `storage.wal.end` tells a torn
+last frame from a damaged or lost one.
 """
 
 from typing import Final, NamedTuple
@@ -15,6 +16,7 @@ from protocol.entries import LOG_START, Entry, HardState, LogMark
 from protocol.errors import Corruption
 from protocol.types import NO_MEMBER, Index, Term
 from storage.engine.engine import ProgressCallback, no_report
+from storage.wal.end import is_torn
 from storage.wal.format import (
     HEAD_BYTES,
     Frame,
@@ -94,6 +96,8 @@ class SegmentScan(NamedTuple):
     later_at: int | None
     """Offset of a later frame, if one starts after `end`; then the frame at `end` is damaged."""
     bytes_allocated: int
+    is_torn: bool = True
+    """Whether an interrupted write explains the stray bytes."""
 
     @property
     def path(self) -> str:
@@ -130,7 +134,8 @@ def scan_segment(name: str, data: bytes, on_progress: ProgressCallback = no_repo
         offset, chain = raw.end, raw.crc
     stray = 0 if sealed else _stray(data, offset)
     later = find_frame(data, offset + 8, head_crc) if stray else None
-    return SegmentScan(name, head, head_crc, tuple(frames), offset, chain, sealed, stray, later, len(data))
+    torn = is_torn(data, offset, stray, head_crc)
+    return SegmentScan(name, head, head_crc, tuple(frames), offset, chain, sealed, stray, later, len(data), torn)
 
 
 def _stray(data: bytes, offset: int) -> int:

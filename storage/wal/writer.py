@@ -22,6 +22,7 @@ from protocol.types import NO_MEMBER, Index
 from storage.engine.disk import Disk, DiskFile
 from storage.engine.engine import ProgressCallback, no_report
 from storage.snapshot_dirs import STORE_DIR
+from storage.wal.end import END_BYTES, END_FILE, pack_end, unpack_end
 from storage.wal.format import HEAD_BYTES, SEAL, Frame, SegmentHead, pack_frame, pack_head, segment_name
 from storage.wal.reader import EMPTY_MARK, EMPTY_STATE, WAL_DIR, LogReader, SegmentScan
 
@@ -59,6 +60,7 @@ class Wal:
         self._on_progress = on_progress
         self._segments: list[Segment] = []
         self._file: DiskFile | None = None
+        self._end_file: DiskFile | None = None
         self._offset = 0
         self._zeros_to = 0
         """Offset up to which the current segment's blocks are written, possibly with zeros."""
@@ -86,11 +88,15 @@ class Wal:
             wal._recover()
         elif disk.exists(STORE_DIR):
             raise Corruption(
-                f"{WAL_DIR}/ is missing although {STORE_DIR}/ is there, so this member has lost its votes and entries. "
-                "Restore the directory, or remove the member and add it again with an empty one"
+                f"{WAL_DIR}/ is missing although {STORE_DIR}/ is there, so this member has lost its votes and entries"
             )
         else:
             wal._create()
+        is_new = not disk.exists(END_FILE)
+        wal._end_file = disk.open(END_FILE, create=True)
+        if is_new:
+            disk.sync_dir("")
+        wal._note_end()
         return wal
 
     # --- writing -----------------------------------------------------------------------------------
@@ -141,6 +147,9 @@ class Wal:
         if self._file is not None:
             self._file.close()
             self._file = None
+        if self._end_file is not None:
+            self._end_file.close()
+            self._end_file = None
 
     def _write(self, frame: Frame) -> int:
         data, crc = pack_frame(frame, self._chain, self._head_crc, self._offset)
@@ -158,7 +167,12 @@ class Wal:
         file.sync()
         self._offset = end
         self._chain = crc
+        self._note_end()
         return size
+
+    def _note_end(self) -> None:
+        assert self._end_file is not None, "the log is open"
+        self._end_file.write_at(0, pack_end(self._owner.store, self._segments[-1].segment_number, self._offset))
 
     def _next_segment(self) -> None:
         """Start a new segment, then seal the old one.
@@ -210,10 +224,7 @@ class Wal:
         reader = LogReader(self._on_progress)
         names = [name for name in self._disk.list(WAL_DIR) if name.endswith(".wal")]
         if not names:
-            raise Corruption(
-                f"{WAL_DIR}/ is empty, so this member has lost its votes and entries. Restore the segments, or remove "
-                "the member and add it again with an empty directory"
-            )
+            raise Corruption(f"{WAL_DIR}/ is empty, so this member has lost its votes and entries")
         for name in names:
             scan = reader.take(name, self._content(f"{WAL_DIR}/{name}"), last=name == names[-1])
             if scan is not None and scan.head is not None:
@@ -221,11 +232,23 @@ class Wal:
             self._raise_first_problem(reader)
         reader.finish()
         self._raise_first_problem(reader)
+        if self._disk.exists(END_FILE):
+            self._check_end(reader.segments[-1])
         self.hard_state = reader.replay.hard_state
         self.mark = reader.replay.mark
         self.last_index = reader.replay.last_index
         self.recovered = reader.replay.behind_mark()
         self._repair(reader)
+
+    def _check_end(self, newest: SegmentScan) -> None:
+        """Raise `Corruption` if the log has lost its end, or may have. An operator who accepts it removes the note."""
+        assert newest.head is not None, "only segments with a head are kept"
+        segment_number, offset = unpack_end(self._content(END_FILE)[:END_BYTES], self._owner.store)
+        if (newest.head.segment_number, newest.end) < (segment_number, offset):
+            durable = f"{END_FILE} says that it was durable up to offset {offset} of segment {segment_number}"
+            raise Corruption(f"{newest.path}: offset {newest.end}: the log ends here, but {durable}")
+        if not newest.is_torn:
+            raise Corruption(f"{newest.path}: offset {newest.end}: the last frame is complete, but damaged")
 
     def _content(self, path: str) -> bytes:
         file = self._disk.open(path)

@@ -1,4 +1,7 @@
-"""A node with a bad directory or disk stops with the file and the reason; the other nodes continue to serve."""
+"""A node with a bad directory or disk stops with the file and the reason; the other nodes continue to serve.
+
+Repairs are off here: `tests/interop/test_repair.py` has them.
+"""
 
 import json
 import os
@@ -133,7 +136,7 @@ LOCKS = (lock_the_directory, lock_the_log, lock_the_store, lock_the_parent)
 @pytest.fixture(scope="module")
 def two_of_three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster that serves with n1 and n3 while n2 is stopped; the log of n2 is truncated and has several files."""
-    raft = {"snapshot_count": 50, "snapshot_catchup_entries": 40}
+    raft = {"snapshot_count": 50, "snapshot_catchup_entries": 40, "max_repairs": 0}
     made = Cluster(tmp_path_factory.mktemp("bad"), raft=raft, storage={"wal_segment_bytes": 4096})
     with running(made):
         made.launch("n2")

@@ -114,7 +114,6 @@ def test_cluster_grows_and_replaces_its_first_leader(growing: GrowingCluster) ->
         assert client.members()[0].client_urls != ()
 
     _add_learner_and_promote(growing)
-    _check_wiped_member_is_refused(growing)
 
     first.kill_node("n3")
     with first.client("n2") as client:
@@ -168,12 +167,3 @@ def _add_learner_and_promote(growing: GrowingCluster) -> None:
 
         wait_until(promoted, 30, "the learner is in sync")
     growing.await_voter("n3")
-
-
-def _check_wiped_member_is_refused(growing: GrowingCluster) -> None:
-    growing.first.kill_node("n3")
-    growing.join("n3", data="-wiped")
-    assert "has already been bootstrapped" in growing.await_end("n3")
-    growing.join("n3")
-    with growing.first.client("n3") as client:
-        put_until_acknowledged(client, "through", "n3")  # with its own data the node continues

@@ -13,6 +13,8 @@ from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 BOOTSTRAPPED = "has already been bootstrapped"
+NO_REPAIRS = "--max-repairs=0"
+"""So a node ends with its reason. `test_repair.py` has what it does otherwise."""
 
 
 class Member(FlagNode):
@@ -90,7 +92,7 @@ def running(tmp_path: Path) -> Iterator[Running]:
 
 def test_two_lost_disks_are_refused_and_the_remedy_brings_the_data_back(running: Running) -> None:
     """With TLS between the members. The two also stay out while the member with the data is restarted."""
-    survivor, *lost = running(3, "--peer-auto-tls", scheme="https")
+    survivor, *lost = running(3, "--peer-auto-tls", NO_REPAIRS, scheme="https")
     for member in lost:
         member.lose_disk()
     for member in lost:
@@ -116,7 +118,7 @@ def test_two_lost_disks_are_refused_and_the_remedy_brings_the_data_back(running:
 
 def test_member_with_the_data_that_returns_stops_an_empty_node_and_reports_a_second_cluster(running: Running) -> None:
     """The nodes without data start while it is down: first one of them, then a majority."""
-    survivor, second, third = running(3)
+    survivor, second, third = running(3, NO_REPAIRS)
     survivor.kill()
     second.lose_disk()
     third.lose_disk()
@@ -136,25 +138,8 @@ def test_member_with_the_data_that_returns_stops_an_empty_node_and_reports_a_sec
     assert READY not in survivor.log
 
 
-def test_follower_from_an_older_copy_is_named_by_both_sides(running: Running, tmp_path: Path) -> None:
-    """It stops. The leader must stay the same, because only it knows what the follower has acknowledged."""
-    members = running(3, "--election-timeout=3000")
-    leader = next(member for member in members if ", true, " in etcdctl(member.endpoint, "endpoint", "status"))
-    follower = next(member for member in members if member is not leader)
-    follower.kill()
-    shutil.copytree(follower.data, tmp_path / "copy")
-    start(follower)
-    for value in ("newer", "newest"):
-        etcdctl(follower.endpoint, "put", "precious", value)
-    follower.lose_disk()
-    (tmp_path / "copy").rename(follower.data)
-    follower.start()
-    follower.await_refusal("runs on an older copy of its data directory")
-    leader.await_line("runs on an older copy of its data directory")
-
-
-def test_node_of_a_cluster_file_with_a_lost_disk_is_refused(tmp_path: Path) -> None:
-    """Each node is started by an `actd launch` of its own. The third one is never started, and is not needed."""
+def test_node_of_a_cluster_file_with_a_lost_disk_repairs_itself(tmp_path: Path) -> None:
+    """Each node is started by an `actd launch` of its own. The new id is not in the file, and outlasts a restart."""
     tables = [
         f'[[nodes]]\nname = "{name}"\n'
         f'client = "127.0.0.1:{client}"\npeer = "127.0.0.1:{peer}"\nzmq = "127.0.0.1:{zmq}"\n'
@@ -163,19 +148,24 @@ def test_node_of_a_cluster_file_with_a_lost_disk_is_refused(tmp_path: Path) -> N
     ]
     (tmp_path / "cluster.toml").write_text('token = "lost"\n' + "".join(tables))
     command = ["launch", "cluster.toml", "--data-dir=."]
-    first, second = (FlagNode(tmp_path, name, [*command, f"--node={name}"]) for name in ("n1", "n2"))
+    nodes = [FlagNode(tmp_path, name, [*command, f"--node={name}"]) for name in ("n1", "n2", "n3")]
+    second = nodes[1]
     try:
-        first.start()
-        second.start()
-        wait_until(lambda: "actd is up" in second.log, START_S, lambda: second.log)
+        for node in nodes:
+            node.start()
+        wait_until(lambda: all("actd is up" in node.log for node in nodes), START_S, lambda: second.log)
         second.stop()
         shutil.rmtree(tmp_path / "n2")
         second.start()
-        assert second.await_end() == 1
+        wait_until(lambda: "actd is up" in second.log, START_S, lambda: second.log)
         assert BOOTSTRAPPED in second.log
+        second.stop()
+        second.start()
+        wait_until(lambda: "actd is up" in second.log, START_S, lambda: second.log)
+        assert "repair_needed" not in second.log
     finally:
-        first.close()
-        second.close()
+        for node in nodes:
+            node.close()
 
 
 def test_snapshot_of_a_killed_member_is_served_only_with_force_new_cluster(running: Running, tmp_path: Path) -> None:

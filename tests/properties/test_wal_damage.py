@@ -116,7 +116,7 @@ def test_torn_last_frame_removes_only_its_own_entry(count: int, seed: int, noise
 @pytest.mark.parametrize("count", [1, 30, ENTRIES])
 def test_removed_frame_does_not_reappear(count: int) -> None:
     """Shorter frames overwrite a longer torn one; its remaining bytes are not read as frames."""
-    disk = write_log(count)
+    disk = disk_with(dict(log_files(count)))
     path = f"wal/{disk.list('wal')[-1]}"
     file = disk.open(path)
     whole = file.read_at(0, file.size())

@@ -9,8 +9,8 @@ from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, 
 
 from actors.gateway.actor import Gateway
 from actors.raft.lost_data import LostData
-from actors.raft.members import MembershipRequests
 from actors.raft.peers import PeerAdmission
+from actors.runtime import bootstrap
 from actors.runtime.actor import Actor
 from config.cluster import RaftConfig
 from protocol.entries import LogMark, LogPosition
@@ -342,4 +342,4 @@ LOST_DISKS = Nodes(
 )
 def lets_empty_nodes_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """They elect a leader, and serve an empty store."""
-    monkeypatch.setattr(MembershipRequests, "_refusal", lambda *_arguments: "")
+    monkeypatch.setattr(bootstrap, "_raise_refusal", lambda *_arguments: None)

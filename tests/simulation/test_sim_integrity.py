@@ -15,6 +15,7 @@ from protocol.types import Incarnation
 from storage.mvcc.records import KV, KV_END, LOG, LOG_END
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
+from testing.simulator.cluster.repairing_node import SelfRepair
 from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import FaultPlan
@@ -24,9 +25,10 @@ CONFIG = CONFIG.model_copy(update={"storage": CONFIG.storage.model_copy(update={
 SECOND_US = 1_000_000
 
 
-def world_of(seed: int) -> World:
+def world_of(seed: int, max_repairs: int = 0) -> World:
     """Return a cluster of three members with a few hundred revisions, whose clients have stopped."""
-    world = World(seed, CONFIG, FaultPlan(NO_NETWORK_FAULTS, {}), ProductionActorFactory(CONFIG), clients_max=3)
+    config = CONFIG.model_copy(update={"raft": CONFIG.raft.model_copy(update={"max_repairs": max_repairs})})
+    world = World(seed, config, FaultPlan(NO_NETWORK_FAULTS, {}), ProductionActorFactory(config), clients_max=3)
     for node in world.nodes:
         node.boot()
     for client in world.clients:
@@ -86,7 +88,7 @@ def test_equal_stores_raise_no_alarm() -> None:
     ids=["history-0", "history-1", "history-2", "pairs-0"],
 )
 def test_member_with_corrupt_store_is_quarantined(table: bytes, end: bytes, number: int) -> None:
-    """CORRUPT is raised for this member only, leader or not. It serves no reads, and no member takes writes."""
+    """With repairs off, CORRUPT is raised for this member only. It serves no reads, and no member takes writes."""
     world = world_of(2)
     corrupt_table(world, number, table, end)
     world.run_until(world.now_us + 10 * SECOND_US)
@@ -95,3 +97,16 @@ def test_member_with_corrupt_store_is_quarantined(table: bytes, end: bytes, numb
     for at, node in enumerate(world.nodes):
         expected = ErrorCode.CORRUPT if at == number else ErrorCode.OK
         assert read_code(world, at) == expected, node.name
+
+
+@pytest.mark.parametrize(("table", "end", "is_leader"), [(LOG, LOG_END, True), (KV, KV_END, False)])
+def test_member_with_corrupt_store_repairs_itself_without_an_alarm(table: bytes, end: bytes, is_leader: bool) -> None:
+    world = world_of(2, max_repairs=1)
+    number, node = next(each for each in enumerate(world.nodes) if (each[1] is world.leader()) == is_leader)
+    node.self_repair = SelfRepair(node, {node.member})
+    corrupt_table(world, number, table, end)
+    world.run_until(world.now_us + 15 * SECOND_US)
+    assert world.counts["repair_for_differs"] == world.counts["repair_new_identity"] == 1
+    assert node.member in world.logs.configurations.committed[-1].configuration.voters
+    assert alarms(world) == [{}, {}, {}]
+    assert len({world.actor_factory.hash_kv(applier(world, at)) for at in range(3)}) == 1

@@ -17,7 +17,7 @@ from raft.membership import PROMOTION_LAG_ENTRIES_MAX
 from raft.quorum import VoteResult, vote_result
 from testing.simulator.checks.checked_process import CheckedProcess
 from testing.simulator.checks.tracked_configurations import Configurations, PlacedConfiguration
-from testing.simulator.checks.tracked_logs import NodeLogs
+from testing.simulator.checks.tracked_logs import LogImage, NodeLogs
 from testing.simulator.runs.failures import SimulationFailed
 
 NOT_YET: Final = 1 << 62
@@ -42,6 +42,8 @@ class CommittedByMajority:
         self._logs = logs
         self._replaced_logs = replaced_logs
         self._configurations = configurations
+        self.lost_logs: list[tuple[MemberId, LogImage]] = []
+        """The logs that members had before a repair or a rollback."""
         self._at_election: dict[int, list[PlacedConfiguration]] = {}
         """By term: the configurations in the leader's log when it was elected."""
         self._appended: dict[int, list[PlacedConfiguration]] = {}
@@ -59,6 +61,7 @@ class CommittedByMajority:
     def check(self, process: CheckedProcess, entry: Entry, term: int) -> None:
         """Check an entry that is applied for the first time by a node in `term`."""
         holders = {member for member, name in self._configurations.names.items() if self._holds(name, entry)}
+        holders |= {member for member, log in self.lost_logs if log.holds(entry.index, entry.term)}
         base = self._configurations.committed[-1]
         if _won(base.configuration, holders):
             return
@@ -69,7 +72,7 @@ class CommittedByMajority:
             if placed.index > base.index
         ]
         if not any(_won(placed.configuration, holders) for placed in later):
-            names = sorted(self._configurations.names[member] for member in holders)
+            names = sorted(self._configurations.names.get(member, f"{member:x}") for member in holders)
             durable_on = (
                 f"durable on {', '.join(names)} of {_describe_configuration(self._configurations, base.configuration)}"
             )
@@ -170,7 +173,8 @@ class OneStepAtATime:
     def _check_caught_up(self, process: CheckedProcess, member: MemberId, placed: PlacedConfiguration) -> None:
         name = self._configurations.names.get(member)
         last = self._logs[name].durable.last if name is not None else -1
-        if last < placed.index - 1 - PROMOTION_LAG_ENTRIES_MAX or name is None:
+        last = max([last, *(log.last for each, log in self._majority.lost_logs if each == member)])
+        if last < max(0, placed.index - 1 - PROMOTION_LAG_ENTRIES_MAX):
             text = f"{process!r} promotes {name or 'a member without a machine'} at {placed.index}, which has {last}"
             raise SimulationFailed("new voter has caught up", text)
 

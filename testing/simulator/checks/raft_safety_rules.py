@@ -346,6 +346,16 @@ class Checkers:
         """Handle the return of a node's own disk."""
         self.logs[node] = self._replaced_logs.pop(node)
 
+    def change_log(self, node: str, member: MemberId, initial: Configuration, logs: NodeLogs) -> None:
+        """Handle a machine that goes on as `member` with another log. What it had still counts for majorities."""
+        names = self.configurations.names
+        for old in [each for each, name in names.items() if name == node]:
+            self._majority.lost_logs.append((old, self.logs[node].durable))
+            del names[old]
+        self.logs[node] = logs
+        self.join(node, member, initial)
+        self.on_group(node)
+
     def on_send(self, process: CheckedProcess, to: str, message: Message) -> None:
         for rule in self._rules.get(type(message), ()):
             rule(process, message)

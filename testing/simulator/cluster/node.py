@@ -14,6 +14,7 @@ from actors.runtime.bootstrap import JoinedCluster
 from actors.runtime.effects import Halt, SpawnHelper
 from actors.supervisor.children import HELPER_REQUESTERS
 from protocol.codec import decode, encode
+from protocol.damage import Damaged
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
 from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis, StoreId
@@ -31,6 +32,7 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 
 if TYPE_CHECKING:
     from testing.simulator.clients.history import Call
+    from testing.simulator.cluster.repairing_node import RepairingNode, SelfRepair
     from testing.simulator.cluster.world import World
 
 RESTART_GROUP: Final = ("wal", "applier", "raft")
@@ -56,8 +58,10 @@ class SimNode:
         self.initial_members = () if contacts is not None else world.initial_members
         """The initial members, which it uses until its log has a configuration."""
         self.contacts = contacts or ()
-        self.joining_node: JoiningNode | InquiringNode | None = None
-        """The join request in progress, if there is one."""
+        self.joining_node: JoiningNode | InquiringNode | RepairingNode | None = None
+        """The question that the machine asks before its actors run, if there is one."""
+        self.self_repair: SelfRepair | None = None
+        """Without it the machine stops at damage, and a fault undoes the damage."""
         self.peer_urls = initial_member.peer_urls
         """The peer URLs in its configuration file."""
         self.reachable_peer_urls = initial_member.peer_urls
@@ -169,11 +173,13 @@ class SimNode:
         self.clock.set(ahead_us=self.rng.randrange(10**9))
         self.faulty_disk = FaultyDisk(self.disk, self.sync_latency_us)
         self.world.note(self.name, "supervisor", "boot")
+        if self.self_repair is not None and self.self_repair.begins_at_boot():
+            return
         if self.member == NO_MEMBER or (self.own_disk is not None and self._inquires):
             self.joining_node = JoiningNode(self) if self.member == NO_MEMBER else InquiringNode(self)
             self.joining_node.ask()
             return
-        self._start_all()
+        self.start_actors()
 
     def boot_if_off(self) -> None:
         if not self.powered:
@@ -185,9 +191,9 @@ class SimNode:
         assert joined.founding.cluster == self.world.cluster, f"{self.name} got a reply of another cluster"
         self.member, self.initial_members = joined.member, joined.founding.initial_members
         self.world.on_joined(self)
-        self._start_all()
+        self.start_actors()
 
-    def _start_all(self) -> None:
+    def start_actors(self) -> None:
         self.start_group()
         if self.powered:
             self.start_gateway()
@@ -249,10 +255,15 @@ class SimNode:
         self.powered = False
         self.joining_node = None
         self._stopping = []
+        self.end_actors()
+        self.world.on_node_down(self)
+
+    def end_actors(self) -> None:
+        """Kill all actors, and cancel their restarts."""
+        self.boot_count += 1
         for process in self.processes.values():
             process.die()
         self.processes.clear()
-        self.world.on_node_down(self)
 
     # --- actors ----------------------------------------------------------------------------------
 
@@ -361,6 +372,9 @@ class SimNode:
         if process.name not in (*RESTART_GROUP, "gateway"):
             self._end_helper(process, halt.reason if halt.failed else "")
             return
+        if halt.damage is not None and self.self_repair is not None:
+            self.self_repair.on_halt(Damaged(halt.damage, halt.reason), is_stopping=bool(self._stopping))
+            return
         if halt.failed and not self.is_failure_expected(process):
             raise SimulationFailed("no actor halts", f"{process!r}: {halt.reason}")
         if halt.fatal and not halt.failed:
@@ -441,6 +455,7 @@ class SimNode:
             self.advertised_client_urls,
             peer_urls=self.reachable_peer_urls[:1],
             newest_version=self.newest_version,
+            repair=self.self_repair.last_story() if self.self_repair is not None else None,
         )
 
     def _announce(self, actor: str, incarnation: Incarnation, receiver: Process) -> None:

@@ -61,6 +61,8 @@ class PeerTraffic:
         world = self._world
         sender = process.node.member
         assert effect.to != sender, f"{process!r} sends itself a peer message"
+        if process.node.self_repair is not None and process.node.self_repair.would_break_promise(effect):
+            return
         receiver = None
         for url in process.addresses.get(effect.to, ()):
             if receiver is None or receiver.member != effect.to:  # a link goes on to the next address

@@ -93,7 +93,7 @@ def run_member_seed(seed: int, options: Options | None = None, *, show: Show | N
         run_fault_phase(world, options)
         repair(world)
         healed_us = world.now_us
-        _finish_changes(world, administrator, member_list_clients)
+        finish_changes(world, administrator, member_list_clients)
         wait_until_live(world, report)
         report.live_after_us = world.now_us - healed_us
         converge(world, report)
@@ -117,7 +117,7 @@ def _draw_config(seed: int, options: Options) -> ClusterConfig:
     return config.model_copy(update={"raft": config.raft.model_copy(update=rules)})
 
 
-def _finish_changes(world: World, administrator: Administrator, member_list_clients: list[MemberListClient]) -> None:
+def finish_changes(world: World, administrator: Administrator, member_list_clients: list[MemberListClient]) -> None:
     """Wait until the administrator has finished its changes and every removed machine has stopped.
 
     Raises:

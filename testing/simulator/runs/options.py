@@ -32,6 +32,8 @@ class Options:
     """Members of two releases run together (`testing.simulator.runs.upgrades`). `nodes` counts only voters."""
     spares: bool = False
     """Spares replace voters (`testing.simulator.runs.spares`). `nodes` counts only voters."""
+    repair: bool = False
+    """Files are damaged, and members repair themselves (`testing.simulator.runs.repair`)."""
     nodes: int | None = None
     ticks: int = 100
     """Length of the fault phase; a tick is a tenth of an election timeout."""

@@ -12,7 +12,7 @@ from weakref import WeakSet
 import google_crc32c
 import msgpack
 
-from protocol.errors import Corruption
+from protocol.errors import StoreDamaged
 from storage.engine.disk import Disk
 from storage.engine.engine import PROGRESS_ROWS, ProgressCallback, Timings, no_report
 
@@ -198,6 +198,6 @@ def _read_image(disk: Disk, path: str) -> dict[bytes, bytes]:
     finally:
         file.close()
     if google_crc32c.value(data[4:]).to_bytes(4, "big") != data[:4]:
-        raise Corruption(f"{path}: checksum does not match")
+        raise StoreDamaged(f"{path}: checksum does not match")
     flat: list[Any] = msgpack.unpackb(data[4:])
     return dict(zip(flat[::2], flat[1::2], strict=True))

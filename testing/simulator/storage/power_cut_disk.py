@@ -201,6 +201,18 @@ class SimDisk:
                 self._lose_unsynced_writes(inode)
         self._names = dict(self._durable)
 
+    def files(self) -> dict[str, bytes | None]:
+        """Return a copy of all files by path; None for a directory."""
+        return {path: None if inode is DIRECTORY else bytes(inode.seen) for path, inode in self._names.items() if path}
+
+    def replace_files(self, files: dict[str, bytes | None]) -> None:
+        """Make the disk have exactly these files, durably. No file may be open."""
+        self._names = {"": DIRECTORY}
+        for path, data in files.items():
+            self._names[path] = DIRECTORY if data is None else Inode(bytearray(data), bytearray(data))
+        self._durable = dict(self._names)
+        self._changes.clear()
+
     def flip_bit(self, path: str, offset: int) -> None:
         """Flip a random bit of one byte on the disk."""
         self.flip_bits(path, offset, 1 << self._rng.randrange(8))

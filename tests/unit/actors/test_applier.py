@@ -569,7 +569,7 @@ def test_corrupt_block_halts_the_node_fatally_and_names_the_file(node: Node, tmp
             break
     [halt] = [effect for effect in effects if isinstance(effect, Halt)]
     assert (halt.failed, halt.fatal) == (True, True)
-    assert halt.reason.startswith("Corruption: read failed: Corruption: block checksum mismatch")
+    assert halt.reason.startswith("StoreDamaged: read failed: Corruption: block checksum mismatch")
     assert table.name in halt.reason
 
 

@@ -76,7 +76,24 @@ def test_incarnation_numbers_increase_and_are_on_disk_before_use(tmp_path: Path)
             numbers.append(one.next_incarnation())
             assert json.loads((tmp_path / "identity.json").read_text())["incarnation"] == numbers[-1]
         one.close()
-    assert numbers == [1, 2, 3, 4, 5, 6]
+    assert numbers[:2] == [1, 2]
+    assert numbers == sorted(set(numbers))
+
+
+def test_older_copy_of_a_directory_does_not_repeat_incarnations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The stores would drop its requests as duplicates."""
+    numbers, copy = [], b""
+    for unix_s in (1_800_000_000, 1_800_000_010, 1_800_000_020):
+        monkeypatch.setattr("time.time", lambda unix_s=unix_s: unix_s)
+        one = directory(tmp_path)
+        one.open()
+        numbers.append(one.next_incarnation())
+        one.close()
+        copy = copy or (tmp_path / "identity.json").read_bytes()
+        (tmp_path / "identity.json").write_bytes(copy)
+    assert numbers == sorted(set(numbers))
 
 
 def test_directory_of_a_running_node_is_refused(tmp_path: Path) -> None:
@@ -265,7 +282,7 @@ def test_directory_with_other_files_keeps_its_permissions(tmp_path: Path) -> Non
     [
         ({"identity.json", "member"}, "wal is missing"),
         ({"identity.json", "member", "store"}, "wal is missing"),
-        ({"wal", "store"}, "has wal and store but no identity.json"),
+        ({"wal", "store"}, "has store and wal but no identity.json"),
         ({"store"}, "has store but no identity.json"),
         ({"member"}, "the rest of this member's data is missing"),
         ({"identity.json", "wal", "store"}, "That resets a member of etcd"),

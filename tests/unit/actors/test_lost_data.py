@@ -10,12 +10,13 @@ from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import ANONYMOUS_HEADER, ClusterStarted, Inquiry, Reach
 from actors.runtime.effects import Halt, Log, SendPeer
 from protocol import codec
+from protocol.damage import Damaged
 from protocol.entries import Entry, EntryKind, LogMark
 from protocol.errors import StartRefused
 from protocol.messages import peer
 from protocol.node import InitialCluster
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
-from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from protocol.types import ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from raft.configuration import founding_configuration
 
 FIVE = InitialCluster(ClusterId(9), RaftDriver(5).initial_members)
@@ -93,7 +94,7 @@ def test_node_is_refused_if_it_would_found_a_second_cluster() -> None:
         (with_entry(EntryKind.NOOP), THREE._replace(cluster=ClusterId(8)), "would found another one"),
         (restored, THREE, "was restored from a backup"),
     ):
-        with pytest.raises(ClusterStarted, match=reason):
+        with pytest.raises(Damaged if "bootstrapped" in reason else ClusterStarted, match=reason):
             ask(driver, Inquiry(founding, N2))
         assert any(isinstance(each, Log) and each.event == "peer_refused" for each in driver.effects)
 
@@ -111,16 +112,16 @@ def test_member_that_is_known_with_another_directory_stops_or_reports_two_cluste
     assert with_data.actor.metrics.counters["actd_peer_two_clusters_total"] == 1
 
 
-def test_follower_stops_when_heartbeats_keep_showing_lost_entries() -> None:
-    """Single heartbeats do not stop it. The leader is told each time."""
-    driver = with_entry(EntryKind.NOOP)
-    heartbeat = peer.Heartbeat(term=Term(1), commit=Index(7), round=0)
-    timeout_ms = driver.config.election_timeout_ms
-    for pause_ms in (0, 2 * timeout_ms, timeout_ms // 2, timeout_ms // 2):
-        assert not halts(driver)
-        driver.forget()
-        driver.now = Millis(driver.now + pause_ms)
-        driver.turn(heartbeat, sender=N2)
-        told = [codec.decode(each.body) for each in driver.effects if isinstance(each, SendPeer) and each.to == N2]
-        assert "PeerRefused" in [each.kind for each in told]
-    assert "it has acknowledged entry 7, and its log ends at 1" in halts(driver)[0]
+@pytest.mark.parametrize(
+    ("commit", "reason"), [(7, "entry 7, and its log ends at 1"), (1, "entry 1, and its log has an older one")]
+)
+def test_follower_halts_at_the_first_heartbeat_that_shows_lost_entries(commit: int, reason: str) -> None:
+    driver = with_entry(EntryKind.NOOP, commit=0)
+    driver.turn(peer.Heartbeat(term=Term(2), commit=Index(commit), commit_term=Term(2), round=0), sender=N2)
+    assert reason in halts(driver)[0]
+
+
+def test_node_without_data_does_not_found_a_cluster_beside_a_damaged_member() -> None:
+    request = peer.RepairRequest(peer_urls=("http://n1:2380",), member=N1, damage="log", store=StoreId(5), ticket=b"")
+    with pytest.raises(Damaged, match="the member at http://n1:2380 has run before"):
+        Inquiry(THREE, N2).receive(pack_packet(ANONYMOUS_HEADER, [codec.encode(request)]))

@@ -14,6 +14,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
 from actors.runtime.effects import SendPeer, SpawnHelper, UpdatePeers
 from protocol import codec
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.damage import Damage
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
 from protocol.errors import PeerFault
 from protocol.message import REGISTRY, Message
@@ -390,7 +391,8 @@ def test_no_message_of_a_member_ends_another(role: str, seed: int) -> None:
         for index, term in committed.items():
             assert core.log.term_at(Index(index)) in (term, None), "committed entries are not replaced"
         for halt in driver.halts():
-            assert "was removed from the cluster" in halt.reason, "its leader or both other members confirmed it"
+            is_told = halt.damage in (Damage.OUTDATED, Damage.REMOVED) or "was removed from the cluster" in halt.reason
+            assert is_told, "only the news of its removal, or of entries that it has lost, ends a member"
             driver = ROLES[role]()
         driver.now = Millis(driver.now + rng.choice((0, 0, 1, 50)))
     assert handled > 200

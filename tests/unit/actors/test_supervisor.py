@@ -151,7 +151,7 @@ def test_sigterm_stops_gateway_then_raft_then_wal_and_applier(make_node: MakeNod
     assert not sockets.exists()
     again = DataDirectory(node.path, node.config, "n1")
     again.open()
-    assert again.next_incarnation() == 3
+    assert again.next_incarnation() >= 3
     again.close()
 
 

@@ -10,6 +10,7 @@ import msgpack
 import pytest
 
 from protocol import codec
+from protocol.damage import Damage
 from protocol.errors import WIRE_ERRORS, ErrorCode, PeerFault
 from protocol.message import REGISTRY, Message
 from protocol.messages import peer
@@ -37,6 +38,8 @@ def sample(annotation: Any, rng: random.Random) -> Any:
         if len(arguments) == 2 and arguments[1] is Ellipsis:
             return tuple(sample(arguments[0], rng) for _ in range(rng.randrange(4)))
         return tuple(sample(argument, rng) for argument in arguments)
+    if annotation is Damage:
+        return rng.choice(list(Damage))
     if origin is typing.Literal:
         return rng.choice(arguments)
     if origin is dict:

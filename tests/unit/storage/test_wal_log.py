@@ -9,6 +9,7 @@ import pytest
 from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption, NewerVersion, StartRefused
 from protocol.types import Index, MemberId, Term
+from storage.wal.end import END_FILE
 from storage.wal.format import begins_segment
 from storage.wal.reader import scan_segment
 from storage.wal.writer import Wal, WalOwner
@@ -107,8 +108,9 @@ def test_torn_last_frame_is_erased() -> None:
     wal = reopen(disk)
     wal.append(None, (entry(1),))
     before = content(disk, last(disk))
-    end = len(before.rstrip(b"\0"))
+    end, note = len(before.rstrip(b"\0")), content(disk, END_FILE)
     wal.append(None, (entry(2, data=b"y" * 500),))
+    replace(disk, END_FILE, note)
     torn = content(disk, last(disk))[: end + 100].ljust(SEGMENT_BYTES, b"\0")
     replace(disk, last(disk), torn)
     wal = reopen(disk)
@@ -117,6 +119,32 @@ def test_torn_last_frame_is_erased() -> None:
     assert content(disk, last(disk)) == before
     wal.append(None, (entry(2),))
     assert [found.index for found in reopen(disk).recovered] == [1, 2]
+
+
+@pytest.mark.parametrize("lost_bytes", [1, 300, 1500])
+def test_log_that_has_lost_its_synced_end_is_refused_until_the_note_is_removed(lost_bytes: int) -> None:
+    disk = fresh()
+    wal = reopen(disk)
+    for index in range(1, 5):
+        wal.append(None, (entry(index, data=b"y" * 500),))
+    replace(disk, last(disk), content(disk, last(disk)).rstrip(b"\0")[:-lost_bytes].ljust(SEGMENT_BYTES, b"\0"))
+    with pytest.raises(Corruption, match="the log ends here, but"):
+        reopen(disk)
+    disk.remove(END_FILE)
+    assert len(reopen(disk).recovered) < 4
+
+
+def test_last_frame_that_no_torn_write_explains_is_damage_also_if_a_power_cut_took_the_note() -> None:
+    """A frame that lacks a sector in its middle is torn; one with a flipped bit is not."""
+    disk = fresh()
+    reopen(disk).append(None, (entry(1, data=b"y" * 2000),))
+    whole = content(disk, last(disk))
+    replace(disk, END_FILE, b"")
+    disk.flip_bit(last(disk), 1000)
+    with pytest.raises(Corruption, match="the last frame is complete, but damaged"):
+        reopen(disk)
+    replace(disk, last(disk), whole[:512] + bytes(512) + whole[1024:])
+    assert reopen(disk).recovered == ()
 
 
 def content(disk: SimDisk, path: str) -> bytes:
@@ -341,6 +369,7 @@ def test_frames_in_client_data_are_ignored() -> None:
     begin = -(-len(copied) // 8) * 8
     wal.append(None, (entry(3, data=b"".join(b"." * shift + copied for shift in range(8))),))
     disk.flip_bit(last(disk), begin + 30)
+    disk.remove(END_FILE)
     wal = Wal.open(disk, OWNER, 1 << 16)
     assert wal.torn_bytes > 8 * len(copied)
     assert [one.index for one in wal.recovered] == [1, 2]

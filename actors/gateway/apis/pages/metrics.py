@@ -118,6 +118,14 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_curve_refused_total": Description(
         _C, "Refused CURVE handshakes of ZeroMQ clients, by reason.", from_start=False
     ),
+    "actd_repair_info": Description(
+        _G,
+        "Unix time of this member's last repair; the labels have its cause, its state and the kept data.",
+        from_start=False,
+    ),
+    "actd_repair_waiting_info": Description(
+        _G, "1 for each damaged member that has asked this one for a repair, with what it waits for.", from_start=False
+    ),
     "actd_peer_two_clusters_total": Description(
         _C, "Messages that show a second cluster with the same member ids and other data. Alert if it grows."
     ),

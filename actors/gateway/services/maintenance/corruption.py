@@ -1,7 +1,11 @@
-"""Finds corrupt members by periodic checks of the hashes of their stores, and raises the alarm CORRUPT.
+"""Finds corrupt members by periodic checks of the hashes of their stores.
 
 Members whose hash differs from that of a majority are corrupt. Without a majority it is unknown which are. A member
 whose own tables contradict each other reports `INCONSISTENT_STORE`, and is always corrupt.
+
+Every member compares the hashes in the log. One that is corrupt halts for a repair, and the others go on. The alarm
+CORRUPT, which stops all writes, is for what cannot be repaired: the member's repairs are off, the others would have no
+quorum, or it is unknown who is right.
 """
 
 from collections import Counter
@@ -10,8 +14,9 @@ from typing import Final
 
 from actors.gateway.core.router import Core
 from actors.gateway.core.scheduler import Timer
-from actors.runtime.effects import Log
+from actors.runtime.effects import Halt, Log
 from protocol.commands import CommandKind
+from protocol.damage import Damage
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, StoreProgressed
 from protocol.protobuf import rpc_pb2 as rpc
@@ -88,7 +93,7 @@ def _ignore(_code: int, _body: bytes) -> None:
 
 
 class HashChecks:
-    """Starts hash checks as the leader, proposes this member's hashes, and raises the alarm CORRUPT."""
+    """Starts hash checks as the leader, proposes this member's hashes, and acts on those that differ."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -123,5 +128,10 @@ class HashChecks:
         voters = [view.member for view in core.members if not view.is_learner]
         for member in self._comparison.add(message.number, message.member, message.crc, voters):
             core.scheduler.effects.append(Log("critical", "store_corrupt", {"member": f"{member:x}"}))
-            if (rpc.CORRUPT, member) not in self._alarms:
+            is_own = member == core.identity.member
+            has_quorum = member != NO_MEMBER and len(set(voters) - {member}) > len(voters) // 2
+            if is_own and has_quorum and core.config.raft.max_repairs:
+                reason = f"the store of member {member:x} differs from the others in hash check {message.number}"
+                core.scheduler.effects.append(Halt(reason, failed=True, fatal=True, damage=Damage.DIFFERS))
+            elif (is_own if has_quorum else core.is_leader) and (rpc.CORRUPT, member) not in self._alarms:
                 core.raise_alarm(rpc.CORRUPT, member, _ignore)

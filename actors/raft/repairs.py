@@ -1,0 +1,163 @@
+"""The cluster's side of a repair: its answers to a damaged node, and the metrics that tell the story.
+
+A damaged node asks again and again (`actors.supervisor.repair`), and each answer follows from the log as it is now. So
+nothing here must survive a restart or an election.
+
+Anyone can send a request, but answers go to the member's address. The leader acts only on a request with the ticket of
+an earlier answer, which shows that the node, and so no running member, is at this address.
+
+Invariants: the leader replaces a member only if that is silent, the others have a quorum, and no other new member is
+still catching up; the old identity leaves in the same change in which the new one enters, as a learner.
+"""
+
+import hashlib
+from typing import Final, NamedTuple
+
+from actors.raft.effects import ActorEffects
+from actors.runtime.effects import DialPeer, SendPeer
+from protocol import codec
+from protocol.damage import Damage
+from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
+from protocol.node import member_id_of
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
+from protocol.versions import too_old_reason
+from raft import membership
+from raft.configuration import Configuration
+from raft.core import Raft
+from raft.settings import REPAIR_WINDOW_S
+
+SILENT_ELECTION_TIMEOUTS: Final = 2
+"""For so long a member must not have answered the leader before a node can take its place."""
+ANSWER_INTERVAL_MS: Final = 20
+"""Minimum time between answers about one member: anyone can send requests."""
+WAITING_SHOWN_MS: Final = 3000
+"""For so long after its last request a node appears in the metrics."""
+LABEL_CHARS_MAX: Final = 300
+
+
+class Waiting(NamedTuple):
+    """A node that has asked for a repair."""
+
+    asked_at: Millis
+    damage: str
+    waits_for: str
+
+
+class Repairs:
+    """Answers damaged nodes, and reports this node's own repair."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self._waiting: dict[MemberId, Waiting] = {}
+        self._replaced: list[tuple[Millis, tuple[str, ...]]] = []
+        """When this member has replaced a member at these URLs. An emptied directory cannot count its own repairs."""
+        self._is_catching_up = False
+
+    def on_request(self, request: RepairRequest, core: Raft, now: Millis) -> None:
+        committed = membership.committed_configuration(core)
+        member = _find(committed, request)
+        before = self._waiting.get(member)
+        if member == NO_MEMBER or member == core.member:
+            return
+        if before is not None and now - before.asked_at < ANSWER_INTERVAL_MS:
+            return
+        secret = f"{self._actor.identity.store} {member} {request.store}"
+        ticket = hashlib.sha256(secret.encode()).digest()[:16]
+        verdict, reason = self._decide(core, committed, member, request, has_ticket=request.ticket == ticket)
+        self._waiting[member] = Waiting(now, request.damage, reason if verdict == "wait" else "")
+        views = committed.views()
+        reply = RepairReply(
+            store=request.store, verdict=verdict, reason=reason, ticket=ticket if core.leading else b"", members=views
+        )
+        self._actor.emit(DialPeer(member))
+        # Whatever the cluster version is: a node that asks can read the answer, and the version waits for that node.
+        self._actor.emit(SendPeer(member, codec.encode(reply), actor=JOINER))
+
+    def _decide(
+        self, core: Raft, committed: Configuration, member: MemberId, request: RepairRequest, *, has_ticket: bool
+    ) -> tuple[RepairVerdict, str]:
+        """Return the answer, and start the replacement if its time has come. A follower leaves the reason empty."""
+        record = committed.members.get(member) or committed.returning.get(member)
+        if record is not None and record.store == request.store and not committed.joint:
+            return "replaced", ""
+        if core.leading is None:
+            return "wait", "" if core.leader != NO_MEMBER else "a quorum of the other members"
+        if record is None or not record.peer_urls:
+            return "refused", f"member {member:x} was removed from the cluster. Add it again (`etcdctl member add`)"
+        if committed.version > request.newest_version:
+            return "refused", too_old_reason(committed.version, request.newest_version)
+        self._replaced = [each for each in self._replaced if core.now - each[0] < REPAIR_WINDOW_S * 1000]
+        waits_for = _obstacle(core, member) if has_ticket else "the leader's check of its address"
+        if waits_for:
+            return "wait", waits_for
+        count = sum(urls == record.peer_urls for _, urls in self._replaced)
+        if count >= core.config.max_repairs:
+            return "refused", f"the leader has replaced this member {count} times within an hour, which is its limit"
+        if request.damage == Damage.STORE.value and member == request.member and member in committed.members:
+            return "keep", ""
+        new = member_id_of(list(record.peer_urls), f"{request.store:x}")
+        if new in committed.removed or new in committed.members:
+            return "wait", ""  # a late copy of a request that was granted long ago
+        self._replaced.append((core.now, record.peer_urls))
+        self._actor.log("member_replaced", {"member": f"{member:x}", "by": f"{new:x}", "cause": request.damage})
+        membership.replace_member(core, member, new, request.store)
+        return "wait", "the change of members"
+
+    def measure(self, core: Raft) -> None:
+        """Update the gauges of waiting nodes and of this node's last repair; log the end of that repair."""
+        gauges = self._actor.metrics.gauges
+        for key in [key for key in gauges if key.startswith("actd_repair_")]:
+            del gauges[key]
+        self._waiting = {key: each for key, each in self._waiting.items() if core.now - each[0] < WAITING_SHOWN_MS}
+        for member, waiting in self._waiting.items():
+            if waiting.waits_for:
+                labels = _labels(member=f"{member:x}", cause=waiting.damage, waits_for=waiting.waits_for)
+                gauges[f"actd_repair_waiting_info{labels}"] = 1
+        story = self._actor.identity.repair
+        if story is None:
+            return
+        own = membership.committed_configuration(core).members.get(core.member)
+        is_catching_up = core.lacks_store or own is None or own.auto_promote or own.store == NO_STORE
+        if self._is_catching_up and not is_catching_up:
+            self._actor.log("repair_finished", {"member": f"{core.member:x}", "kept": story.kept})
+        self._is_catching_up = is_catching_up
+        state, replaced = "catching_up" if is_catching_up else "done", f"{story.replaced:x}" if story.replaced else ""
+        labels = _labels(cause=story.damage, state=state, replaced=replaced, reason=story.reason, kept=story.kept)
+        gauges[f"actd_repair_info{labels}"] = story.unix_s
+
+
+def _find(configuration: Configuration, request: RepairRequest) -> MemberId:
+    """Return the member that a node is, has become, or was: the one at whose address it gets the answer."""
+    records = configuration.members
+    found = [member for member, record in records.items() if record.store == request.store != NO_STORE]
+    for table in (records, configuration.returning):
+        found += [member for member, record in table.items() if member == request.member and record.peer_urls]
+        found += [member for member, record in table.items() if set(record.peer_urls) & set(request.peer_urls)]
+    return found[0] if found else request.member if request.member in configuration.removed else NO_MEMBER
+
+
+def _obstacle(core: Raft, member: MemberId) -> str:
+    """Return what the repair of `member` must wait for; "" if nothing."""
+    assert core.leading is not None, "only the leader repairs"
+    config, configuration = core.config, core.configuration
+    if not core.changes.is_idle():
+        return "the change of members"
+    progress = core.leading.progress.get(member)
+    silent_ms = SILENT_ELECTION_TIMEOUTS * config.election_timeout_ms
+    if progress is not None and progress.unanswered_heartbeats * config.heartbeat_interval_ms <= silent_ms:
+        return f"the silence of member {member:x}, which may be alive elsewhere"
+    if not membership.has_quorum_without(core, member):
+        return "a quorum of the other members"
+    # A learner is never kept waiting: two damaged ones would wait for each other.
+    if member not in configuration.learners:
+        for other, record in sorted(configuration.members.items()):
+            if record.auto_promote and record.store != NO_STORE:
+                return f"member {other:x}, which is catching up"
+    return ""
+
+
+def _labels(**labels: str) -> str:
+    """Return labels in Prometheus' text format."""
+    clean = {name: " ".join(text[:LABEL_CHARS_MAX].split()) for name, text in labels.items()}
+    escaped = {name: text.replace("\\", "\\\\").replace('"', '\\"') for name, text in clean.items()}
+    return "{" + ",".join(f'{name}="{text}"' for name, text in escaped.items()) + "}"

@@ -1,0 +1,210 @@
+"""The repair of a damaged node, while its actors do not run (docs/repair.md, docs/decisions/0041).
+
+The node asks the other members until their leader has agreed (`actors.raft.repairs`). Only then does it move its data
+aside. `Repair` has no sockets and no clock, so the simulator runs it too.
+
+There is no journal: after a crash at any step the node is still damaged, and begins again. It then asks with a new id
+for its data directory, so no member id is ever used with two logs.
+
+Invariants: without the leader's consent no file changes; old data is deleted only when a newer copy of all its parts is
+durable.
+"""
+
+import json
+import re
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
+from typing import Final
+
+from pydantic import TypeAdapter
+
+from actors.links.peers import PEER_RETRY_MS
+from actors.links.poller import SocketPoller
+from actors.links.push import PushSocket
+from actors.links.zmtp import pack_packet, unpack_packet
+from actors.runtime.bootstrap import ANONYMOUS_HEADER, JOIN_POLL_MS, RETRY_MS, JoinedCluster, open_peer_port
+from actors.tls.peers import PeerTls
+from protocol import codec
+from protocol.damage import Damaged, RepairStory
+from protocol.errors import PeerFault, StartRefused
+from protocol.messages import peer
+from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, StoreId
+from protocol.urls import Address, connect_urls, parse_url
+from raft.settings import REPAIR_WINDOW_S, RaftConfig
+from storage.engine.disk import Disk
+from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
+from storage.wal.end import END_FILE
+from storage.wal.reader import WAL_DIR
+
+STORIES_FILE: Final = "repairs.json"
+STORIES_MAX: Final = 100
+KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
+DATA: Final = (WAL_DIR, END_FILE, STORE_DIR, STAGE_DIR)
+"""What a node gives up with its identity. The log is first, because without it the rest never starts again."""
+ASK_INTERVAL_MS: Final = 200
+REPORT_INTERVAL_S: Final = 30.0
+CONTACTS_MAX: Final = 64
+BY_HAND: Final = "docs/repair.md says what to do by hand"
+
+
+class Repair:
+    """One attempt to repair a node: its question, the answers so far, and the steps on its disk."""
+
+    def __init__(
+        self,
+        damaged: Damaged,
+        old: tuple[MemberId, StoreId],
+        store: StoreId,
+        peer_urls: tuple[str, ...],
+        contacts: Iterable[str],
+    ) -> None:
+        """`old` is the node's identity, zeros if it has none; `store` is a new id for its data directory."""
+        self.damaged = damaged
+        self.store = store
+        self.contacts: list[str] = []
+        """The peer URLs to send `request` to; answers add to them."""
+        self.waits_for = "an answer of the other members"
+        self.is_granted = False
+        self.joined: JoinedCluster | None = None
+        """The new identity; None if the node keeps the old one."""
+        self._member, self._old_store = old
+        self._peer_urls = peer_urls
+        self._ticket = b""
+        self._add_contacts(contacts)
+
+    def check_allowed(self, disk: Disk, config: RaftConfig, unix_s: int) -> None:
+        """Raise `StartRefused` if repairs are off, or if this node has needed too many."""
+        if not config.max_repairs:
+            raise StartRefused(f"{self.damaged}. Repairs are turned off (max-repairs is 0); {BY_HAND}")
+        recent = [story for story in read_stories(disk) if 0 <= unix_s - story.unix_s < REPAIR_WINDOW_S]
+        if len(recent) >= config.max_repairs:
+            raise StartRefused(
+                f"{self.damaged}. This member was repaired {len(recent)} times within an hour, last after: "
+                f"{recent[-1].reason}. Check its disk and memory; then remove {STORIES_FILE} from its data directory"
+            )
+
+    @property
+    def request(self) -> bytes:
+        request = peer.RepairRequest(
+            peer_urls=self._peer_urls,
+            member=self._member,
+            damage=self.damaged.damage.value,
+            store=self.store,
+            ticket=self._ticket,
+        )
+        return codec.encode(request)
+
+    def receive(self, packet: bytes) -> None:
+        """Note the answer in a packet; ignore other packets.
+
+        Raises:
+            StartRefused: the cluster does not take this node back.
+        """
+        with suppress(PeerFault, ValueError):
+            header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
+            for body in unpack_packet(packet, PEER_HEADER_BYTES) if header.version == PEER_WIRE_VERSION else ():
+                with suppress(PeerFault):
+                    message = codec.decode(body, ("RepairReply", "ClusterDescription"))
+                    if isinstance(message, peer.RepairReply) and message.store == self.store and not self.is_granted:
+                        self._on_reply(header, message)
+                    elif isinstance(message, peer.ClusterDescription) and message.store == self._old_store != NO_STORE:
+                        # The node's flags can be from a time when it was alone, or had other peers.
+                        self._add_contacts(url for view in message.members for url in view.peer_urls)
+
+    def _on_reply(self, header: PeerHeader, reply: peer.RepairReply) -> None:
+        if reply.verdict == "refused":
+            raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
+        self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
+        self._ticket = reply.ticket or self._ticket
+        self.waits_for = reply.reason or self.waits_for
+        self.is_granted = reply.verdict != "wait"
+        if reply.verdict == "replaced":
+            self.joined = JoinedCluster.from_reply(header, reply.members)
+
+    def _add_contacts(self, urls: Iterable[str]) -> None:
+        others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))
+        self.contacts = list(dict.fromkeys((*self.contacts, *others)))[:CONTACTS_MAX]
+
+    def set_aside(self, disk: Disk, unix_s: int) -> RepairStory:
+        """Move the old data aside, and note the repair. The caller then stores the new identity, if there is one.
+
+        Raises:
+            DiskFailed: a disk error.
+        """
+        assert self.is_granted, "without a quorum everything stays where it is"
+        kept = move_aside(disk, DATA if self.joined is not None else (STORE_DIR,))
+        replaced = self._member if self.joined is not None else NO_MEMBER
+        story = RepairStory(unix_s, self.damaged.damage.value, str(self.damaged), replaced, kept)
+        stories = [each._asdict() for each in (*read_stories(disk), story)[-STORIES_MAX:]]
+        with closing(disk.open(f"{STORIES_FILE}.new", create=True)) as file:
+            file.truncate(0)
+            file.write_at(0, json.dumps(stories, indent=2).encode())
+            file.sync()
+        disk.rename(f"{STORIES_FILE}.new", STORIES_FILE)
+        disk.sync_dir(".")
+        return story
+
+
+def read_stories(disk: Disk) -> list[RepairStory]:
+    """Return the repairs of a node, oldest first; none if their file is damaged too."""
+    if not disk.exists(STORIES_FILE):
+        return []
+    with closing(disk.open(STORIES_FILE)) as file:
+        data = file.read_at(0, file.size())
+    try:
+        return TypeAdapter(list[RepairStory]).validate_json(data)
+    except ValueError:
+        return []
+
+
+def move_aside(disk: Disk, names: Sequence[str]) -> str:
+    """Move these files into a new folder beside them, and return its name; "" if none of them exists."""
+    present = [name for name in names if disk.exists(name)]
+    if not present:
+        return ""
+    older = {int(match[1]): name for name in disk.list("") if (match := KEPT_DIR.fullmatch(name))}
+    kept = f"damaged.{max(older, default=0) + 1}"
+    disk.make_dir(kept)
+    for name in present:
+        disk.rename(name, f"{kept}/{name}")
+        disk.sync_dir(kept)
+        disk.sync_dir(".")
+    for folder in older.values():
+        if {WAL_DIR, STORE_DIR}.intersection(disk.list(folder)).issubset(present):
+            disk.remove_tree(folder)
+    return kept
+
+
+def ask_for_repair(
+    repair: Repair, listeners: Sequence[Address], tls: PeerTls, config: RaftConfig, report: Callable[[str], None]
+) -> None:
+    """Ask until the repair is granted, however long that takes. `report` is told what the node waits for.
+
+    Raises:
+        StartRefused: the cluster refuses, or there is no other member.
+    """
+    with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as port:
+        links: dict[str, PushSocket] = {}
+        ask_at, reported_at = time.monotonic(), dict[str, float]()
+        # Members that the node does not know connect to it and describe the cluster within this time.
+        alone_at = ask_at + (PEER_RETRY_MS[1] + 2 * config.election_timeout_ms) / 1000
+        while not repair.is_granted:
+            now = time.monotonic()
+            if not repair.contacts and now >= alone_at:
+                raise StartRefused(f"{repair.damaged}. No other member is known that could repair it; {BY_HAND}")
+            if now >= reported_at.get(repair.waits_for, now - REPORT_INTERVAL_S) + REPORT_INTERVAL_S:
+                reported_at[repair.waits_for] = now
+                report(repair.waits_for)
+            if now >= ask_at:
+                ask_at = now + ASK_INTERVAL_MS / 1000
+                for url in repair.contacts:
+                    if url not in links:
+                        links[url] = PushSocket(
+                            sockets, parse_url(url).peer_connect(), 1, RETRY_MS, connect_to=tls.connect
+                        )
+                    links[url].send([pack_packet(ANONYMOUS_HEADER, [repair.request])])
+            sockets.wait(JOIN_POLL_MS)
+            for packet in port.take():
+                repair.receive(packet)

@@ -1,0 +1,43 @@
+"""What can be wrong with a member's data, and the story of its repair (docs/repair.md)."""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+from protocol.errors import StartRefused
+
+
+class Damage(StrEnum):
+    """Why a member cannot go on with its data. After any of these but `STORE` it needs a new identity."""
+
+    STORE = "store"
+    """The store is unreadable, or older than the log. The log is whole."""
+    LOG = "log"
+    """The log or the identity file is unreadable, or a part of it is missing."""
+    EMPTY = "empty"
+    """The directory has no data, and the cluster knows the member with another one."""
+    OUTDATED = "outdated"
+    """The leader knows of promises that the log does not have."""
+    DIFFERS = "differs"
+    """The store's hash is not that of the majority."""
+    REMOVED = "removed"
+    """The cluster has gone on without this identity, and lets the machine return."""
+
+
+class Damaged(StartRefused):
+    """The node cannot start with its data, but the other members could repair it."""
+
+    def __init__(self, damage: Damage, reason: str) -> None:
+        super().__init__(reason)
+        self.damage = damage
+
+
+class RepairStory(NamedTuple):
+    """One repair of a node."""
+
+    unix_s: int
+    damage: str
+    reason: str
+    replaced: int
+    """The member id that the node has given up; 0 if it has kept its id."""
+    kept: str
+    """The folder in the data directory with the old data; empty if there was none."""

@@ -1,0 +1,200 @@
+"""Damage the data of machines: flip, cut, remove or roll back one file, or wipe or roll back the whole directory.
+
+Invariant: unless the run is one for a majority, the voters without damage are a quorum when a fault hits.
+"""
+
+import copy
+import random
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
+from protocol.codec import encode
+from protocol.damage import Damaged
+from protocol.messages.peer import RepairRequest
+from protocol.node import InitialCluster
+from protocol.types import NO_MEMBER, MemberId, StoreId
+from raft.quorum import majority
+from storage.snapshot_dirs import STORE_DIR
+from storage.wal.end import END_FILE
+from storage.wal.reader import WAL_DIR
+from testing.simulator.checks.tracked_logs import NodeLogs
+from testing.simulator.cluster.repairing_node import SelfRepair
+
+if TYPE_CHECKING:
+    from testing.simulator.cluster.node import SimNode
+    from testing.simulator.cluster.world import World
+
+OF_FILES: Final = ("flip", "flip", "flip", "zero_end", "truncate", "remove", "old_file")
+KINDS: Final = (*OF_FILES, "wipe", "wipe", "no_log", "no_store", "no_identity", "rollback", "rollback")
+PAUSES_TIMEOUTS: Final = (1.0, 2.5, 5.0)
+"""A seed chooses the mean time between two faults from these."""
+
+Files = dict[str, bytes | None]
+
+
+class Backup(NamedTuple):
+    """A copy of a machine's directory."""
+
+    files: Files
+    identity: JoinedCluster
+    store: StoreId
+    logs: NodeLogs
+    refusal: Damaged | None
+
+
+class DamageInjector:
+    """Damages machines at random times while faults are active, and knows which have not recovered yet."""
+
+    def __init__(self, world: "World", *, hits_majority: bool) -> None:
+        self._world = world
+        self._rng = world.rng("damage")
+        self._hits_majority = hits_majority
+        self._pause_us = self._rng.choice(PAUSES_TIMEOUTS) * world.config.raft.election_timeout_ms * 1000
+        self.damaged_members: set[MemberId] = set()
+        self._impaired: dict[str, str] = {}
+        """The machines that have not run with whole data since their damage, each with its last damaged file."""
+        self._backups: dict[str, Backup] = {}
+        self._bound: set[str] = set()
+        """The machines whose first directory every member knows. Before that, an empty one looks like a late start."""
+        self._schedule()
+
+    def _schedule(self) -> None:
+        self._world.at(self._world.now_us + 1 + int(self._rng.expovariate(2 / self._pause_us)), self._act)
+
+    def _act(self) -> None:
+        world, rng = self._world, self._rng
+        if not world.faults_active:
+            return
+        self._schedule()
+        members = [node for node in world.nodes if node.member != NO_MEMBER]
+        for node in members:
+            node.self_repair = node.self_repair or SelfRepair(node, self.damaged_members)
+            if node.name not in self._bound and world.is_data_directory_committed(node):
+                self._bound.add(node.name)
+            if rng.random() < 0.3:
+                self._back_up(node)
+        self._forge_request(rng.choice(members))
+        impaired = [node for node in members if not self.is_whole(node)]
+        leader = world.leader()
+        node = rng.choice([*members, *impaired, *([leader] if leader in members else [])])
+        if rng.random() < 0.5 and (self._hits_majority or self.has_quorum(without=node)):
+            self._damage(node, rng.choice(KINDS))
+
+    # --- who is whole ----------------------------------------------------------------------------
+
+    def is_whole(self, node: "SimNode") -> bool:
+        """Return whether the machine has all that its member has promised, and a store."""
+        if node.name in self._impaired and "raft" in node.processes and node.self_repair is not None:
+            actor: Any = node.processes["raft"].actor
+            if actor.core is not None and not actor.core.lacks_store and not node.self_repair.lacks_promises():
+                del self._impaired[node.name]
+        return node.name not in self._impaired
+
+    def has_quorum(self, without: "SimNode | None" = None) -> bool:
+        """Return whether the whole voters are a quorum in each configuration that is, or may come, in force."""
+        world = self._world
+        whole = [node for node in world.nodes if node.member != NO_MEMBER and self.is_whole(node)]
+        members = {node.member for node in whole if node is not without}
+        committed = world.logs.configurations.committed[-1].configuration
+        latest = [world.logs.configurations.latest(node.name) for node in whole if node.member in committed.members]
+        halves = [half for each in (committed, *latest) for half in (each.voters, each.outgoing) if half]
+        return all(len(members.intersection(half)) >= majority(len(half)) for half in halves)
+
+    # --- faults ----------------------------------------------------------------------------------
+
+    def _forge_request(self, victim: "SimNode") -> None:
+        """Ask for the place of a member, as a copy of it on another machine does: it never sees the answers."""
+        store = StoreId(self._rng.getrandbits(62) | 1)
+        request = RepairRequest(peer_urls=victim.peer_urls, member=victim.member, damage="log", store=store, ticket=b"")
+        for node in self._world.nodes:
+            if node.joining_node is None:
+                self._world.peers.receive(node, ANONYMOUS_HEADER, encode(request))
+
+    def _back_up(self, node: "SimNode") -> None:
+        world = self._world
+        assert node.self_repair is not None, "a member can repair itself"
+        # A copy from a time when the member was the only voter would elect itself.
+        if self.is_whole(node) and len(world.logs.configurations.latest(node.name).voters) > 1:
+            identity = JoinedCluster(InitialCluster(world.cluster, node.initial_members), node.member)
+            logs = world.logs.logs[node.name]
+            logs = NodeLogs(logs.memory.copy(), logs.durable.copy(), copy.copy(logs.pending))
+            self._backups[node.name] = Backup(node.disk.files(), identity, node.store, logs, node.self_repair.refusal)
+
+    def _damage(self, node: "SimNode", kind: str) -> None:
+        world, repair = self._world, node.self_repair
+        assert repair is not None, "a member can repair itself"
+        backup = self._backups.get(node.name)
+        if not self._can_hit(node, kind, backup):
+            return
+        if kind != "flip" and node.disk.exists(END_FILE):
+            node.disk.open(END_FILE).sync()  # a power cut that takes the note and the log's end looks like a torn write
+        if node.powered:
+            node.lose_power("damage")
+        files, path = node.disk.files(), ""
+        repair.has_had_log |= WAL_DIR in files
+        self.damaged_members.add(node.member)
+        if kind in OF_FILES:
+            path = self._damage_file(files, kind, backup, may_hit_note=node.name not in self._impaired)
+        elif kind == "rollback":
+            assert backup is not None, "a rollback has a copy"
+            files = backup.files
+            self._roll_back(node, repair, backup)
+        else:
+            lost = {"wipe": "", "no_log": WAL_DIR, "no_store": STORE_DIR}.get(kind)
+            files = {name: data for name, data in files.items() if lost not in ("", name.partition("/")[0])}
+            repair.has_identity &= kind not in ("wipe", "no_identity")
+        node.disk.replace_files(files)
+        self._impaired[node.name] = path
+        world.counts[f"damage_{kind}"] += 1
+        world.note(node.name, "disk", f"damage:{kind}:{path}")
+
+    def _can_hit(self, node: "SimNode", kind: str, backup: Backup | None) -> bool:
+        if self._impaired.get(node.name) == END_FILE:
+            return False  # without the note, a lost end of the log looks like a torn write
+        if kind in ("wipe", "no_identity", "rollback") and node.name not in self._bound:
+            return False
+        if kind == "wipe":
+            return any(
+                self.is_whole(each) for each in self._world.nodes if each is not node and each.name in self._bound
+            )
+        return kind not in ("rollback", "old_file") or (backup is not None and not self._hits_majority)
+
+    def _roll_back(self, node: "SimNode", repair: SelfRepair, backup: Backup) -> None:
+        promised = self._world.logs.logs[node.name].memory
+        earlier = repair.promises.get(node.member, (0, 0))
+        repair.promises[node.member] = max(earlier, (promised.hard_state.term, promised.last))
+        if backup.identity.member != node.member:
+            repair.promises[backup.identity.member] = (1 << 62, 0)  # no leader sends anything to a replaced member
+        self.damaged_members.add(backup.identity.member)
+        repair.become(backup.identity, backup.store, backup.logs)
+        repair.refusal = backup.refusal
+        del self._backups[node.name]
+
+    def _damage_file(self, files: Files, kind: str, backup: Backup | None, *, may_hit_note: bool) -> str:
+        """Change one of `files`, and return its path."""
+        rng = self._rng
+        paths = sorted(path for path, data in files.items() if data and (may_hit_note or path != END_FILE))
+        if not paths:
+            return ""
+        newest = [path for path in paths if path.startswith(f"{WAL_DIR}/")][-1:]
+        path = newest[0] if newest and rng.random() < 0.4 else rng.choice(paths)
+        data = bytearray(files[path] or b"")
+        used = max(1, len(data.rstrip(b"\0")))
+        near_end = used - 1 - _small(rng, used)
+        if kind == "flip":
+            data[rng.choice((near_end, rng.randrange(used)))] ^= 1 << rng.randrange(8)
+        elif kind == "zero_end":
+            data[near_end:] = bytes(len(data) - near_end)
+        elif kind == "truncate":
+            del data[near_end:]
+        files[path] = bytes(data)
+        if kind == "old_file" and backup is not None and path in backup.files:
+            files[path] = backup.files[path]
+        elif kind in ("remove", "old_file"):
+            del files[path]
+        return path
+
+
+def _small(rng: random.Random, limit: int) -> int:
+    """Return a number below `limit`; small ones are more frequent."""
+    return int(rng.random() ** 4 * limit)

@@ -1,0 +1,252 @@
+"""Real nodes repair themselves: each is damaged while it is off, and then started with its usual flags."""
+
+import json
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from clusters import START_S, put_until_acknowledged, wait_until
+from flag_nodes import READY, FlagNode, etcdctl, http_get
+from test_never_empty import Member, start
+
+from actd import Client
+from config.cluster import StorageConfig
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import KV, KV_END
+from testing.launcher.machine import free_ports
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+FLAGS = ("--snapshot-count=20", "--snapshot-catchup-entries=150", "--corrupt-check-time=1s", "--max-repairs=20")
+KEYS = 60
+VALUE = "v" * 5000
+
+
+@contextmanager
+def cluster(directory: Path, *flags: str, scheme: str = "http") -> Iterator[list[Member]]:
+    """Return a context with three members, whose logs are cut and have over 200 kB."""
+    peers = {f"m{at}": f"{scheme}://127.0.0.1:{port}" for at, port in enumerate(free_ports(3), 1)}
+    members = [Member(directory, name, peers, *FLAGS, *(flag.format(name=name) for flag in flags)) for name in peers]
+    try:
+        start(*members)
+        write(members[0], 3 * KEYS)
+        yield members
+    except BaseException:
+        for member in members:
+            print(member.name, member.log[-6000:])
+        raise
+    finally:
+        for member in members:
+            member.close()
+
+
+@pytest.fixture(scope="module")
+def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
+    with cluster(tmp_path_factory.mktemp("repair")) as made:
+        yield made
+
+
+def write(member: Member, count: int) -> None:
+    with Client(f"http://{member.endpoint}") as client:
+        for number in range(count):
+            put_until_acknowledged(client, f"k/{number % KEYS}", VALUE)
+
+
+def identity(member: Member) -> str:
+    return str(json.loads((member.data / "identity.json").read_text())["member"])
+
+
+def metrics(member: Member) -> str:
+    host, _, port = member.endpoint.partition(":")
+    with suppress(OSError):
+        return http_get((host, int(port)), "/metrics").decode()
+    return ""
+
+
+def a_follower(members: list[Member]) -> Member:
+    return next(member for member in members if "etcd_server_is_leader 0" in metrics(member))
+
+
+def await_repair(member: Member, members: list[Member], cause: str) -> None:
+    """Wait until the member tells of its repair, is one of three voters, and has all keys."""
+    member.await_line('"msg":"repair_started"')
+    story = f'actd_repair_info{{cause="{cause}",'
+    wait_until(lambda: any(story in line and 'state="done"' in line for line in metrics(member).splitlines()), START_S)
+    wait_until(lambda: "etcd_server_is_learner 0" in metrics(member), START_S, "it votes")
+    with Client(f"http://{member.endpoint}") as client:
+        assert [pair.text for pair in client.get_prefix("k/").pairs] == [VALUE] * KEYS
+        assert {f"{each.id:x}" for each in client.members()} == {identity(each) for each in members}
+    assert etcdctl(member.endpoint, "alarm", "list") == ""
+
+
+def newest_segment(member: Member) -> tuple[Path, bytearray, int]:
+    """Return the newest file of the log, its content, and where that ends."""
+    path = max((member.data / "wal").iterdir())
+    data = bytearray(path.read_bytes())
+    return path, data, len(data.rstrip(b"\0"))
+
+
+def wipe(member: Member) -> None:
+    shutil.rmtree(member.data)
+
+
+def cut_the_log(member: Member) -> None:
+    """The file keeps its size, as after a torn write."""
+    path, data, end = newest_segment(member)
+    assert end > 200_000
+    path.write_bytes(data[: end - 200_000].ljust(len(data), b"\0"))
+
+
+def flip_in_the_log(member: Member) -> None:
+    path, data, end = newest_segment(member)
+    data[end // 2] ^= 1
+    path.write_bytes(data)
+
+
+def flip_in_the_store(member: Member) -> None:
+    for path in (member.data / "store").glob("*.sst"):
+        data = bytearray(path.read_bytes())
+        data[::50] = bytes(byte ^ 1 for byte in data[::50])
+        path.write_bytes(data)
+
+
+def garble_the_identity(member: Member) -> None:
+    (member.data / "identity.json").write_text("{")
+
+
+def change_a_value(member: Member) -> None:
+    """All checksums are right, so only the hash check can find it."""
+    engine = RocksEngine(member.data, "store", StorageConfig())
+    engine.write([(key, value.replace(b"vvvv", b"vwvv", 1)) for key, value in list(engine.scan(KV, KV_END))])
+    engine.close()
+
+
+@pytest.mark.parametrize(
+    ("damage", "cause"),
+    [
+        (cut_the_log, "log"),
+        (flip_in_the_store, "store"),
+        (wipe, "empty"),
+        (change_a_value, "differs"),
+        pytest.param(garble_the_identity, "log", marks=pytest.mark.long),
+        pytest.param(flip_in_the_log, "log", marks=pytest.mark.long),
+    ],
+)
+def test_damaged_member_returns_with_all_data(
+    members: list[Member], damage: Callable[[Member], None], cause: str
+) -> None:
+    """It keeps its id only if the log is whole. The others take writes meanwhile, and the old data is kept."""
+    member, other = members[2], members[0]
+    write(member, KEYS)
+    old = identity(member)
+    member.kill()
+    damage(member)
+    member.start()
+    member.await_line('"msg":"repair_needed"')
+    write(other, 1)
+    await_repair(member, members, cause)
+    assert (identity(member) == old) is (cause == "store")
+    assert cause == "differs" or "snapshot_installed" in member.log
+    kept = json.loads((member.data / "repairs.json").read_text())[-1]["kept"]
+    assert (kept == "") if cause == "empty" else (member.data / kept / "store" / "CURRENT").exists()
+
+
+def test_older_copy_is_replaced_also_if_its_identity_was_replaced_since(members: list[Member], tmp_path: Path) -> None:
+    """The first time the leader knows what it has acknowledged. The second time the others know its id as removed."""
+    member = a_follower(members)
+    member.kill()
+    shutil.copytree(member.data, tmp_path / "copy")
+    start(member)
+
+    def rolled_back_and_noticed() -> bool:
+        """On a busy machine the leader can change. The member then only catches up."""
+        write(member, 3)
+        member.lose_disk()
+        shutil.copytree(tmp_path / "copy", member.data)
+        start(member)
+        return "repair_needed" in member.log
+
+    for cause in ("outdated", "removed"):
+        assert any(rolled_back_and_noticed() for _ in range(3))
+        await_repair(member, members, cause)
+
+
+@pytest.mark.long
+def test_copy_of_a_live_member_on_another_address_does_not_replace_it(members: list[Member], tmp_path: Path) -> None:
+    original = a_follower(members)
+    old = identity(original)
+    (tmp_path / "twin").mkdir()
+    shutil.copy(original.data / "identity.json", tmp_path / "twin")
+    client, peer = free_ports(2)
+    elsewhere = [f"--listen-client-urls=http://127.0.0.1:{client}", f"--listen-peer-urls=http://127.0.0.1:{peer}"]
+    twin = FlagNode(tmp_path, "twin", [*original.arguments, f"--data-dir={tmp_path / 'twin'}", *elsewhere])
+    try:
+        twin.start()
+        wait_until(lambda: any("check of its address" in metrics(each) for each in members), START_S, lambda: twin.log)
+        write(original, KEYS)
+        assert old in etcdctl(original.endpoint, "member", "list")
+        assert "repair_started" not in twin.log
+    finally:
+        twin.close()
+
+
+@pytest.mark.long
+def test_without_a_quorum_members_wait_and_keep_everything(tmp_path: Path) -> None:
+    """With TLS, and with the log on another path. The member that is whole again lets the other one repair itself."""
+    with cluster(tmp_path, "--peer-auto-tls", "--wal-dir=wal-of-{name}", scheme="https") as members:
+        survivor, wiped, cut = members
+        wiped.lose_disk()
+        cut.kill()
+        path, whole, _ = newest_segment(cut)
+        cut_the_log(cut)
+        damaged = path.read_bytes()
+        for member in (wiped, cut):
+            member.start()
+        for member in (wiped, cut):
+            member.await_line('"waits_for":"a quorum of the other members"')
+            assert READY not in member.log
+        assert 'actd_repair_waiting_info{cause="empty"' in metrics(survivor)
+        cut.kill()
+        assert path.read_bytes() == damaged
+        path.write_bytes(whole)
+        start(cut)
+        await_repair(wiped, members, "empty")
+        assert (tmp_path / "wal-of-m2" / "actd" / "damaged.1" / "wal").is_dir()
+        assert (wiped.data / "wal").resolve() == tmp_path / "wal-of-m2" / "actd" / "wal"
+
+
+@pytest.mark.long
+def test_member_stops_after_repeated_repairs_and_one_that_was_removed_stays_out(tmp_path: Path) -> None:
+    with cluster(tmp_path, "--max-repairs=1", "--initial-cluster-state=new") as members:
+        member = members[2]
+        member.arguments.append("--initial-cluster-state=existing")
+        member.lose_disk()
+        member.start()
+        await_repair(member, members, "empty")
+        member.kill()
+        shutil.rmtree(member.data / "wal")
+        member.start()
+        member.await_refusal("was repaired 1 times within an hour")
+        (member.data / "repairs.json").unlink()
+        etcdctl(members[0].endpoint, "member", "remove", identity(member))
+        member.start()
+        member.await_refusal("was removed from the cluster")
+
+
+@pytest.mark.long
+def test_only_member_stops_with_the_reason_and_starts_if_the_loss_is_accepted(tmp_path: Path) -> None:
+    member = Member(tmp_path, "m1", {"m1": f"http://127.0.0.1:{free_ports(1)[0]}"})
+    try:
+        start(member)
+        write(member, KEYS)
+        member.kill()
+        cut_the_log(member)
+        member.start()
+        member.await_refusal("No other member is known")
+        (member.data / "wal.end").unlink()
+        start(member)
+        with Client(f"http://{member.endpoint}") as client:
+            assert 0 < client.get_prefix("k/", count_only=True).count < KEYS
+    finally:
+        member.close()
