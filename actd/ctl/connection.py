@@ -52,7 +52,7 @@ class Connection:
 
     def options(self) -> dict[str, Any]:
         """Return the keyword arguments of a client: all but the endpoints and its name."""
-        return {name: value for name, value in vars(self).items() if value and name != "endpoints"}
+        return {name: value for name, value in vars(self).items() if name != "endpoints"}
 
     def client(self) -> Client:
         return self._make(Client)
@@ -107,6 +107,8 @@ def _connection(
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     timeout_s = max(command_timeout, dial_timeout)
+    if not timeout_s:
+        raise typer.BadParameter("--command-timeout must be longer than 0")
     return Connection(urls, timeout_s, cacert, cert, cert_key, *_credentials(login, login_password), curve)
 
 

@@ -175,7 +175,7 @@ def _store(client: Client, writes: Iterable[_Write], total: int) -> None:
 def _store_batch(client: Client, batch: list[_Write]) -> bool:
     txn = client.txn().if_(*(mod_revision(write.key) == write.replaces for write in batch))
     key, value, _ = batch[0]
-    if len(value) <= BATCH_BYTES:
+    if len(key) + len(value) <= BATCH_BYTES:
         return txn.then(*(Put(write.key, write.value) for write in batch)).commit().succeeded
-    # The largest value that a put can carry does not fit into a transaction.
+    # The largest pair that a put can carry does not fit into a transaction.
     return txn.commit().succeeded and bool(client.put(key, value).revision)

@@ -105,7 +105,8 @@ def _absent(reading: Reading) -> Iterator[Finding]:
         labels["member"]: labels for each in reading.members for labels in each.labels("actd_repair_waiting_info")
     }
     lost = [each for each in down if not each.member.is_learner]
-    if len(reading.voters) - len(lost) <= len(reading.voters) // 2:
+    has_majority = len(reading.voters) - len(lost) > len(reading.voters) // 2
+    if not has_majority:
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
         remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
         yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, ("actd recover",))
@@ -115,8 +116,11 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, "It goes on by itself.")
         elif each in down:
             evidence = f"{_sentence(each.error)} {tolerance_text(reading)}"
-            remedy = "Look at its log, and start it with its usual command. If it is gone for good, replace it:"
-            steps = (f"etcdctl member remove {each.id}", "etcdctl member add NAME --peer-urls URL")
+            remedy = "Look at its log, and start it with its usual command."
+            steps: tuple[str, ...] = ()
+            if has_majority:
+                remedy += " Only if its machine is gone for good, replace it:"
+                steps = (f"etcdctl member remove {each.id}", "etcdctl member add NAME --peer-urls URL")
             yield Finding("down", "bad" if each in lost else "warn", f"{each.name} is down", evidence, remedy, steps)
         else:
             evidence = f"{_sentence(each.error)} The other members hear it."
@@ -324,7 +328,7 @@ def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
     metric = "actd_tls_certificate_expiry_timestamp_seconds"
     for file in {labels["file"]: labels for labels in member.labels(metric)}.values():
         end = member.value(metric, **file) or 0
-        is_overdue = file["use"] != "ca" and member.value("actd_tls_certificate_renewal_overdue")
+        is_overdue = member.value("actd_tls_certificate_renewal_overdue")
         renews = file["renews"] == "true"
         if end > now and not (is_overdue if renews else end - now < CERTIFICATE_DAYS * DAY_S):
             continue

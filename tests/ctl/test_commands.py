@@ -153,6 +153,7 @@ def test_flags_stand_before_or_after_the_command_and_override_variables(node: Cl
     [
         ("gte k", "No such command 'gte'"),
         ("get k --command-timeout soon", "'soon' is no duration"),
+        ("status --command-timeout 0", "must be longer than 0"),
         ("get k --endpoints ftp://a:1", "'ftp://a:1' is not an endpoint"),
         ("get k --cacert /missing.pem", "'/missing.pem' does not exist"),
         ("get k --user alice", "the password of alice is missing"),

@@ -98,6 +98,7 @@ def roles(cluster: ActdTarget) -> tuple[str, str, str]:
     return leader, one, other
 
 
+@pytest.mark.long
 def test_faults_of_links_disks_and_clocks_are_named_while_they_last(three: ActdTarget) -> None:
     leader, one, other = roles(three)
     with repeating(urls(three, leader), write):
@@ -202,6 +203,7 @@ def run_commands(finding: Finding, endpoints: str) -> None:
     subprocess.run(["sh", "-ec", script], env=environment, check=True, capture_output=True)
 
 
+@pytest.mark.long
 def test_flooding_client_and_stalled_watcher_are_named(tmp_path: Path) -> None:
     with running(Cluster(tmp_path / "node", 1)) as cluster, cluster.client() as client:
         cluster.start()
