@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
+from protocol.entries import without_time
 from protocol.errors import Corruption
 from protocol.packer import pack, unpack_fields
 from protocol.types import Incarnation, MemberId
@@ -155,7 +156,8 @@ def decode_kinds_and_bodies(data: bytes) -> tuple[Origin, list[Any]]:
         Corruption: `data` is not a batch of a known version; the node must halt, because a member that skips it would
             differ.
     """
-    version, member, incarnation, batch_number, kinds_and_bodies = unpack_fields(data, _FIELD_TYPES, "command batch")
+    fields = unpack_fields(without_time(data), _FIELD_TYPES, "command batch")
+    version, member, incarnation, batch_number, kinds_and_bodies = fields
     if version != COMMAND_FORMAT_VERSION:
         raise Corruption(f"command batch of format {version}, this build knows {COMMAND_FORMAT_VERSION}")
     if len(kinds_and_bodies) % 2:

@@ -9,6 +9,9 @@ each is msgpack that begins with a version:
   lease (etcd#15247).
 - A hash check, `[1, revisions]`, comes from the leader's gateway. Every member hashes this part of its history as of
   the check's entry, and proposes `[1, number, member, crc]`. Both are commands within `CommandKind.AS_NODE`.
+
+From cluster version 0.3 on, the leader puts its time before the data of the entries that can change keys, COMMANDS and
+LEASE_UPKEEP: `TIME_MARK`, and milliseconds since 1970 in 8 bytes. These times never decrease along the log.
 """
 
 from collections.abc import Iterable
@@ -34,6 +37,11 @@ UPKEEP_ITEMS_MAX: Final = 500
 HASH_CHECK_FORMAT_VERSION: Final = 1
 INCONSISTENT_STORE: Final = -1
 """Value of `crc` if the member's own tables contradict each other."""
+
+TIME_FORMAT_VERSION: Final = 1
+TIME_MARK: Final = b"\xc1"
+"""The one byte with which no msgpack begins."""
+_TIME_BYTES: Final = 9
 
 
 def validated_by_position(cls: type[Named]) -> type[Named]:
@@ -91,6 +99,20 @@ class Entry(NamedTuple):
     @property
     def position(self) -> LogPosition:
         return LogPosition(self.term, self.index)
+
+
+def with_time(data: bytes, unix_ms: int) -> bytes:
+    return TIME_MARK + unix_ms.to_bytes(8, "big") + data
+
+
+def without_time(data: bytes) -> bytes:
+    return data[_TIME_BYTES:] if data[:1] == TIME_MARK else data
+
+
+def time_of(entry: Entry) -> int | None:
+    """Return the leader's time in milliseconds since 1970. An entry without one counts as made with the one before."""
+    data = entry.data
+    return int.from_bytes(data[1:_TIME_BYTES], "big") if data[:1] == TIME_MARK else None
 
 
 @validated_by_position
@@ -155,7 +177,7 @@ def decode_upkeep(data: bytes) -> LeaseUpkeep:
         Corruption: `data` has no known version; the node must halt, because a member that skips it would differ.
     """
     try:
-        version, term, expired, recorded = msgpack.unpackb(data)
+        version, term, expired, recorded = msgpack.unpackb(without_time(data))
         if version != UPKEEP_FORMAT_VERSION:
             raise Corruption(f"lease upkeep of format {version}, this build knows {UPKEEP_FORMAT_VERSION}")
         expired_leases = tuple(GrantedLease(*expired[at : at + 2]) for at in range(0, len(expired), 2))

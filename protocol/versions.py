@@ -19,12 +19,13 @@ import msgpack
 
 from protocol.errors import Corruption, NewerVersion
 
-RELEASE: Final = "0.2.0"
+RELEASE: Final = "0.3.0.dev0"
 
 Version = NewType("Version", int)
 """A cluster version: 100 times the first number of the release that has introduced it, plus the second."""
 V0_1: Final = Version(1)
 V0_2: Final = Version(2)
+V0_3: Final = Version(3)
 
 ADDED: Final[dict[Version, dict[str, str]]] = {
     V0_1: {
@@ -50,6 +51,9 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         "change": "HOLD_VERSION RESUME_VERSION MARK_SPARE UNMARK_SPARE",
         "message": "Ping PingReply RepairRequest RepairReply",
         "format": "configuration/3",
+    },
+    V0_3: {
+        "format": "entry-time/1 store/3",
     },
 }
 """The names of what each version has added, by category."""

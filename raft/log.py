@@ -6,7 +6,7 @@ Invariants: the entries are contiguous after `mark.index`; terms never decrease;
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from protocol.entries import LOG_START, Entry, LogPosition
+from protocol.entries import LOG_START, Entry, LogPosition, time_of
 from protocol.types import Index, Term
 
 
@@ -21,6 +21,8 @@ class Log:
         self._ends: list[int] = []
         """Running total of data bytes at the end of each entry; the size of a range is a difference."""
         self._begin = 0
+        self.unix_ms = 0
+        """No entry up to the last one has a later time. The owner adds what it knows of those before the mark."""
         self.durable = mark.index
         self.append(entries)
         self.durable = self.last.index
@@ -80,6 +82,14 @@ class Log:
             self._entries.append(entry)
             self._ends.append(end)
         self.last = LogPosition(term, index)
+        for entry in reversed(entries):
+            unix_ms = time_of(entry)
+            if unix_ms is not None:
+                self.note_time(unix_ms)
+                break
+
+    def note_time(self, unix_ms: int) -> None:
+        self.unix_ms = max(self.unix_ms, unix_ms)
 
     def truncate(self, first_dropped: Index) -> None:
         """Remove `first_dropped` and all later entries."""

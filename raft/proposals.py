@@ -10,10 +10,11 @@ missing: on a slow link it is probably still on its way.
 from collections.abc import Iterable
 from typing import ClassVar, Final
 
-from protocol.entries import Entry, EntryKind
+from protocol.entries import Entry, EntryKind, with_time, without_time
 from protocol.errors import ErrorCode
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply, ProbeProposal, ProposalMissing
 from protocol.types import NO_MEMBER, MemberId, Term
+from protocol.versions import V0_3
 from raft.forwarding import Request, RequestTable
 from raft.state import MemberState
 from raft.transfer import LeadershipTransfer
@@ -91,7 +92,7 @@ class ProposalQueue(RequestTable[bytes]):
 
     def appended(self, entries: Iterable[Entry]) -> None:
         """End the requests whose batches are in the log now: the leader replies only to refuse one."""
-        origins = {entry.data[:ORIGIN_BYTES] for entry in entries}
+        origins = {without_time(entry.data[: 2 * ORIGIN_BYTES])[:ORIGIN_BYTES] for entry in entries}
         for request in list(self.pending.values()):
             if request.body[:ORIGIN_BYTES] in origins:
                 self._end(request.context)
@@ -150,7 +151,8 @@ class ProposalQueue(RequestTable[bytes]):
             return ErrorCode.TOO_MANY_REQUESTS
         if log.bytes_between(state.applied, state.commit) >= config.max_unapplied_bytes:
             return ErrorCode.TOO_MANY_REQUESTS
-        state.append(kind, data)
+        unix_ms = state.wall_clock(state.now) if state.version >= V0_3 else None
+        state.append(kind, data if unix_ms is None else with_time(data, max(unix_ms, log.unix_ms)))
         return ErrorCode.OK
 
     def on_probe_proposal(self, sender: MemberId, message: ProbeProposal) -> None:

@@ -136,6 +136,8 @@ class MemberState:
         self.leading: LeaderState | None = None
         self.serving_clients_until = now
         """Until this time clients of this member notice a late commit index."""
+        self.wall_clock: Callable[[Millis], int | None] = lambda _now: None
+        """Returns the time for a new entry, in milliseconds since 1970, if the owner knows it."""
         self.outbox: list[OutboundMessage] = []
         self.log_event: Callable[[str, dict[str, object]], None] = lambda _event, _fields: None
 

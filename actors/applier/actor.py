@@ -416,7 +416,7 @@ class ApplierActor:
         store = self._opener.open_at_start(message.mark.stage)
         self._use(store)
         return [
-            Send("raft", StoreOpened(applied=store.applied, revision=Revision(store.revision))),
+            Send("raft", StoreOpened(applied=store.applied, revision=Revision(store.revision), unix_ms=store.unix_ms)),
             self._reports.update_gateway(store, self._now),
             auth_update(store),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
@@ -439,8 +439,9 @@ class ApplierActor:
         self.store = None
         store = self._opener.replace(message.stage, message.index)
         self._use(store)
+        installed = SnapshotInstalled(index=store.applied, revision=Revision(store.revision), unix_ms=store.unix_ms)
         effects += [
-            Send("raft", SnapshotInstalled(index=store.applied, revision=Revision(store.revision))),
+            Send("raft", installed),
             self._reports.update_gateway(store, self._now),
             auth_update(store),
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),

@@ -42,6 +42,7 @@ from raft import invariants, membership
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from raft.core import Raft
 from raft.pending_writes import NOTHING_READY, Ready
+from raft.roles import Role
 from raft.state import RecoveredState
 
 REPLAY_LOG_INTERVAL_MS: Final = 5000
@@ -284,6 +285,10 @@ class RaftActor(ActorEffects):
             self._replay.log_progress(core, now)
         self._send_to_gateway(core)
         self.addresses.end_turn(core)
+        leading = core.leading
+        begins_to_lead = core.role is not Role.FOLLOWER if leading is None else core.applying < leading.first_own_index
+        if begins_to_lead and (ready is not NOTHING_READY or core.can_apply_more()):
+            self.probes.hurry(core, now)  # the replies come before the votes, and before the first proposals
         if ready is not NOTHING_READY:
             self._emit_ready(ready)
         if self.addresses.leaving:
@@ -354,11 +359,17 @@ class RaftActor(ActorEffects):
         incarnation = self.identity.incarnation
         core = Raft(self.identity.member, self.config, self._founding, recovered, self._rng, now, incarnation)
         core.log_event = self.log
+        core.log.note_time(opened.unix_ms)
+        core.wall_clock = self._time_for_entry
         core.replication.observe_round_trip = self._observe_round_trip
         core.elections.avoids_leadership = self.health.avoids_leadership
         self.core = core
         self.removal.on_start(core, now)
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
+
+    def _time_for_entry(self, now: Millis) -> int | None:
+        # Until a snapshot is installed, the time of its last entry is unknown, and a new one could be earlier.
+        return None if self.core is None or self.snapshots.installing else self.probes.agreed_time(self.core, now)
 
     def _observe_round_trip(self, member: MemberId, elapsed_ms: int) -> None:
         self.metrics.observe(f'etcd_network_peer_round_trip_time_seconds{{To="{member:x}"}}', elapsed_ms / 1000)

@@ -34,7 +34,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, UpdatePeers
 from protocol.caller import decode_token_assignment, decode_with_identity
 from protocol.commands import COMMAND_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind, decode_kinds_and_bodies
-from protocol.entries import decode_hash_check, decode_member_hash
+from protocol.entries import TIME_MARK, decode_hash_check, decode_member_hash
 from protocol.errors import ClientError, Corruption, PeerFault
 from protocol.message import Message
 from protocol.messages import peer, raft_wal
@@ -389,6 +389,8 @@ def _check_batch(data: bytes, sender: MemberId, check_command: Callable[[int, by
     """
     if len(data) > COMMAND_BYTES_MAX:
         raise PeerFault(f"a batch of {len(data)} bytes is over {COMMAND_BYTES_MAX}")
+    if data[:1] == TIME_MARK:
+        raise PeerFault("a batch with a time, which only the leader adds")
     try:
         origin, kinds_and_bodies = decode_kinds_and_bodies(data)
         if len(kinds_and_bodies) > 2 * COMMANDS_PER_BATCH_MAX:

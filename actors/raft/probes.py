@@ -4,7 +4,10 @@ Raft's own messages do not: followers send each other nothing, without a leader 
 for the disk. A clock is compared as in NTP (RFC 5905): the reply is taken to be made in the middle of the round trip,
 and of the last round trips the shortest one counts, because it has waited least.
 
-Invariant: pings and their replies change nothing but metrics.
+The time in the log cannot go back, so one leader with a clock in the future would spoil it for good. So a leader takes
+the median of the voters' clocks if its own is far from that (`agreed_time`).
+
+Invariant: pings and their replies change nothing but metrics and the time of new entries.
 """
 
 from collections import deque
@@ -20,6 +23,8 @@ from raft.state import FAR_FUTURE
 PING_INTERVAL_MS: Final = 1000
 SAMPLES: Final = 5
 """Round trips of which the shortest is reported. With fewer, a busy processor would look like a slow link."""
+CLOCK_TOLERANCE_MS: Final = 1000
+"""Within this distance from the median a leader takes its own clock, which it reads more exactly than the others."""
 SILENCE: Final = "actd_peer_silence_seconds"
 ROUND_TRIP: Final = "actd_peer_shortest_round_trip_seconds"
 CLOCK_OFFSET: Final = "actd_peer_clock_offset_seconds"
@@ -31,6 +36,8 @@ class _Link:
         self.heard_at = now
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
+        self.origins: deque[int] = deque(maxlen=SAMPLES)
+        """The other wall clock less our monotonic one, at each reply. A delay makes it too small, never too large."""
 
 
 class PeerProbes:
@@ -41,11 +48,31 @@ class PeerProbes:
         self._unix_ms: Callable[[], int] = lambda: 0
         self._links: dict[MemberId, _Link] = {}
         self.due = FAR_FUTURE
+        self._is_started = False
 
     def start(self, unix_ms: Callable[[], int]) -> None:
         """Begin to send pings. The process calls this, because an actor has no wall clock."""
         self._unix_ms = unix_ms
         self.due = Millis(0)
+        self._is_started = True
+
+    def agreed_time(self, core: Raft, now: Millis) -> int | None:
+        """Return milliseconds since 1970, or None while the clocks of a majority are not known."""
+        if not self._is_started:
+            return None
+        own, voters = self._unix_ms(), core.configuration.voters
+        clocks = [now + max(link.origins) for member, link in self._links.items() if link.origins and member in voters]
+        clocks.append(own)
+        if 2 * len(clocks) <= len(voters):
+            return None
+        clocks.sort()
+        median = clocks[(len(clocks) - 1) // 2]  # of two the earlier one, because only that mistake heals
+        return own if abs(own - median) <= CLOCK_TOLERANCE_MS else median
+
+    def hurry(self, core: Raft, now: Millis) -> None:
+        """Ping at once if this member would not know the time as leader."""
+        if self._is_started and self.agreed_time(core, now) is None:
+            self.wake(core, now)
 
     def wake(self, core: Raft, now: Millis) -> None:
         """Ping the other members, and update their gauges."""
@@ -63,6 +90,7 @@ class PeerProbes:
             gauges[SILENCE + link.labels] = silence_ms / 1000
             if silence_ms > SAMPLES * PING_INTERVAL_MS:
                 link.samples.clear()
+                link.origins.clear()
             elif len(link.samples) == SAMPLES:
                 round_trip_ms, ahead_ms = min(link.samples)
                 gauges[ROUND_TRIP + link.labels] = round_trip_ms / 1000
@@ -70,11 +98,11 @@ class PeerProbes:
 
     def on_probe(self, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
         link = self._links.get(sender)
-        if link is None:
-            return
-        link.heard_at = now
+        if link is not None:
+            link.heard_at = now
         if isinstance(message, peer.Ping):
             self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self._unix_ms()))
-        elif message.sent_at <= now:  # otherwise it answers a ping from before a reboot
+        elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
+            link.origins.append(message.unix_ms - now)
             round_trip_ms = now - message.sent_at
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self._unix_ms()))

@@ -272,6 +272,7 @@ class SnapshotScheduler:
         if self._staged is None or message.index != self._staged.index:
             return
         self.installing = core.lacks_store = False
+        core.log.note_time(message.unix_ms)
         self._actor.metrics.gauge(INSTALLING_METRIC, 0)
         self._staged = None
         self._actor.log("snapshot_installed", {"index": message.index})

@@ -23,6 +23,8 @@ class StoreOpened(LocalMessage):
 
     applied: Index
     revision: Revision
+    unix_ms: int = 0
+    """The time of the last entry in the store that has one."""
 
 
 class ApplyEntries(LocalMessage):
@@ -143,6 +145,8 @@ class SnapshotInstalled(LocalMessage):
 
     index: Index
     revision: Revision
+    unix_ms: int = 0
+    """The time of the last entry in the store that has one."""
 
 
 class SnapshotStaged(LocalMessage):

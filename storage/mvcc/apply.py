@@ -45,6 +45,7 @@ from storage.mvcc.encoding import header_frame, header_prefix, term_field, value
 from storage.mvcc.guarded_put import guarded_put, guarded_put_response
 from storage.mvcc.postponed import ROOM_BYTES, Encoded, Postponed, Room, joined
 from storage.mvcc.records import VERSION_KEY, StoreState, unpack_cluster_version
+from storage.mvcc.stamps import StampWriter
 from storage.mvcc.txn import TxnRun, check_path, choose, read_only_txn
 from storage.mvcc.writer import KeyWriter, check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 from storage.v2.apply import V2Commands
@@ -97,6 +98,7 @@ class CommandHandlers:
         self._writer = writer
         self._prefix = header_prefix(cluster, member)
         self._set_term(state.term)
+        self._stamps = StampWriter(writer.unwritten, state)
         self.leases = LeaseStore(writer)
         self.v2 = V2Commands(writer)
         self.auth = AuthStore(engine, writer.unwritten)
@@ -157,7 +159,8 @@ class CommandHandlers:
         identity = NO_IDENTITY
         if kind == CommandKind.AS_USER:
             identity, kind, body = decode_with_identity(body)
-        if kind == CommandKind.AS_NODE:
+        is_of_node = kind == CommandKind.AS_NODE
+        if is_of_node:
             kind, body = body[0], body[1:]
             if kind in (CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH):
                 return self._apply_hash_check(kind, body)
@@ -165,7 +168,11 @@ class CommandHandlers:
             self.permissions.check_command(identity, kind, body, self._writer.unwritten)
         handler = self._commands.get(kind)
         if handler is not None:
-            return handler(body, encode)
+            self._stamps.attribute(self.revision)
+            result = handler(body, encode)
+            # A node changes keys only to remove the nodes of v2 that have expired.
+            self._stamps.attribute(self.revision, identity.user, is_expiry=is_of_node)
+            return result
         if kind == CommandKind.COMPACT:
             return self._compact(body, origin, position, encode=encode)
         change = AUTH_COMMANDS.get(kind)

@@ -16,6 +16,7 @@ from protocol.types import Revision
 from storage.engine.engine import Engine, row_cost
 from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
 from storage.mvcc.records import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
+from storage.mvcc.stamps import delete_stamps
 from storage.mvcc.writer import LOG_KEY_BYTES
 from storage.v2.history import delete_events
 
@@ -88,6 +89,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
     if hashed is not None:
         changes[COMPACTED_CHANGES_KEY] = hashed.pack()
     freed_bytes += delete_events(engine, changes, cursor, min(next_cursor, target))
+    delete_stamps(engine, changes, cursor, min(next_cursor, target))
     return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions)
 
 

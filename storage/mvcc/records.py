@@ -11,6 +11,7 @@ Tables (prefix, key -> value):
 * ``a`` lease id (8), user key -> empty: the keys attached to a lease.
 * ``l`` lease id (8) -> `LeaseRecord`: the granted time, and the remaining time that the leader recorded.
 * ``u`` user name -> ``authpb.User``; ``p`` role name -> ``authpb.Role`` with its permissions.
+* ``w`` main revision (8) -> when it was made, and by whom; see `storage.mvcc.stamps`.
 * ``y`` applied index (8), key of a row -> `REPLACED` and its value, or `NEW`: what an incomplete entry has replaced in
   a table without versions; see `storage.mvcc.undo`.
 * ``m`` name -> the store's own state: `StoreState`, applied batches, key counts, authentication, cluster version.
@@ -33,8 +34,10 @@ from protocol.types import Index, LeaseId, Revision, Term
 from protocol.varint import read_varint, varint
 from protocol.versions import V0_1, ClusterVersion
 
-FORMAT_VERSION: Final = 2
-"""Format 1 has all key counts in one row, which is also a valid first section."""
+FORMAT_VERSION: Final = 3
+"""Format 1 has all key counts in one row, which is also a valid first section. A store keeps format 2, without stamps
+and `StoreState.unix_ms`, until it applies an entry with a time.
+"""
 
 KV: Final = b"k"
 LOG: Final = b"r"
@@ -44,6 +47,7 @@ LEASE: Final = b"l"
 META: Final = b"m"
 ROLE: Final = b"p"
 USER: Final = b"u"
+STAMP: Final = b"w"
 REPLACED_ROW: Final = b"y"
 
 KV_END: Final = b"l"
@@ -53,6 +57,7 @@ OLD_END: Final = b"w"
 ATTACHMENT_END: Final = b"b"
 ROLE_END: Final = b"q"
 USER_END: Final = b"v"
+STAMP_END: Final = b"x"
 REPLACED_ROW_END: Final = b"z"
 
 STATE_KEY: Final = META + b"state"
@@ -69,9 +74,9 @@ TABLES: Final = (
     (LEASE, LEASE_END),
     (META, b"n"),
     (LOG, LOG_END),
-    (OLD, OLD_END),
+    (OLD, STAMP_END),
 )
-"""First key and end of each table that grows with the data."""
+"""First key and end of each table that grows with the data; the stamps go with their neighbour."""
 
 VALUE_TAG: Final = 0x2A
 """Protobuf tag of field 5 of a KeyValue. It differs from every trailer kind, which follows if a record has neither
@@ -86,7 +91,8 @@ _LOG_KEY: Final = Struct(">cQQ")
 _TWO_U64: Final = Struct(">QQ")
 _TRAILER: Final = Struct(">BQIQI")
 _OLD_VERSION: Final = Struct(">BQ")
-_STATE: Final = Struct(">HQQQqqqQQ")
+_STATE: Final = Struct(">HQQQqqqQQQ")
+_STATE_WITHOUT_TIME: Final = Struct(">HQQQqqqQQ")
 _LEASE: Final = Struct(">BqQq")
 _CLUSTER_VERSION: Final = Struct(">H?")
 
@@ -149,6 +155,8 @@ class StoreState(NamedTuple):
     """Logical bytes allocated: the maximum of `size_in_use` since the last defragmentation."""
     size_in_use: int = 0
     """Logical bytes of the stored versions."""
+    unix_ms: int = 0
+    """The time of the last entry that has one; 0: none has."""
 
 
 def log_key(main: int, sub: int) -> bytes:
@@ -377,7 +385,7 @@ def unpack_cluster_version(data: bytes | None) -> ClusterVersion:
 
 
 def pack_state(state: StoreState) -> bytes:
-    return _STATE.pack(FORMAT_VERSION, *state)
+    return _STATE.pack(FORMAT_VERSION, *state) if state.unix_ms else _STATE_WITHOUT_TIME.pack(2, *state[:-1])
 
 
 def unpack_state(data: bytes | None) -> StoreState:
@@ -388,6 +396,8 @@ def unpack_state(data: bytes | None) -> StoreState:
     """
     if data is None:
         return StoreState()
+    if len(data) == _STATE_WITHOUT_TIME.size:
+        data += bytes(8)
     if len(data) != _STATE.size:
         raise Corruption(f"store state of {len(data)} bytes, this build writes {_STATE.size}")
     version, *fields = _STATE.unpack(data)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from protocol.commands import Origin, decode_kinds_and_bodies
-from protocol.entries import Entry, EntryKind, decode_upkeep
+from protocol.entries import Entry, EntryKind, decode_upkeep, time_of
 from protocol.errors import Corruption
 from protocol.types import ClusterId, MemberId, Revision
 from protocol.versions import V0_1, cluster_version_of
@@ -78,6 +78,11 @@ class MvccStore(CommandHandlers):
         return self._writer.keys
 
     @property
+    def unix_ms(self) -> int:
+        """The time of the last applied entry that has one, in milliseconds since 1970; 0: none has."""
+        return self._stamps.unix_ms
+
+    @property
     def size(self) -> int:
         """Logical bytes allocated: the maximum of `size_in_use` since the last defragmentation."""
         return self._writer.size
@@ -112,6 +117,7 @@ class MvccStore(CommandHandlers):
             raise Corruption(f"entry {entry.index} follows entry {self.applied}: the log has a gap")
         if entry.term != self.term:
             self._set_term(entry.term)
+        self._stamps.unix_ms = time_of(entry) or self._stamps.unix_ms
         applied = None
         try:
             if self._to_skip and skip_row(entry)[0] in self._to_skip:
@@ -127,6 +133,7 @@ class MvccStore(CommandHandlers):
         except Exception as error:
             raise apply_error(entry, self.engine.classify_error(error)) from error
         self.applied = entry.index
+        self._stamps.end_entry(self.revision)
         self._commit(began)
         return applied
 
@@ -172,6 +179,7 @@ class MvccStore(CommandHandlers):
         for lease, granted, remaining_ms in upkeep.recorded:
             self.leases.record_remaining(lease, granted, remaining_ms)
         self.revision = self.leases.expire(upkeep.expired, self.revision)
+        self._stamps.attribute(self.revision, is_expiry=True)
 
     def _commit(self, began: float) -> None:
         """Write all changes of an entry with the store's state. `began`: when apply started, on the engine's clock."""
@@ -219,6 +227,7 @@ class MvccStore(CommandHandlers):
             Revision(self.cursor),
             writer.size,
             writer.size_in_use,
+            self._stamps.unix_ms,
         )
 
     # --- compaction ------------------------------------------------------------------------------

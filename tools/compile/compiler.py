@@ -56,8 +56,8 @@ COMPILED_MODULES: Final = {
     "storage": ("alarms dedup key_ranges leases"),
     "storage/engine": ("disk engine rocksdb"),
     "storage/mvcc": (
-        "apply compare encoding guarded_put history key_count postponed range reads records store txn write_batch "
-        "writer"
+        "apply compare encoding guarded_put history key_count postponed range reads records stamps store txn "
+        "write_batch writer"
     ),
     "storage/v2": ("apply json nodes reads records writes"),
     "storage/wal": ("format writer"),

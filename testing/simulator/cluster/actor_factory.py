@@ -82,7 +82,10 @@ class ProductionActorFactory:
         return SimDisk(rng)
 
     def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        return RaftActor(identity, self._config.raft, random.Random(node.rng.getrandbits(64)))
+        actor = RaftActor(identity, self._config.raft, random.Random(node.rng.getrandbits(64)))
+        if node.world.has_wall_clocks:
+            actor.probes.start(node.unix_ms)
+        return actor
 
     def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor:
         return WalActor(node.faulty_disk, self._config.storage, identity)

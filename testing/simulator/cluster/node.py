@@ -42,6 +42,10 @@ STOP_ORDER: Final = (("gateway", *HELPERS), ("raft",), ("wal", "applier"))
 BACKOFF_US_MAX: Final = 200_000
 """The longest delay before a supervisor restarts the group."""
 
+CLOCK_MS: Final = (-20_000, -5000, -30, 0, 400, 9000)
+WRONG_CLOCK_MS: Final = (-(10**11), 10**11, 10**11)
+"""How far a machine's wall clock is ahead: a usual one, and one that is wrong by three years."""
+
 
 class SimNode:
     """A machine with its actors."""
@@ -93,8 +97,14 @@ class SimNode:
         self.read_bug = ReadBug(world.counts)
         self._incarnation = 0
         self.clock = NodeClock(lambda: world.now_us, rng, world.clock_drift, self._schedule_wakes)
+        errors_ms = WRONG_CLOCK_MS if initial_member == world.initial_members[0] and world.has_wrong_clock else CLOCK_MS
+        self._wall_clock_error_ms = world.rng(f"wall clock:{self.name}").choice(errors_ms)
 
     # --- clock and disk --------------------------------------------------------------------------
+
+    def unix_ms(self) -> int:
+        """Return the machine's wall clock."""
+        return self.world.unix_ms() + self._wall_clock_error_ms
 
     def _schedule_wakes(self) -> None:
         for process in self.processes.values():

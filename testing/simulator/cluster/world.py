@@ -8,7 +8,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from actors.runtime.actor import Source
 from actors.runtime.effects import Log
@@ -41,6 +41,8 @@ from testing.simulator.storage.faulty_disk import SYNC_US_MEANS
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.actor_factory import ActorFactory
+
+BEGIN_UNIX_MS: Final = 1_800_000_000_000
 
 
 class World:
@@ -82,6 +84,11 @@ class World:
         self.sync_us_mean = rng.choice(SYNC_US_MEANS)
         self.clock_drift = rng.choice(CLOCK_DRIFTS)
         self.background_us_max = rng.choice((500, 20_000, 300_000))
+        self.has_wall_clocks = seed % 10 == 7
+        """Whether members ping each other and put times into the log. This changes a run, so the other seeds, which
+        tests have chosen for what happens in them, stay without. A mode can set it before the nodes start."""
+        self.has_wrong_clock = len(self.initial_members) >= 3 and self.rng("wrong clock").random() < 0.7
+        """Whether the wall clock of the first machine is wrong by years."""
         self.network = PeerNetwork(self.rng("network"), fault_plan.network)
         self.nodes = [
             SimNode(self, initial_member, self.rng(f"node:{initial_member.name}"))
@@ -113,6 +120,10 @@ class World:
         Never change a name: the seeds in tests and in docs/bugs-found.md would give other runs.
         """
         return random.Random(f"{self.seed}/{name}")
+
+    def unix_ms(self) -> int:
+        """Return the true time of day."""
+        return BEGIN_UNIX_MS + self.now_us // 1000
 
     def at(self, at_us: int, run: Callable[..., None], *arguments: Any) -> None:
         """Schedule `run(*arguments)`."""

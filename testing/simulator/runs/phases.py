@@ -7,6 +7,7 @@ import random
 from typing import Final
 
 from config.cluster import ClusterConfig
+from testing.simulator.checks.entry_times import check_times
 from testing.simulator.checks.linearizability import check_linearizable
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.clients.history import PROBES, SimClient
@@ -127,6 +128,10 @@ def converge(world: World, report: Report) -> None:
             raise SimulationFailed("converges", f"applied and revision after the bound: {states}")
         world.run_until(world.now_us + 20_000)
     report.converged_after_us = world.now_us - began_us
+    # Generous, because monotonic clocks jump. Nothing outvotes the wrong clock of the only voter.
+    was_alone = any(len(each.configuration.voters) == 1 for each in world.logs.configurations.committed)
+    latest_ms = world.unix_ms() + (10**12 if was_alone else 10**7)
+    world.counts["entries_with_time"] = check_times(world.logs.committed.entries.values(), latest_ms)
     dumps = {node.name: world.actor_factory.dump(node.processes["applier"].actor) for node in world.nodes}
     first_name, first = next(iter(dumps.items()))
     for name, dump in dumps.items():

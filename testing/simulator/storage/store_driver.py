@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from protocol.caller import Identity, encode_with_identity
 from protocol.commands import CommandKind, Origin, ReadKind, decode_kinds_and_bodies, encode_batch
-from protocol.entries import Entry, EntryKind, GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep
+from protocol.entries import Entry, EntryKind, GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep, with_time
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.mvcc_pb2 import KeyValue
@@ -163,6 +163,8 @@ class StoreDriver:
         self.entries: list[Entry] = []
         self.batch_number = 0
         self.term = Term(1)
+        self.unix_ms: int | None = None
+        """The time of the next entries."""
         self.identity: Identity | None = None
         """The identity of the next requests; None: they have none, as without authentication."""
         self.store = self._open()
@@ -235,6 +237,7 @@ class StoreDriver:
 
     def apply(self, kind: int, data: bytes) -> Any:
         """Apply one entry; check the store, and that the early reply equals the real one."""
+        data = data if self.unix_ms is None else with_time(data, self.unix_ms)
         entry = Entry(self.term, Index(self.store.applied + 1), kind, data)
         self.entries.append(entry)
         store = self.store

@@ -26,6 +26,7 @@ FORMATS = {
     "auth": auth._STATE_FORMAT,
     "v2-record": v2_records._FORMAT,
     "batch": commands.COMMAND_FORMAT_VERSION,
+    "entry-time": entries.TIME_FORMAT_VERSION,
     "upkeep": entries.UPKEEP_FORMAT_VERSION,
     "hash-check": entries.HASH_CHECK_FORMAT_VERSION,
     "v2-command": v2.DIRECTORY_FORMAT_VERSION,
@@ -48,5 +49,5 @@ def test_the_newest_number_of_every_format_has_a_version() -> None:
 
 
 def test_no_version_is_newer_than_the_release() -> None:
-    major, minor, _ = map(int, RELEASE.split("."))
+    major, minor = map(int, RELEASE.split(".")[:2])
     assert 100 * major + minor >= NEWEST

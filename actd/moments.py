@@ -1,0 +1,56 @@
+"""Moments in the history of a store, as people write them: a revision, or a time."""
+
+import re
+from datetime import datetime, time, timedelta
+from typing import Final
+
+Moment = int | datetime
+"""A revision or a time. A `datetime` without a time zone is local time."""
+
+_UNITS_S: Final = {
+    **dict.fromkeys(("s", "sec", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86400),
+    **dict.fromkeys(("w", "week", "weeks"), 604800),
+}
+_AMOUNT: Final = r"(\d+(?:\.\d+)?) *([a-z]+) *"
+
+
+def parse_moment(text: str, now: datetime | None = None) -> Moment:
+    """Return the revision or the time in `text`. A time of day alone is its latest occurrence up to `now`.
+
+    >>> now = datetime.fromisoformat("2030-05-02 12:00Z")
+    >>> parse_moment("42"), str(parse_moment("1h 30 minutes ago", now)), str(parse_moment("14:05Z", now))
+    (42, '2030-05-02 10:30:00+00:00', '2030-05-01 14:05:00+00:00')
+
+    Raises:
+        ValueError: it is neither.
+    """
+    now = now or datetime.now().astimezone()
+    text = text.strip()
+    try:
+        if re.fullmatch(r"[0-9]{1,18}", text):
+            return int(text)
+        if text == "now":
+            return now
+        if re.fullmatch(f"(?:{_AMOUNT})+ago", text):
+            amounts = re.findall(_AMOUNT, text.removesuffix("ago"))
+            return now - timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in amounts))
+        if re.match(r"\d\d?:", text):
+            of_day = time.fromisoformat(text if text[2] == ":" else f"0{text}")
+            today = datetime.combine(now.astimezone(of_day.tzinfo).date(), of_day)
+            return _aware(today if _aware(today) <= now else today - timedelta(days=1))
+        return _aware(datetime.fromisoformat(text))
+    except (ValueError, KeyError, OverflowError, IndexError):
+        examples = '42, "10 minutes ago", 14:05:30 or 2030-05-02T14:05:30Z'
+        raise ValueError(f"{text!r} is neither a revision nor a time; write it like {examples}") from None
+
+
+def _aware(moment: datetime) -> datetime:
+    return moment if moment.tzinfo else moment.astimezone()
+
+
+def moment_text(moment: datetime) -> str:
+    """Return a time in the local zone, with milliseconds, as `parse_moment` reads it."""
+    return moment.astimezone().isoformat(" ", "milliseconds")

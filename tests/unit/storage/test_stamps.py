@@ -1,0 +1,76 @@
+"""The store tells when revisions were made, and by whom."""
+
+from random import Random
+
+import pytest
+
+from protocol.caller import Identity
+from protocol.entries import GrantedLease
+from protocol.errors import ClientError
+from protocol.protobuf.rpc_pb2 import PutRequest
+from protocol.types import LeaseId
+from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY
+from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, revision_at, stamp_of
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.store_driver import StoreDriver
+
+
+def new_driver() -> StoreDriver:
+    disk = SimDisk(Random(1))
+    return StoreDriver(lambda: SimEngine(disk, "store"))
+
+
+def at(driver: StoreDriver, unix_ms: int) -> int | None:
+    try:
+        return revision_at(driver.store.engine, driver.store.state(), unix_ms)
+    except ClientError:
+        return None
+
+
+def test_revisions_have_the_time_of_their_entry_and_their_own_author() -> None:
+    driver = new_driver()
+    driver.put(b"old")
+    assert driver.store.engine.get(STATE_KEY)[:2] == b"\0\2", "release 0.2 can still read it"
+    driver.unix_ms = 1000
+    driver.do_as(Identity("ann", 1), PutRequest(key=b"a"), PutRequest(key=b"", value=b"refused"), PutRequest(key=b"b"))
+    driver.unix_ms = 2000
+    driver.grant(7)
+    granted = GrantedLease(LeaseId(7), driver.store.applied)
+    driver.do_as(Identity("x" * 1000, 1), PutRequest(key=b"c", lease=7))
+    driver.unix_ms = 3000
+    driver.upkeep([granted])
+    driver.unix_ms = None
+    driver.put(b"d")
+    assert [stamp_of(driver.store.engine, revision) for revision in range(2, 9)] == [
+        None,
+        *[Stamp(3, 4, 1000, "ann", is_expiry=False)] * 2,
+        Stamp(5, 5, 2000, "x" * USER_CHARACTERS_MAX, is_expiry=False),
+        Stamp(6, 6, 3000, "", is_expiry=True),
+        Stamp(7, 7, 3000, "", is_expiry=False),
+        None,
+    ]
+    assert [at(driver, unix_ms) for unix_ms in (999, 1000, 1999, 2000, 3000, 2**62)] == [None, 4, 4, 5, 7, 7]
+
+
+def test_stamps_are_compacted_with_the_history_and_change_no_size() -> None:
+    driver, without = new_driver(), new_driver()
+    for number in range(2, 10):
+        driver.unix_ms = number * 1000
+        driver.put(b"a")
+        without.put(b"a")
+    assert driver.store.size_in_use == without.store.size_in_use
+    assert [at(driver, unix_ms) for unix_ms in (0, 2000, 5999)] == [1, 2, 5]
+    driver.compact(6)
+    assert [at(driver, unix_ms) for unix_ms in (0, 5999, 6000)] == [None, None, 6]
+    driver.finish_compaction()
+    assert [key[-1] for key in driver.store.engine.scan_keys(STAMP, STAMP_END)] == [6, 7, 8, 9]
+
+
+@pytest.mark.parametrize(("unix_ms", "revision"), [(4999, None), (5000, 2)])
+def test_revision_without_stamp_is_known_to_be_older_than_the_last_entry(unix_ms: int, revision: int | None) -> None:
+    driver = new_driver()
+    driver.put(b"old")
+    driver.unix_ms = 5000
+    driver.grant(7)
+    assert at(driver, unix_ms) == revision
