@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -51,9 +52,11 @@ def add_learner(client: Client, url: str) -> bool:
     return len(client.members()) == 4
 
 
-@pytest.mark.parametrize("make", [with_flags, pytest.param(with_file, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("make", "loses_disk"), [(with_flags, False), pytest.param(with_file, True, marks=pytest.mark.long)]
+)
 def test_spare_replaces_a_dead_voter_twice(
-    make: Callable[[Path], WithSpare], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make: Callable[[Path], WithSpare], loses_disk: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, start_spare = make(tmp_path)
     with contextlib.closing(cluster), Client(cluster.zmq("n1"), timeout_s=60) as client:
@@ -69,6 +72,8 @@ def test_spare_replaces_a_dead_voter_twice(
         wait_until(lambda: learners(client) == ["n3"], 60, "n4 has replaced n3")
         cluster.kill_node("n2")
         put_until_acknowledged(client, "key", "with n1 and n4")
+        if loses_disk:
+            shutil.rmtree(cluster.data / "n3")
         cluster.launch("n3")
         wait_until(lambda: learners(client) == ["n2"], 60, "n3 has returned as a spare, and replaced n2")
 
