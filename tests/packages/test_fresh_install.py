@@ -101,4 +101,6 @@ def test_actdctl_works_with_tls_and_users(server: Path, client: Path, tmp_path: 
         assert "alone" in ctl(actdctl, "nobody", "--user alice:secret lock shop/lock -- echo alone")
         assert "permission denied" in ctl(actdctl, "nobody", "--user alice:secret get bank/balance", Exit.DENIED)
         assert "password" in ctl(actdctl, "nobody", "--user alice:wrong get shop/currency", Exit.DENIED)
+        assert "1 of 1 voters work" in ctl(actdctl, "root", "status")
+        assert "bank/" in ctl(actdctl, "root", "du")
         assert json.loads(ctl(actdctl, "root", "get bank/balance --json"))["value"] == "5"
