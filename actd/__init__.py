@@ -46,6 +46,7 @@ from actd.results import (
 )
 from actd.txn import Delete, Get, Nested, Put, create_revision, lease, mod_revision, value, version
 from actd.watch import AsyncWatch, Watch
+from protocol.documents.history import Change, Changes
 
 __all__ = [
     "ActdError",
@@ -60,6 +61,8 @@ __all__ = [
     "AuthenticationFailed",
     "Cache",
     "CallTimedOut",
+    "Change",
+    "Changes",
     "Client",
     "ClientClosed",
     "CompactResult",

@@ -8,6 +8,7 @@ import os
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, get_args, overload
 
@@ -24,6 +25,7 @@ from actd.endpoints import etcdctl_credentials, etcdctl_variable, initial_endpoi
 from actd.errors import ActdError, Unsupported
 from actd.leases import AsyncLease, Lease
 from actd.metrics import Metrics, fetch_metrics
+from actd.moments import Moment
 from actd.range_stream import AsyncRangeStream, RangeQueue, RangeStream
 from actd.results import Member, SavedSnapshot
 from actd.snapshot import SNAPSHOT_TIMEOUT_S, save_snapshot
@@ -162,6 +164,12 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         session = self._driver.session
         return self._endpoints if session is None else tuple(session.endpoints.known)
 
+    @property
+    def cluster_id(self) -> int:
+        """The id of the cluster; 0 until a call has succeeded."""
+        session = self._driver.session
+        return 0 if session is None else session.endpoints.cluster
+
     def at(self, endpoint: str) -> Self:
         """Return another client with the same credentials that uses only `endpoint`."""
         return self._only_at(endpoint)
@@ -182,7 +190,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             is_usable = endpoint_filter(None, self._endpoints)
             endpoints = {each.id: url for each in members for url in reversed(each.client_urls) if is_usable(url)}
         endpoints[own] = endpoint  # its own URL may be `localhost`, or behind a forwarded port
-        cluster = cast("Session", self._driver.session).endpoints.cluster
+        cluster = self.cluster_id
         clients = {each: self._only_at(endpoints[each.id], cluster=cluster) for each in members if each.id in endpoints}
         return cast("dict[Member, AnyClient]", clients)
 
@@ -241,6 +249,8 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
     delete = call_method(calls.delete)
     delete_prefix = call_method(calls.delete_prefix)
     compact = call_method(calls.compact)
+    revision_at = call_method(calls.revision_at)
+    changes = call_method(calls.changes)
     lease_grant = call_method(calls.lease_grant)
     lease_revoke = call_method(calls.lease_revoke)
     lease_keep_alive = call_method(calls.lease_keep_alive)
@@ -274,7 +284,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         key: Key,
         range_end: Key = b"",
         *,
-        start_revision: int = 0,
+        start_revision: Moment = 0,
         prev_kv: bool = False,
         without: Filter | None = None,
         timeout_s: float | None = None,
@@ -286,7 +296,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         Args:
             key: the key, or the first key if `range_end` is given.
             range_end: end of the range, as in `range`.
-            start_revision: first revision to report; 0 is the next one.
+            start_revision: first revision to report, or the time after which to begin; 0 is the next revision.
             prev_kv: add the previous pair to each event.
             without: omit "put" or "delete" events.
             timeout_s: time limit for the start of the watch, in seconds. With asyncio there is none by default.
@@ -298,7 +308,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         self,
         prefix: Key,
         *,
-        start_revision: int = 0,
+        start_revision: Moment = 0,
         prev_kv: bool = False,
         without: Filter | None = None,
         timeout_s: float | None = None,
@@ -322,7 +332,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         prefix: Key,
         range_end: Key | None = None,
         *,
-        revision: int = 0,
+        revision: Moment = 0,
         limit: int = 0,
         keys_only: bool = False,
         timeout_s: float | None = None,
@@ -334,13 +344,15 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         Args:
             prefix: prefix of the keys, or the first key if `range_end` is given.
             range_end: end of the range, as in `range`.
-            revision: revision to read at; 0 is the current one, which costs one more request.
+            revision: revision or time to read at; 0 is the current one. A time or 0 costs one more request.
             limit: maximum number of pairs; 0 is no limit.
             keys_only: omit the values.
             timeout_s: longest time without data, in seconds.
         """
         key, end = prefix_range(prefix, range_end)
-        if not revision:
+        if isinstance(revision, datetime):
+            revision = await self._driver.call(calls.revision_at(revision, timeout_s=timeout_s))
+        elif not revision:
             first = await self._driver.call(calls.range_(key, limit=1, keys_only=True, timeout_s=timeout_s))
             revision = first.revision
         queue = RangeQueue(key, end, revision=revision, limit=limit, keys_only=keys_only)

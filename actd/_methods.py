@@ -3,6 +3,7 @@
 from typing import Final
 
 from actd import protobuf
+from protocol.documents.history import CHANGES, REVISION_AT
 
 _SERVICES: Final = {
     "KV": {1: "Put", 2: "Range", 3: "DeleteRange", 4: "Txn", 5: "Compact", 150: "RangeStream"},
@@ -41,8 +42,8 @@ _SERVICES: Final = {
 }
 GRPC_PATHS: Final = {
     number: f"/etcdserverpb.{service}/{name}" for service, names in _SERVICES.items() for number, name in names.items()
-}
-"""By number. `actd.documents` adds each RPC of actd's own when it is called."""
+} | {rpc.number: f"/{rpc.service}/{rpc.name}" for rpc in (REVISION_AT, CHANGES)}
+"""By number. `actd.documents` adds each stream of actd's own when it is called."""
 _RANGE: Final = 2
 _LOCAL_METHODS: Final = frozenset({6, 7, 8, 61, 62})
 """Status, HashKV, MemberList, Defragment and Hash."""

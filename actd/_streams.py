@@ -101,7 +101,10 @@ class Reader(Resource, Generic[T]):
         self._changed = changed or driver.monitor()
         self._closed = False
         driver.open()
-        driver.run_soon(lambda session: session.streams.add(self))
+        self._open()
+
+    def _open(self) -> None:
+        self._driver.run_soon(lambda session: session.streams.add(self))
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "ended" if self._queue.is_finished else "open"

@@ -1,9 +1,11 @@
 """One function per RPC, which returns a `Call`: the encoded request with the decoder of its response. No IO."""
 
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime, timedelta
 from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
 
 from actd import protobuf
+from actd.moments import Moment
 from actd.results import (
     Alarm,
     CompactResult,
@@ -20,6 +22,8 @@ from actd.results import (
     construct_unchecked,
     printable,
 )
+from protocol.documents import history
+from protocol.documents.rpc import decode, encode
 
 Key = str | bytes
 R = TypeVar("R")
@@ -66,7 +70,7 @@ class RangeOptions(TypedDict, total=False):
 
     Attributes:
         limit: maximum number of pairs; 0 is no limit.
-        revision: revision to read at; 0 is the current one.
+        revision: revision or time to read at; 0 is the current one. In a transaction only a revision.
         order: "none", "ascend" or "descend".
         sort_by: "key", "version", "create", "mod" or "value".
         serializable: read the member's own state, which needs no quorum and may be stale.
@@ -76,7 +80,7 @@ class RangeOptions(TypedDict, total=False):
     """
 
     limit: int
-    revision: int
+    revision: Moment
     order: Order
     sort_by: Target
     serializable: bool
@@ -283,6 +287,56 @@ def _read_compact(body: bytes) -> CompactResult:
 # --- calls -----------------------------------------------------------------------------------------
 
 
+def revision_at(time: datetime, *, timeout_s: float | None = None) -> Call[int]:
+    """Return the revision that the store had at a time. A `datetime` without a time zone is local time.
+
+    Raises:
+        Compacted: that revision is compacted, or is from before the cluster has recorded times.
+        Unsupported: the server is etcd, which records no times.
+    """
+    request = history.Time(unix_ms=(time.astimezone() - history.EPOCH) // timedelta(milliseconds=1))
+    return Call(history.REVISION_AT.number, encode(request), _read_revision, True, timeout_s)
+
+
+def _read_revision(body: bytes) -> int:
+    return decode(history.RevisionAt, body).revision
+
+
+def _at(time: datetime, make: Callable[[int], Call[R]]) -> Call[R]:
+    """Return the call that `make` gives for the revision of a time."""
+    second = make(1)  # refuses invalid arguments now
+    first = revision_at(time)
+    return second._replace(
+        method=first.method, body=first.body, repeatable=True, then=lambda body: make(_read_revision(body))
+    )
+
+
+def changes(
+    key: Key,
+    range_end: Key = b"",
+    *,
+    first_revision: int = 0,
+    before: history.Position | None = None,
+    limit: int = history.CHANGES_MAX,
+    timeout_s: float | None = None,
+) -> Call[history.Changes]:
+    """Return a page of the changes of a key or of `[key, range_end)`, newest first, with their times and users.
+
+    Args:
+        key: the key, or the first key if `range_end` is given.
+        range_end: end of the range, as in `range`.
+        first_revision: omit older changes.
+        before: `following` of the previous page, or `(revision, 0)` for the changes before a revision.
+        limit: maximum number of changes, up to 1,000.
+        timeout_s: time limit in seconds.
+    """
+    key, range_end = as_bytes(key), as_bytes(range_end, "range_end")
+    request = history.ChangesRequest(
+        key=key, range_end=range_end, first_revision=first_revision, before=before, limit=limit
+    )
+    return Call(history.CHANGES.number, encode(request), lambda body: decode(history.Changes, body), True, timeout_s)
+
+
 def put(
     key: Key,
     value: Key = b"",
@@ -319,9 +373,11 @@ def put(
 
 
 def get(
-    key: Key, *, revision: int = 0, serializable: bool = False, timeout_s: float | None = None
+    key: Key, *, revision: Moment = 0, serializable: bool = False, timeout_s: float | None = None
 ) -> Call[KeyValue | None]:
-    """Return the key-value pair of `key`, or None."""
+    """Return the key-value pair of `key`, or None. With `revision`, it is the pair at that revision or time."""
+    if isinstance(revision, datetime):
+        return _at(revision, lambda number: get(key, revision=number, serializable=serializable, timeout_s=timeout_s))
     return Call(2, range_body(key, revision=revision, serializable=serializable), read_first, True, timeout_s)
 
 
@@ -329,6 +385,8 @@ def range_(
     key: Key, range_end: Key = b"", *, timeout_s: float | None = None, **options: Unpack[RangeOptions]
 ) -> Call[RangeResult]:
     """Return the pairs in `[key, range_end)`. `RangeOptions` describes the options."""
+    if isinstance(time := options.get("revision"), datetime):
+        return _at(time, lambda number: range_(key, range_end, timeout_s=timeout_s, **options | {"revision": number}))
     return Call(2, range_body(key, range_end, **options), read_range, True, timeout_s)
 
 
@@ -349,8 +407,10 @@ def delete_prefix(prefix: Key, *, prev_kv: bool = False, timeout_s: float | None
     return delete(*prefix_range(prefix), prev_kv=prev_kv, timeout_s=timeout_s)
 
 
-def compact(revision: int, *, physical: bool = False, timeout_s: float | None = None) -> Call[CompactResult]:
-    """Delete the history before `revision`. With `physical`, return after its space is free."""
+def compact(revision: Moment, *, physical: bool = False, timeout_s: float | None = None) -> Call[CompactResult]:
+    """Delete the history before a revision or time. With `physical`, return after its space is free."""
+    if isinstance(revision, datetime):
+        return _at(revision, lambda number: compact(number, physical=physical, timeout_s=timeout_s))
     body = protobuf.integer(1, as_int(revision, "revision")) + protobuf.integer(2, physical)
     return Call(5, body, _read_compact, False, timeout_s)
 
@@ -429,8 +489,10 @@ def status(*, timeout_s: float | None = None) -> Call[StatusResult]:
     return Call(6, b"", _read_status, True, timeout_s)
 
 
-def hash_kv(revision: int = 0, *, timeout_s: float | None = None) -> Call[HashResult]:
-    """Return the hash of the connected member's key-value data."""
+def hash_kv(revision: Moment = 0, *, timeout_s: float | None = None) -> Call[HashResult]:
+    """Return the hash of the connected member's key-value data, now or at a revision or time."""
+    if isinstance(revision, datetime):
+        return _at(revision, lambda number: hash_kv(number, timeout_s=timeout_s))
     return Call(7, protobuf.integer(1, as_int(revision, "revision")), _read_hash, True, timeout_s)
 
 

@@ -4,13 +4,15 @@ Invariants: events come in the order of their revisions, each once, also after a
 first revision that was not received completely. No event follows an error.
 """
 
+from datetime import datetime
 from typing import Any, Final, Literal
 
 from actd import protobuf
 from actd._driver import Driver, run, timed_out
 from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
-from actd.calls import WATCH_METHOD, Key, as_bytes, as_choice, as_int, describe_range
+from actd.calls import WATCH_METHOD, Key, as_bytes, as_choice, as_int, describe_range, revision_at
 from actd.errors import ActdError, RequestRefused, WatchCompacted, code_of_text, error_of
+from actd.moments import Moment
 from actd.results import KeyValue, WatchEvent
 from protocol.varint import varint
 
@@ -33,7 +35,7 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         key: Key,
         range_end: Key = b"",
         *,
-        start_revision: int = 0,
+        start_revision: Moment = 0,
         prev_kv: bool = False,
         without: Filter | None = None,
     ) -> None:
@@ -42,7 +44,9 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         """Whether the server has confirmed the watch: no later event is missed."""
         self.revision = 0
         """All events up to this revision are in `items` or were consumed."""
-        self._next = as_int(start_revision, "start_revision")
+        self.start_time = start_revision if isinstance(start_revision, datetime) else None
+        """The stream is not opened until `start_after` has replaced this by a revision."""
+        self._next = 0 if isinstance(start_revision, datetime) else as_int(start_revision, "start_revision")
         key, range_end = as_bytes(key), as_bytes(range_end, "range_end")
         self.subject = describe_range(key, range_end)
         self._range = protobuf.blob(1, key) + protobuf.blob(2, range_end)
@@ -51,6 +55,10 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         """The events of a large revision until its last part arrives. Without fragments it could exceed a message."""
         if without is not None:
             self._options += varint(5 << 3) + varint(as_choice(without, FILTERS, "without"))
+
+    def start_after(self, revision: int) -> None:
+        """Begin with the revision after this one."""
+        self._next, self.start_time = revision + 1, None
 
     def _request(self) -> bytes:
         self._fragments = []
@@ -98,7 +106,23 @@ class _Watch(Reader[WatchEvent]):
 
     _queue: WatchQueue
 
+    def _open(self) -> None:
+        if self._queue.start_time is None:
+            super()._open()
+
+    async def _open_at_time(self, timeout_s: float | None) -> None:
+        if self._queue.start_time is not None:
+            revision = await self._driver.call(revision_at(self._queue.start_time, timeout_s=timeout_s))
+            if self._queue.start_time is not None and not self._closed:  # another task may have come between
+                self._queue.start_after(revision)
+                self._open()
+
+    async def _next(self) -> WatchEvent | None:
+        await self._open_at_time(None)
+        return await super()._next()
+
     async def _start(self, timeout_s: float | None) -> None:
+        await self._open_at_time(timeout_s)
         if not await self._wait(lambda: self._queue.started, timeout_s):
             await self._exit()
             raise timed_out(self._driver, "the watch did not start in time")

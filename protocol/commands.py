@@ -104,6 +104,9 @@ class ReadKind(IntEnum):
     """One page of a RangeRequest's pairs, without count; `RangeStream` sends such pages."""
     SIZES = 151
     """One page of the sizes of a prefix's children (`storage.mvcc.sizes`)."""
+    REVISION_AT = 152
+    """This and `CHANGES` have the documents of `protocol.documents.history`."""
+    CHANGES = 153
     V2 = 160
     """A read of a v2 node (`protocol.v2`)."""
     PERMIT_V2_WAIT = 161

@@ -31,7 +31,7 @@ _CORRUPT: Final = (
     CommandKind.LEASE_REVOKE,
     CommandKind.V2,
 )
-READS_REFUSED_IF_CORRUPT: Final = (ReadKind.RANGE, ReadKind.TXN, ReadKind.RANGE_PAGE, ReadKind.V2)
+READS_REFUSED_IF_CORRUPT: Final = (ReadKind.RANGE, ReadKind.TXN, ReadKind.RANGE_PAGE, ReadKind.CHANGES, ReadKind.V2)
 """The reads that return pairs. Only the member that has the alarm refuses them."""
 
 

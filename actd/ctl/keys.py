@@ -12,6 +12,7 @@ from actd.calls import prefix_end, prefix_range
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.output import Json, Yes, confirm, escaped, json_field, note, print_json, print_line
+from actd.moments import Moment, parse_moment
 
 PAGE_KEYS: Final = 1000
 PLAN_KEYS: Final = 5
@@ -25,6 +26,21 @@ def _number(text: str | int) -> int:
 
 
 _NUMBER: Final[dict[str, Any]] = {"parser": _number, "metavar": "NUMBER", "show_default": False}
+
+
+def _moment(text: object) -> Moment:
+    try:
+        return parse_moment(str(text))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+
+
+def moment_option(*names: str, **options: Any) -> Any:
+    """Return a `typer.Option` whose value is a `Moment`. Its parameter has the type `Any`: typer refuses unions."""
+    return typer.Option(*names, parser=_moment, metavar="TIME_OR_REVISION", show_default=False, **options)
+
+
+At = Annotated[Any, moment_option("--at", "--rev", help='read at a revision, or a time such as "10 minutes ago"')]
 Key = Annotated[str, typer.Argument(metavar="KEY")]
 Prefix = Annotated[bool, typer.Option("--prefix", help="all keys that begin with KEY")]
 
@@ -40,7 +56,7 @@ def get(
     connection: Connection,
     key: Key,
     prefix: Prefix = False,
-    rev: Annotated[int, typer.Option(**_NUMBER, help="read at this revision")] = 0,
+    rev: At = 0,
     as_json: Json = False,
 ) -> None:
     """Print the value of a key, or the keys and values of a prefix."""
@@ -103,18 +119,19 @@ def ls(
     connection: Connection,
     prefix: Annotated[str, typer.Argument()] = "",
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="list all keys instead of folders")] = False,
+    rev: At = 0,
     as_json: Json = False,
 ) -> None:
     """List the keys of a prefix. Those with another slash are shown as one folder."""
     with connection.client() as client:
-        for name, is_folder in _children(client, os.fsencode(prefix), recursive):
+        for name, is_folder in _children(client, os.fsencode(prefix), recursive, rev):
             print_json(json_field("folder" if is_folder else "key", name)) if as_json else print_line(name)
 
 
-def _children(client: Client, prefix: bytes, recursive: bool) -> Iterator[tuple[bytes, bool]]:
+def _children(client: Client, prefix: bytes, recursive: bool, revision: Moment) -> Iterator[tuple[bytes, bool]]:
     """Yield each key or folder at one revision, and whether it is a folder. A large folder costs only one page."""
     start, end = prefix_range(prefix)
-    revision, last = 0, b""
+    last = b""
     while True:
         page = client.range(start, end, limit=PAGE_KEYS, keys_only=True, revision=revision)
         revision = revision or page.revision
@@ -133,7 +150,7 @@ def watch(
     connection: Connection,
     key: Key,
     prefix: Prefix = False,
-    rev: Annotated[int, typer.Option(**_NUMBER, help="begin with the changes of this revision")] = 0,
+    rev: Annotated[Any, moment_option("--rev", "--since", help="begin with this revision, or after this time")] = 0,
     as_json: Json = False,
 ) -> None:
     """Print the changes of a key or a prefix until Ctrl-C. None is missed if a member fails."""

@@ -23,6 +23,8 @@ COMMANDS: Final = {
     "del": "keys:delete",
     "ls": "keys:ls",
     "watch": "keys:watch",
+    "history": "history:history",
+    "undo": "history:undo",
     "lock": "lock:lock",
     "export": "transfer:export",
     "import": "transfer:import_",

@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import IO, Annotated, Any, Final, NamedTuple
 
 import msgpack
@@ -19,7 +20,7 @@ import typer
 from actd import ActdError, Client, Get, Put, RangeResult, mod_revision
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure, failure_of
-from actd.ctl.keys import PLAN_KEYS, counted, pair_json
+from actd.ctl.keys import PLAN_KEYS, At, counted, pair_json
 from actd.ctl.output import Json, Yes, confirm, escaped, json_field, note, print_json, print_line, progress
 
 FORMAT: Final = 1
@@ -46,15 +47,17 @@ class _Plan:
 
 
 @with_connection
-def export(connection: Connection, prefix: Annotated[str, typer.Argument(help='"" for all keys')]) -> None:
+def export(connection: Connection, prefix: Annotated[str, typer.Argument(help='"" for all keys')], rev: At = 0) -> None:
     """Print the keys and values of a prefix at one revision, for `import`."""
     wanted = os.fsencode(prefix)
     with connection.client() as client:
-        counting = client.get_prefix(wanted, count_only=True)
-        print_json({"actd_export": FORMAT, **json_field("prefix", wanted), "revision": counting.revision})
+        revision = client.revision_at(rev) if isinstance(rev, datetime) else rev
+        counting = client.get_prefix(wanted, count_only=True, revision=revision)
+        revision = revision or counting.revision
+        print_json({"actd_export": FORMAT, **json_field("prefix", wanted), "revision": revision})
         count = 0
         with (
-            client.range_stream(wanted, revision=counting.revision) as pairs,
+            client.range_stream(wanted, revision=revision) as pairs,
             progress("keys", counting.count, is_wanted=not sys.stdout.isatty()) as show,
         ):
             for count, pair in enumerate(pairs, 1):

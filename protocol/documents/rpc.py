@@ -1,4 +1,4 @@
-"""How an RPC of actd's own is declared: one JSON document as request, a stream of them as response.
+"""How an RPC of actd's own is declared: one JSON document as request, one or a stream of them as response.
 
 They are JSON inside a protobuf message, because they serve people and change with each release: one pydantic model is
 their whole definition for server, client and dashboard, and the client needs no protobuf library.

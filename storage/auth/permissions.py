@@ -17,6 +17,8 @@ import msgpack
 
 from protocol.caller import ROOT, Identity
 from protocol.commands import CommandKind, ReadKind
+from protocol.documents.history import ChangesRequest
+from protocol.documents.rpc import decode
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2 import V2Action, V2Command, V2Read, decode_v2_command, decode_v2_read
@@ -309,6 +311,11 @@ def _sizes(permissions: PermissionChecks, identity: Identity, body: bytes, _read
     permissions.require_read(identity, start, end or b"\0")
 
 
+def _changes(permissions: PermissionChecks, identity: Identity, body: bytes, _reader: Reader) -> None:
+    request = decode(ChangesRequest, body)
+    permissions.require_read(identity, request.key, request.range_end)
+
+
 def _txn(permissions: PermissionChecks, identity: Identity, body: bytes, reader: Reader) -> None:
     permissions.txn(identity, rpc.TxnRequest.FromString(body), reader, set())
 
@@ -331,6 +338,8 @@ _READS: Final[dict[int, RequestCheck]] = {
     ReadKind.RANGE_PAGE: _range,
     ReadKind.PERMIT_RANGE: _range,
     ReadKind.SIZES: _sizes,
+    ReadKind.CHANGES: _changes,
+    ReadKind.REVISION_AT: _any_user,
     ReadKind.READABLE_RANGES: _any_user,
     ReadKind.TXN: _txn,
     ReadKind.STATUS: _any_user,

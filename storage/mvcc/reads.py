@@ -13,6 +13,8 @@ from google.protobuf.message import DecodeError
 
 from protocol.caller import NO_IDENTITY, Identity, decode_with_identity
 from protocol.commands import ReadKind
+from protocol.documents.history import ChangesRequest, RevisionAt, Time
+from protocol.documents.rpc import decode, encode
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import (
     AlarmRequest,
@@ -34,10 +36,12 @@ from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget
 from storage.hash import hash_kv_response_slices, hash_response_slices
 from storage.leases import lease_record
 from storage.mvcc.apply import Result
+from storage.mvcc.changes import changes_slices
 from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
 from storage.mvcc.records import KV, LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
 from storage.mvcc.sizes import SizesRequest, sizes_slices
+from storage.mvcc.stamps import revision_at
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
 from storage.v2.reads import v2_response_slices
@@ -143,6 +147,8 @@ def begin_read(
             return 0, users_and_roles(store.auth)
         if kind == ReadKind.READABLE_RANGES:
             return 0, store.permissions.readable_ranges(identity)
+        if kind == ReadKind.REVISION_AT:
+            return 0, encode(RevisionAt(revision=revision_at(store.engine, store.state(), decode(Time, body).unix_ms)))
         if kind in _PERMISSIONS:
             return 0, b""
         if kind == ReadKind.AS_USER:
@@ -227,6 +233,8 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
         return v2_response_slices(store, body), store.revision
     if kind == ReadKind.SIZES:
         return sizes_slices(store, SizesRequest(*msgpack.unpackb(body))), _ANY_COMPACTION
+    if kind == ReadKind.CHANGES:
+        return changes_slices(store, decode(ChangesRequest, body)), store.compacted
     if kind == ReadKind.LEASES:
         return lease_list_slices(store, header, identity), _ANY_COMPACTION
     if kind == ReadKind.LEASE_KEYS:

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -149,6 +150,40 @@ def test_kubernetes_works_while_leader_is_killed(tmp_path: Path) -> None:
         for machine in machines:  # the kubelet has started the member again
             machine.await_health()
             assert "tops3cret" in machine.run(f"{ETCDCTL} get /registry/secrets/default/mysecret")
+
+
+def test_objects_that_were_deleted_from_the_store_come_back_by_undo(tmp_path: Path) -> None:
+    """The API server keeps running, and its watchers see the objects go and return."""
+    with control_plane(tmp_path, 1, IMAGE, on_actd=True) as (machine,):
+        actdctl = f"{ETCDCTL} version >&2; {sys.executable} -m actd.ctl --command-timeout 1m"
+        machine.run("kubectl create namespace shop")
+        for number in range(5):
+            machine.run(f"kubectl -n shop create configmap made-{number} --from-literal=number={number}")
+        machine.run("kubectl -n shop create secret generic password --from-literal=password=tops3cret")
+
+        def objects() -> dict[str, Any]:
+            items = json.loads(machine.run("kubectl -n shop get configmaps,secrets -o json"))["items"]
+            return {item["metadata"]["name"]: (item["metadata"]["uid"], item.get("data")) for item in items}
+
+        before, changes = objects(), tmp_path / "changes"
+        with watched(machine, changes, "-n", "shop", "configmaps"):
+            wait_until(lambda: changes.read_text().count("ADDED") == 5, START_S, "the watch has started")
+            time = datetime.now(UTC).isoformat()
+            for kind in ("configmaps", "secrets"):
+                machine.run(f"{ETCDCTL} del --prefix /registry/{kind}/shop/")
+            wait_until(lambda: not objects(), START_S, "the objects are gone")
+            machine.run("kubectl -n shop create secret generic later")
+
+            assert "changed 5 keys" in machine.run(f"{actdctl} undo /registry/configmaps/shop/ --to {time} --yes")
+            history = machine.run(f"{actdctl} history /registry/secrets/shop/ --json").splitlines()
+            (revision,) = [each["revision"] for each in map(json.loads, history) if each["change"] == "delete"]
+            machine.run(f"{actdctl} undo --revision {revision} --yes")
+            wait_until(lambda: changes.read_text().count("ADDED") == 10, START_S, "the watcher has seen the undo")
+        assert changes.read_text().count("DELETED") == 5
+        after = objects()
+        assert after.pop("later")
+        assert after == before
+        machine.run("kubectl -n shop label configmap made-0 still=writable")
 
 
 def test_api_server_starts_with_lists_and_deletes_15000_large_objects(tmp_path: Path) -> None:

@@ -121,6 +121,12 @@ def test_pages_of_actdctl_show_what_their_commands_print() -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
+def test_page_on_history_shows_what_its_commands_print() -> None:
+    follow([ROOT / "docs" / "history.md"])
+
+
+@pytest.mark.processes
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_whole_workshop_shows_what_its_commands_print() -> None:

@@ -3,18 +3,15 @@
 from typing import Final
 
 from actors.gateway.core.methods import Method, StreamMethod
-from actors.gateway.services import clients, cluster, election, health, lease, lock, trace
+from actors.gateway.services import clients, cluster, election, health, history, lease, lock, trace
 from actors.gateway.services.auth import service as auth
 from actors.gateway.services.kv import methods as kv
 from actors.gateway.services.maintenance import service as maintenance
 from actors.gateway.services.usage import service as usage
 from actors.gateway.services.watch import service as watch
 
-_ALL: Final[list[Method | StreamMethod]] = [
-    method
-    for service in (kv, watch, lease, cluster, maintenance, auth, lock, election, health, trace, clients, usage)
-    for method in service.METHODS
-]
+_SERVICES: Final = kv, watch, lease, cluster, maintenance, auth, lock, election, health, trace, clients, usage, history
+_ALL: Final[list[Method | StreamMethod]] = [method for service in _SERVICES for method in service.METHODS]
 
 STREAM_METHODS: Final = {method.path: method for method in _ALL if isinstance(method, StreamMethod)}
 """Streaming RPCs by gRPC path."""

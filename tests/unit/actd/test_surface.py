@@ -64,12 +64,10 @@ def numbers_in_use() -> set[int]:
 
 
 def test_package_covers_all_rpcs() -> None:
-    """RPCs without a method must be in `REPLACEMENTS`; `documents` calls those of actd."""
-    used = numbers_in_use()
-    used |= {number for number, method in STREAM_METHODS_BY_NUMBER.items() if method.service.startswith("actd.")}
-    missing = [
-        method for number, method in {**METHODS_BY_NUMBER, **STREAM_METHODS_BY_NUMBER}.items() if number not in used
-    ]
+    """RPCs without a method must be in `REPLACEMENTS`; those of actd have their numbers in `protocol.documents`."""
+    used, methods = numbers_in_use(), {**METHODS_BY_NUMBER, **STREAM_METHODS_BY_NUMBER}
+    used |= {number for number, method in methods.items() if method.service.startswith("actd.")}
+    missing = [method for number, method in methods.items() if number not in used]
     reasons = [method for method in missing if {method.name, f"{method.service}/{method.name}"} & REPLACEMENTS.keys()]
     assert missing == reasons
     assert len(missing) == len(REPLACEMENTS)

@@ -1,0 +1,26 @@
+"""The service `actd.History`. The store answers its requests as linearizable reads (`storage.mvcc.changes`)."""
+
+from typing import Final
+
+from actors.gateway.core.methods import STORE, Method, Route, linearizable
+from actors.gateway.services.server_stream import REQUEST_BYTES_MAX
+from protocol.commands import ReadKind
+from protocol.documents.history import CHANGES, REVISION_AT, ChangesRequest, Time
+from protocol.documents.rpc import D, Document, Rpc, decode
+from protocol.errors import ClientError, ErrorCode, MalformedMessage
+
+
+def _method(rpc: Rpc[D], request: type[Document], kind: ReadKind) -> Method:
+    def check(body: bytes, _operations_max: int) -> Route:
+        if len(body) > REQUEST_BYTES_MAX:
+            raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
+        try:
+            decode(request, body)
+        except MalformedMessage:
+            raise ClientError(ErrorCode.MALFORMED) from None
+        return linearizable(kind)
+
+    return Method(rpc.number, rpc.service, rpc.name, check, STORE)
+
+
+METHODS: Final = (_method(REVISION_AT, Time, ReadKind.REVISION_AT), _method(CHANGES, ChangesRequest, ReadKind.CHANGES))

@@ -1,0 +1,77 @@
+"""Reads one page of the changes of a key or a range, newest first, with their times and authors."""
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+from protocol.documents.history import PREVIEW_BYTES, Change, Changes, ChangesRequest, Position
+from protocol.documents.rpc import encode
+from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget
+from storage.mvcc import records
+from storage.mvcc.postponed import Slices
+from storage.mvcc.stamps import stamp_of
+from storage.mvcc.store import MvccStore
+
+PAGE_SLICES: Final = 20
+PAGE_KEY_BYTES: Final = 256 * 1024
+"""A page ends after so many slices of the log, or with the change whose key reaches this sum."""
+CHANGES_PER_SLICE: Final = 100
+
+
+def changes_slices(store: MvccStore, request: ChangesRequest) -> Slices:
+    """Return the encoded `Changes`. No compaction may pass the store's compacted revision while this runs."""
+    engine, compacted = store.engine, max(store.compacted, 0)
+    first = (max(request.first_revision, compacted), 0)
+    newest = (store.revision + 1, 0)
+    before = min(request.before or newest, newest)
+    if request.range_end:
+        rows = engine.scan(records.log_key(*first), records.log_key(*before), reverse=True)
+        versions: Iterator[bytes] = (record for _, record in rows)
+    else:
+        versions = _versions_of(engine, request.key, first, before)
+    start, end = records.request_bounds(request.key, request.range_end)
+    changes: list[Change] = []
+    following = None
+    budget, slices, key_bytes = SliceBudget(SLICE_ROWS), 0, 0
+    for record in versions:
+        key = records.record_key(record)
+        is_wanted = start <= key and (end is None or key < end)
+        if slices == PAGE_SLICES or (is_wanted and (len(changes) == request.limit or key_bytes >= PAGE_KEY_BYTES)):
+            main, sub = records.main_and_sub(record)
+            following = (main, sub + 1)
+            break
+        if is_wanted:
+            changes.append(_change(engine, key, record))
+            key_bytes += len(key)
+        if budget.is_spent_by(record) or (is_wanted and len(changes) % CHANGES_PER_SLICE == 0):
+            slices += 1
+            yield None
+    return encode(Changes(changes=tuple(changes), following=following, compacted=compacted))
+
+
+def _versions_of(engine: Engine, key: bytes, first: Position, before: Position) -> Iterator[bytes]:
+    """Yield the records of one key from its index of versions, so that the changes of other keys cost nothing."""
+    live = engine.get(records.KV + key)
+    old = map(records.parse_old_key, engine.scan_keys(*records.old_bounds(key, before[0])))
+    for position in chain([records.main_and_sub(live)] if live else [], old):
+        if position < first:
+            return
+        if position < before and (record := engine.get(records.log_key(*position))):
+            yield record
+
+
+def _change(engine: Engine, key: bytes, record: bytes) -> Change:
+    version = records.trailer(record)
+    stamp = stamp_of(engine, version.main)
+    is_put = version.kind == records.PUT
+    value = records.value_of(record) if is_put else b""
+    is_expiry = stamp is not None and stamp.is_expiry
+    return Change(
+        revision=version.main,
+        unix_ms=stamp.unix_ms if stamp else None,
+        user=stamp.user if stamp else "",
+        kind=("put" if version.previous_main else "create") if is_put else "expire" if is_expiry else "delete",
+        key=key,
+        preview=value[:PREVIEW_BYTES],
+        value_bytes=len(value),
+    )

@@ -1,0 +1,251 @@
+"""`actdctl history` and `undo`, and times in the client, against real nodes."""
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from pathlib import Path
+
+import pytest
+from clusters import Cluster, running, wait_until
+from command_line import ctl
+
+from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, undo
+from actd.calls import Call
+from actd.ctl import history
+from actd.ctl.failure import Exit
+from actd.moments import parse_moment
+from protocol.documents.history import CHANGES
+from protocol.documents.rpc import wrap
+
+sys.path.append(str(Path(__file__).parents[1] / "interop"))
+import client_servers
+
+pytestmark = pytest.mark.processes
+MS = timedelta(milliseconds=1)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(Cluster(tmp_path_factory.mktemp("node"), 1, limits={"max_txn_ops": 50})) as made:
+        made.start()
+        yield made
+
+
+@pytest.fixture
+def client(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """A client of the node, which has neither keys nor history."""
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.client_address("n1"))
+    with node.client() as made:
+        made.delete_prefix("")
+        made.compact(made.put("start").revision)
+        yield made
+
+
+def moment() -> datetime:
+    """Return a time after all earlier writes, and before all later ones."""
+    now = datetime.now().astimezone()
+    wait_until(lambda: datetime.now().astimezone() > now + MS, 10)
+    return now
+
+
+def contents(client: Client, prefix: str) -> dict[str, bytes]:
+    return {pair.key_text: pair.value for pair in client.range_stream(prefix)}
+
+
+def test_first_write_of_a_new_cluster_has_the_same_time_on_all_members(cluster: Cluster) -> None:
+    before = moment()
+    with cluster.client() as client:
+        client.put("a")
+    changes = set()
+    for name in cluster.names:
+        with cluster.client(name) as client, client.at(cluster.zmq(name)) as member:
+            changes |= set(member.changes("a").changes)
+    (change,) = changes
+    assert before - timedelta(seconds=30) < change.time <= moment()
+
+
+def test_history_shows_changes_of_a_key_or_prefix_newest_first(client: Client) -> None:
+    began = moment()
+    first = client.put("a", b"\x1b" + b"x" * 200).revision
+    client.put("ab", "1", ttl=1)
+    between = moment()
+    client.put("a", "2")
+    wait_until(lambda: client.get("ab") is None, 60)
+    client.delete("a")
+    lines = [line.split("\t") for line in ctl("history", "a").lines]
+    assert [line[2:] for line in lines] == [
+        ["-", "delete", "a"],
+        ["-", "put", "a", "2"],
+        ["-", "create", "a", "\\x1b" + "x" * 99 + "..."],
+    ]
+    assert (int(lines[2][0]), began < parse_moment(lines[2][1]) <= between) == (first, True)
+    every = [(each["key"], each["change"]) for each in ctl("history", "a", "--prefix", "--json").json]
+    assert [change for key, change in every if key == "ab"] == ["expire", "create"]
+    assert len(ctl("history", "a", "--since", between).lines) == 2
+    assert len(ctl("history", "a", "--until", between).lines) == 1
+    assert "the last 2 changes" in ctl("history", "", "--limit", 2).err
+    assert f"before revision {first - 1} is compacted" in ctl("history", "missing").err
+
+
+def test_pages_of_changes_continue_within_a_revision(client: Client) -> None:
+    keys = [f"k{number:02}" for number in range(40)]
+    client.txn().then(*map(Put, keys)).commit()
+    for wanted, limit, expected in ((("k", "l"), 7, keys * 2), (("k05",), 1, ["k05"] * 2)):
+        client.delete_prefix("k")
+        found, before = [], None
+        while not found or before:
+            page = client.changes(*wanted, before=before, limit=limit)
+            found, before = found + [change.key.decode() for change in page.changes], page.following
+        assert found == expected[::-1]
+
+
+@pytest.mark.parametrize("json", [b"{", b'{"key": ""}', b'{"key": "YQ==", "before": [-1, 0]}', b" " * 100_000])
+def test_invalid_request_is_refused(client: Client, json: bytes) -> None:
+    with pytest.raises(RequestRefused):
+        client._send(Call(CHANGES.number, wrap(json), bytes, True))
+
+
+def test_time_stands_for_a_revision(client: Client, node: Cluster) -> None:
+    revision = client.put("d/a", "old").revision
+    then = moment()
+    client.put("d/a", "new")
+    client.put("d/b", "new")
+    assert client.revision_at(then.replace(tzinfo=None)) == revision
+    assert client.hash_kv(then).hash == client.hash_kv(revision).hash
+    assert ctl("get", "d/a", "--at", then).out == b"old"
+    assert ctl("get", "d/a", "--at", "0 s ago").out == b"new"
+    assert ctl("get", "d/", "--prefix", "--rev", then).lines == ["d/a\told"]
+    assert ctl("ls", "d/", "--at", then).lines == ["d/a"]
+    assert [each.get("revision") or each.get("value") for each in ctl("export", "d/", "--at", then).json[:2]] == [
+        revision,
+        "old",
+    ]
+    assert "neither a revision nor a time" in ctl("get", "a", "--at", "5 ms ago", code=Exit.USAGE).err
+    ctl("get", "a", "--at", "10 days ago", code=Exit.REFUSED)
+    with client.watch_prefix("d/", start_revision=then) as events:
+        assert next(events).revision == revision + 1
+
+    async def first_event() -> int:
+        async with AsyncClient(node.zmq("n1")) as other:
+            return (await anext(other.watch_prefix("d/", start_revision=then))).revision
+
+    assert asyncio.run(first_event()) == revision + 1
+    client.compact(moment())
+    with pytest.raises(Compacted):
+        client.get("d/a", revision=then)
+
+
+def test_undo_to_a_time_asks_and_spares_later_work(client: Client) -> None:
+    living, ended = client.lease_grant(600).lease, client.lease_grant(600).lease
+    for key in ("same", "deleted", "wrong", "recreated", "twice"):
+        client.put(f"p/{key}", "old")
+    client.put("p/living", "old", lease=living)
+    client.put("p/ended", "old", lease=ended)
+    then, before = moment(), contents(client, "p/")
+    for key in ("deleted", "recreated", "living"):
+        client.delete(f"p/{key}")
+    client.lease_revoke(ended)
+    for key in ("p/wrong", "p/recreated", "p/twice", "p/twice", "p/new", "other"):
+        client.put(key, "new")
+    last = client.put("p/lock", "new", lease=living).revision
+
+    refused = ctl("undo", "p/", "--to", then, code=Exit.USAGE)
+    assert "Change 4 keys? Nothing is changed" in refused.err
+    assert {line.split("\t")[1][2:]: line.split("\t")[0] for line in refused.lines[:-3]} == {
+        "deleted": "restore",
+        "living": "restore",
+        "wrong": "revert",
+        "new": "delete",
+        "ended": "expired",
+        **dict.fromkeys(("recreated", "twice", "lock"), "changed"),
+    }
+    assert ctl("undo", "p/", "--to", then, "--dry-run", "--yes").lines == refused.lines
+    assert client.range("p/").revision == last
+
+    ctl("undo", "p/", "--to", then, "--yes")
+    assert [key for key, value in contents(client, "p/").items() if value == b"new"] == [
+        *("p/lock", "p/recreated", "p/twice")
+    ]
+    assert (client.get("p/living").lease, client.range("p/").revision) == (living, last + 1)
+    for changed in ("changed 4 keys", "0 to restore, 0 to revert, 0 to delete"):
+        assert ctl("undo", "p/", "--to", then, "--yes", "--overwrite", "--leased").lines[-1] == changed
+    assert (contents(client, "p/"), client.get("p/ended").lease, client.get("other").value) == (before, 0, b"new")
+
+
+@pytest.mark.parametrize("kind", client_servers.kinds(client_servers.ETCD))
+def test_undo_of_revisions_needs_only_the_api_of_etcd(kind: str, tmp_path: Path) -> None:
+    with client_servers.running(kind, tmp_path) as servers, Client(servers.endpoint) as client:
+        first = client.txn().then(Put("a", "1"), Put("b", "1"), Put("c", "1")).commit().revision
+        wrong = client.txn().then(Delete("a"), Put("b", "2"), Put("c", "2"), Put("d", "2")).commit().revision
+        client.txn().then(Put("c", "3"), Put("e", "3")).commit()
+        command = ("--endpoints", servers.endpoint, "undo", "--yes")
+        ctl(*command, "--revision", wrong)
+        assert contents(client, "") == {"a": b"1", "b": b"1", "c": b"3", "e": b"3"}
+        ctl(*command, "", "--to", first, "--overwrite")
+        assert contents(client, "") == {"a": b"1", "b": b"1", "c": b"1"}
+        ctl(*command, "--revision", 1000, code=Exit.REFUSED)
+        if kind.startswith("etcd"):
+            ctl(*command, "", "--to", "1 min ago", code=Exit.UNSUPPORTED)
+        client.compact(wrong)
+        assert "--backup URL" in ctl(*command, "--revision", wrong, code=Exit.REFUSED).err
+
+
+def test_undo_above_all_limits_is_interrupted_and_repeated(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    for part in range(6):
+        client.txn().then(*(Put(f"p/{part}/{number}", b"x" * 5000) for number in range(50))).commit()
+    client.put("p/largest", b"x" * (1536 * 1024 - 20))
+    before = contents(client, "p/")
+    command = ("undo", "--revision", client.delete_prefix("p/").revision, "--yes")
+    write = undo.Undo._try_to_write
+
+    async def write_until_ctrl_c(plan: undo.Undo, batch: list[undo.Step]) -> bool:
+        if plan.written:
+            raise KeyboardInterrupt
+        return await write(plan, batch)
+
+    with monkeypatch.context() as patches:
+        patches.setattr(undo.Undo, "_try_to_write", write_until_ctrl_c)
+        assert "32 of 301 keys are undone" in ctl(*command, code=Exit.INTERRUPTED).err
+    assert ctl(*command).lines[-1] == "changed 269 keys"
+    assert contents(client, "p/") == before
+
+
+def test_undo_keeps_what_changes_after_the_plan(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    lease = client.lease_grant(600).lease
+    revision = client.txn().then(Put("p/a", "old"), Put("p/b", "old"), Put("p/c", lease=lease)).commit().revision
+    client.delete_prefix("p/")
+    monkeypatch.setattr(history, "confirm", lambda *_: (client.put("p/a", "theirs"), client.lease_revoke(lease)))
+    assert "1 of 3 keys" in ctl("undo", "p/", "--to", revision, "--overwrite", code=Exit.REFUSED).err
+    assert contents(client, "p/") == {"p/a": b"theirs", "p/b": b"old"}
+
+
+@pytest.mark.parametrize("arguments", [(), ("p/",), ("--to", 5), ("p/", "--to", 5, "--revision", 5)])
+def test_undo_needs_exactly_one_target(arguments: tuple) -> None:
+    assert "give either" in ctl("undo", *arguments, code=Exit.USAGE).err
+
+
+def test_user_sees_and_undoes_only_keys_of_own_roles(client: Client, node: Cluster) -> None:
+    auth = client.auth
+    for name, prefix in (("root", ""), ("ann", "ann/")):
+        auth.user_add(name, "secret")
+        auth.role_add(name)
+        auth.role_grant_prefix(name, "readwrite", prefix)
+        auth.user_grant_role(name, name)
+    auth.enable()
+    with Client(node.zmq("n1"), user="root", password="secret") as root:
+        try:
+            ann = ("--user", "ann:secret")
+            ctl(*ann, "put", "ann/a", "1")
+            root.put("hidden", "1")
+            revision = root.delete_prefix("").revision
+            assert [each["user"] for each in ctl(*ann, "history", "ann/", "--json").json] == ["root", "ann"]
+            for name in ("", "hidden", "an"):
+                assert not ctl(*ann, "history", name, code=Exit.DENIED).out
+            assert "PREFIX" in ctl(*ann, "undo", "--revision", revision, "--yes", code=Exit.DENIED).err
+            ctl(*ann, "undo", "ann/", "--revision", revision, "--yes")
+            assert contents(root, "") == {"ann/a": b"1"}
+            with pytest.raises(RequestRefused):
+                client.revision_at(moment())
+        finally:
+            root.auth.disable()
