@@ -129,7 +129,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options = TakeoverOptions(node.force_new_cluster, with_v2)
         if failure := take_over_in_child(etcd_directory, node.config, options, systemd):
             return refuse(failure, EXIT_REFUSED)
-    return run(node, settings, systemd)
+    return run(node, settings, systemd, keeper)
 
 
 def keeper_of(settings: Settings) -> "Keeper | None":
@@ -194,7 +194,7 @@ def open_outputs(log: LogPlan) -> list[TextIO]:
     return outputs
 
 
-def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
+def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper | None") -> int:
     """Run the node until it is stopped or fails. Return the exit status."""
     log = get_logger()
     for event, fields in settings.warnings:
@@ -213,9 +213,12 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
         )
     ready_notifier = ReadyNotifier(node.node, systemd)
     roles = dict(PRODUCTION_ROLES)
-    status = Supervisor(
+    supervisor = Supervisor(
         node.config, node.node, node.data_dir, roles, None, node.founding, ready_notifier.on_message
-    ).run()
+    )
+    status = supervisor.run()
+    if keeper is not None and supervisor.was_removed:
+        keeper.on_removed()
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
     return status

@@ -30,7 +30,7 @@ from actors.tls.x509 import issue, make_key, signing_request, write_file
 from protocol.errors import ConfigError
 from testing.launcher.machine import cluster_slot
 from testing.launcher.process import Process
-from tools import join, join_token, renew, rotate, user
+from tools import join, join_token, renew, rotate, start, user
 from tools.command import Command
 from tools.pki import keeper, port
 from tools.pki.authorities import SIDES, Authorities
@@ -306,6 +306,36 @@ def test_members_that_were_all_off_beyond_the_end_of_their_certificates_return(m
     assert metrics.value("actd_tls_certificate_renewal_overdue") == 0
     ends = metrics["actd_tls_certificate_expiry_timestamp_seconds"]
     assert sorted(each.labels["renews"] for each in ends if each.value > time.time()) == ["false"] * 2 + ["true"] * 2
+
+
+def test_removed_member_cannot_renew_and_returns_only_with_a_token(machines: Machines) -> None:
+    node, directory = machines.nodes[2], f"--dir={machines.nodes[2].path}"
+    (member,) = [each for each in machines.members() if each.name == node.member().name]
+    with machines.nodes[0].client(WAIT_S) as client:
+        wait_until(lambda: succeeds(lambda: client.member_remove(member.id)) or len(client.members()) == 2, WAIT_S)
+    machines.processes[2].wait(WAIT_S)
+    keys = [each.key.split(b"\n")[1] for side in machines.nodes[0].authorities().sides.values() for each in side]
+    assert not [
+        path for path in node.path.rglob("*") if path.is_file() and any(map(path.read_bytes().__contains__, keys))
+    ]
+    assert "was removed from its cluster" in command(start.app, directory, status=2)
+    line = shlex.split(command(join_token.app, f"--dir={machines.nodes[1].path}"))[1:]
+    assert "move it away" in command(join.app, *line[1:], directory, status=2)
+    shutil.rmtree(node.data)
+    machines.run(2, *line)
+    machines.wait_until_ready()
+    wait_until(lambda: [each.is_learner for each in machines.members()] == [False] * 3, WAIT_S)
+
+
+def test_machine_that_has_lost_its_whole_directory_joins_in_its_old_place(machines: Machines) -> None:
+    before = {member.id for member in machines.members()}
+    machines.processes[1].kill_tree()
+    shutil.rmtree(machines.nodes[1].path)
+    line = shlex.split(command(join_token.app, f"--dir={machines.nodes[0].path}"))[1:]
+    machines.run(1, *line, *machines.address(1))
+    machines.wait_until_ready()
+    after = {member.id for member in machines.members()}
+    assert (len(after), len(after - before)) == (3, 1)
 
 
 @pytest.mark.long

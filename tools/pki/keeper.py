@@ -81,7 +81,7 @@ class Keeper:
                 try:
                     run_in_child_process(self._run, lambda: False)
                 except StartRefused as error:
-                    self._log.error("keeper_failed", reason=str(error))
+                    self._log.error("keeper_failed", reason=str(error), restart_in_s=INTERVAL_S)
                 time.sleep(INTERVAL_S)
         finally:
             os._exit(EXIT_FAILED)
