@@ -48,7 +48,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
     },
     V0_2: {
         "change": "HOLD_VERSION RESUME_VERSION MARK_SPARE UNMARK_SPARE",
-        "message": "Ping PingReply RepairRequest RepairReply",
+        "message": "Ping PingReply RepairRequest RepairReply RequestLogState LogState ContinueAlone",
         "format": "configuration/3",
     },
 }

@@ -208,6 +208,19 @@ class Configuration:
             self, outgoing=(), learners=learners, learners_next=(), auto_leave=False, members=members, removed=removed
         )
 
+    def alone(self, member: MemberId, record: MemberRecord) -> "Configuration":
+        """Return the configuration in which all others are removed, and `member` votes."""
+        return replace(
+            self,
+            voters=(member,),
+            outgoing=(),
+            learners=(),
+            learners_next=(),
+            auto_leave=False,
+            members={member: MemberRecord(record.name, record.peer_urls, record.client_urls, record.store)},
+            removed=self.removed_without((member,)),
+        )
+
     def views(self) -> tuple[MemberView, ...]:
         """Return the members as `MemberList` shows them, sorted by id; one with `auto_promote` appears as a voter."""
         return tuple(

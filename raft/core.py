@@ -14,12 +14,12 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from protocol.entries import Entry, HardState, LogPosition
+from protocol.entries import Entry, EntryKind, HardState, LogPosition
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages import peer
 from protocol.messages.membership import MemberChange
 from protocol.messages.peer import PeerMessage
-from protocol.types import Index, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from raft.check_quorum import restart_quorum_check
 from raft.configuration import Configuration
 from raft.election import Elections
@@ -31,6 +31,7 @@ from raft.membership import MembershipChangeQueue
 from raft.pending_writes import NOTHING_READY, Ready
 from raft.proposals import ProposalQueue
 from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
+from raft.roles import Cause
 from raft.settings import RaftConfig
 from raft.state import MemberState, RecoveredState
 from raft.transfer import LeadershipTransfer
@@ -168,6 +169,21 @@ class Raft(MemberState):
         """Change the membership, here or at the leader; the result appears in `changes.answered` or `refused`."""
         self._advance(now)
         self.changes.ask(batch_number, change)
+
+    def continue_alone(self, configuration: Configuration, now: Millis) -> None:
+        """Leave Raft's rules at an operator's request: adopt a configuration in which only this member votes.
+
+        It is committed in the same write. Otherwise a leader of the old members could still replace it after a restart,
+        together with the entries that this member has acknowledged since.
+        """
+        self._advance(now)
+        assert configuration.all_members() == (self.member,), "nobody else may count on the old log"
+        self.elections.become_follower(Term(self.term + 1), NO_MEMBER, Cause.HIGHER_TERM_SEEN)
+        entry = Entry(self.term, Index(self.log.last.index + 1), int(EntryKind.CONFIGURATION), configuration.encode())
+        self.log.append((entry,))
+        self.configurations.appended((entry,))
+        self.commit_to(entry.index)
+        self.elections.due = now
 
     def forget_batches(self) -> None:
         """Drop all unanswered batches, because their submitter is gone and the next one uses the same numbers."""

@@ -9,7 +9,8 @@ from tools.compile import import_compiled
 if __name__ == "__main__":
     import_compiled.use()
 
-import importlib
+import ast
+import importlib.util
 import os
 import socket
 import sys
@@ -64,6 +65,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "inspect": "tools.inspect.__main__",
         "keygen": "tools.keygen",
         "launch": "tools.launch",
+        "recover": "tools.recover",
         "restore": "tools.restore",
         "skip-entry": "tools.skip_entry",
         "snapshot": "tools.snapshot",
@@ -110,7 +112,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         ignore_failed_output()
         outputs = open_outputs(node.log)
     except HelpRequested:
-        sys.stdout.write(help_text())
+        sys.stdout.write(help_text({name: summary_of(module) for name, module in sorted(COMMANDS.items())}))
         return 0
     except CommandLineError as error:
         return refuse(f"{error}. See 'actd --help'.", EXIT_USAGE)
@@ -139,6 +141,13 @@ def keeper_of(settings: Settings) -> "Keeper | None":
     from tools.pki.keeper import Keeper  # other nodes do without its memory
 
     return Keeper(Path(settings.text("cert-file")).absolute().parents[1])
+
+
+def summary_of(module: str) -> str:
+    """Return the first line of a module's docstring. To import all commands would take seconds."""
+    spec = importlib.util.find_spec(module)
+    assert spec is not None, f"{module} exists"
+    return (ast.get_docstring(ast.parse(Path(str(spec.origin)).read_text())) or "").partition("\n")[0]
 
 
 def refuse(reason: str, status: int) -> int:
@@ -202,15 +211,10 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper |
     preload()
     if node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists():
         try:
-            removed = force_new_cluster(node.data_dir, node.config, node.node.name, node.founding)
+            force_new_cluster(node.data_dir, node.config, node.node.name, node.founding)
         except ActdError as error:
             log.error("node_failed", reason=f"--force-new-cluster: {error}")
             return EXIT_REFUSED
-        log.warning(
-            "this member is now the only one of its cluster; remove the flag before you add members",
-            flag="--force-new-cluster",
-            removed=[f"{member:x}" for member in removed],
-        )
     ready_notifier = ReadyNotifier(node.node, systemd)
     roles = dict(PRODUCTION_ROLES)
     supervisor = Supervisor(

@@ -35,7 +35,7 @@ STATIC: Final[tuple[Part, ...]] = (
     ("format", ["ruff", "format", "--check", "."]),
     ("types", ["mypy"]),
 )
-KUBERNETES: Final = "tests/interop/test_kubernetes.py"
+KUBERNETES: Final = ("tests/interop/test_kubernetes.py", "tests/interop/test_kubernetes_repair.py")
 INTEGRATIONS: Final = "tests/interop/test_integrations.py"
 UPGRADES: Final = "tests/chaos/test_upgrades.py"
 WITH_PROCESSES: Final = "processes and not chaos and not long"
@@ -47,11 +47,11 @@ FULL: Final[tuple[Part, ...]] = (
     ("chaos, every scenario", ["pytest", "-n", "auto", "-q", "-m", "chaos"]),
     (
         "long tests",
-        ["pytest", "-m", "long", "-q", *(f"--ignore={each}" for each in (KUBERNETES, INTEGRATIONS, UPGRADES))],
+        ["pytest", "-m", "long", "-q", *(f"--ignore={each}" for each in (*KUBERNETES, INTEGRATIONS, UPGRADES))],
     ),
     ("upgrades", ["pytest", "-m", "long", "-q", UPGRADES]),
     ("integrations", ["pytest", "-m", "long", "-q", INTEGRATIONS]),
-    ("kubernetes", ["pytest", "-m", "long", "-q", KUBERNETES]),
+    ("kubernetes", ["pytest", "-m", "long", "-q", *KUBERNETES]),
     ("simulator, 2,000 seeds", ["tools.simulate", "--seeds", "0..2000", "--jobs", "2"]),
     ("memberships, 2,000 seeds", ["tools.simulate", "--core", "--seeds", "0..2000", "--jobs", "2"]),
     ("members by the API, 300 seeds", ["tools.simulate", "--members", "--seeds", "0..300", "--jobs", "2"]),

@@ -31,6 +31,8 @@ from actors.gateway.services.usage.audit_file import check_audit_file
 from actors.gateway.transports.zmq.curve import check_curve
 from actors.runtime.logs import LEVELS, configure_logs, ignore_failed_output
 from actors.runtime.main import ROLES, Role
+from actors.supervisor.data_dir import IDENTITY_FILE
+from actors.supervisor.force_new_cluster import force_new_cluster
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.ports import check_ports
 from actors.supervisor.process import die_with_parent
@@ -78,6 +80,11 @@ def check_keys(node: NodeConfig) -> None:
         check_curve(node.curve)
     except ConfigError as error:
         raise ConfigError(f"{node.name}: curve: {error}") from error
+
+
+def directory_of(config: ClusterConfig, node: NodeConfig, parent: Path | None) -> Path:
+    """Return the data directory of a node: the one in `parent`, or the one that the cluster file names."""
+    return (parent / node.name if parent else Path(config.data_dir_of(node))).resolve()
 
 
 class Launcher:
@@ -180,8 +187,7 @@ class Launcher:
         typer.secho(f"actd: {name} stopped: {failure}{where}", fg=typer.colors.RED, err=True)
 
     def _directory_of(self, node: NodeConfig) -> Path:
-        own = self._data_dir / node.name if self._data_dir else Path(self._config.data_dir_of(node))
-        return own.resolve()
+        return directory_of(self._config, node, self._data_dir)
 
     def _on_end(self, pid: int) -> None:
         name, supervisor_link = self._running.pop(pid)
@@ -280,6 +286,9 @@ def launch(
     ] = None,
     log_format: Annotated[str, typer.Option(help="console or json")] = "console",
     log_level: Annotated[str, typer.Option(help="debug, info, warning or error")] = "info",
+    force: Annotated[
+        bool, typer.Option("--force-new-cluster", help="as etcd's flag, for one node; `actd recover` is safer")
+    ] = False,
 ) -> None:
     """Start the nodes of CLUSTER on this machine and keep them running.
 
@@ -298,6 +307,8 @@ def launch(
         raise ConfigError(f"--log-level must be one of {', '.join(LEVELS)}, not {log_level!r}")
     config = load_config(cluster)
     nodes = [config.node(name) for name in dict.fromkeys(node)] if node else list(config.nodes)
+    if force and (len(nodes) > 1 or not (directory_of(config, nodes[0], data_dir) / IDENTITY_FILE).exists()):
+        raise ConfigError("--force-new-cluster needs exactly one node, with data; name it with --node")
     check_ports(nodes)
     problems = []
     for entry in nodes:
@@ -308,6 +319,8 @@ def launch(
     configure_logs(log_format, log_level)
     for problem in problems:
         structlog.get_logger().warning("certificate_problem", reason=problem)
+    if force:
+        force_new_cluster(directory_of(config, nodes[0], data_dir), config, nodes[0].name, config.founding())
     preload()
     for entry in nodes:
         structlog.get_logger().info(

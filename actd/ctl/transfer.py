@@ -46,15 +46,20 @@ class _Plan:
 
 
 @with_connection
-def export(connection: Connection, prefix: Annotated[str, typer.Argument(help='"" for all keys')]) -> None:
+def export(
+    connection: Connection,
+    prefix: Annotated[str, typer.Argument(help='"" for all keys')],
+    rev: Annotated[int, typer.Option(min=0, max=2**63 - 1, help="read at this revision")] = 0,
+) -> None:
     """Print the keys and values of a prefix at one revision, for `import`."""
     wanted = os.fsencode(prefix)
     with connection.client() as client:
-        counting = client.get_prefix(wanted, count_only=True)
-        print_json({"actd_export": FORMAT, **json_field("prefix", wanted), "revision": counting.revision})
+        counting = client.get_prefix(wanted, count_only=True, revision=rev)
+        revision = rev or counting.revision
+        print_json({"actd_export": FORMAT, **json_field("prefix", wanted), "revision": revision})
         count = 0
         with (
-            client.range_stream(wanted, revision=counting.revision) as pairs,
+            client.range_stream(wanted, revision=revision) as pairs,
             progress("keys", counting.count, is_wanted=not sys.stdout.isatty()) as show,
         ):
             for count, pair in enumerate(pairs, 1):

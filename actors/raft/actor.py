@@ -21,6 +21,7 @@ from actors.raft.lost_data import LostData
 from actors.raft.members import MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
 from actors.raft.probes import PeerProbes
+from actors.raft.recovery import Recovery, RecoveryMessage
 from actors.raft.repairs import Repairs
 from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.trace import RaftTrace
@@ -174,6 +175,7 @@ class RaftActor(ActorEffects):
         self.lost_data = LostData(self)
         self.repairs = Repairs(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
+        self.recovery = Recovery(self, self.addresses)
         self._trace = RaftTrace(identity)
         self._is_traced = False
         """Whether a client watches Raft at this member."""
@@ -207,6 +209,7 @@ class RaftActor(ActorEffects):
         handlers.add(peer.RepairRequest, self.repairs.on_request)
         self.members.add_handlers(handlers)
         self.snapshots.add_handlers(handlers)
+        self.recovery.add_handlers(handlers)
 
     # --- the actor interface ------------------------------------------------------------------------
 
@@ -403,6 +406,9 @@ class RaftActor(ActorEffects):
                 self.addresses.on_described(core, source.member, message)
             elif isinstance(message, peer.PeerRefused):
                 self.admission.on_refused(core, source.member, message, now)
+            elif isinstance(message, RecoveryMessage):
+                if known:
+                    self.recovery.on_message(core, source.member, message, now)
             else:
                 self.admission.on_fault(source.member, PeerFault(f"{message.kind} is not for raft"), now)
         except PeerFault as error:

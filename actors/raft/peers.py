@@ -273,7 +273,7 @@ class PeerAdmission:
 
     def _introduces(self, core: Raft, member: MemberId, message: Message, now: Millis) -> bool:
         """Whether an unknown sender proves with this message that it has the cluster's log."""
-        if isinstance(message, peer.ClusterDescription) and self._is_own_store(core, message.store):
+        if isinstance(message, peer.ClusterDescription) and self._is_current(core, message):
             known = core.configuration.members
             self._introduced = {view.member for view in message.members if view.member not in known}
             self._addresses.on_introduced(core, message.members)
@@ -283,6 +283,12 @@ class PeerAdmission:
         if self._may_report("unknown", NO_MEMBER, now):
             self._actor.emit(Log("warning", "peer_unknown", {"peer": f"{member:x}", "kind": message.kind}))
         return False
+
+    def _is_current(self, core: Raft, described: peer.ClusterDescription) -> bool:
+        """A sender that still lists a removed member is behind, or belongs to the cluster before `actd recover`."""
+        removed = membership.committed_configuration(core).removed
+        is_behind = any(view.member in removed for view in described.members)
+        return not is_behind and self._is_own_store(core, described.store)
 
     def _is_own_store(self, core: Raft, store: StoreId) -> bool:
         """Whether `store` is our data directory, or NO_STORE while no committed entry binds us to one."""

@@ -90,6 +90,13 @@ class SpawnHelper:
 
 
 @dataclass(frozen=True, slots=True)
+class SendOperator:
+    """Send a message to the command that is connected to the supervisor; it is lost if there is none."""
+
+    message: Message
+
+
+@dataclass(frozen=True, slots=True)
 class Log:
     """Write a structured log line: an event name and fields."""
 
@@ -112,4 +119,4 @@ class Halt:
     damage: Damage | None = None
 
 
-Effect = Send | SendPeer | UpdatePeers | DialPeer | RunInBackground | SpawnHelper | Log | Halt
+Effect = Send | SendPeer | UpdatePeers | DialPeer | RunInBackground | SpawnHelper | SendOperator | Log | Halt

@@ -27,6 +27,7 @@ from actors.runtime.effects import (
     Log,
     RunInBackground,
     Send,
+    SendOperator,
     SendPeer,
     SpawnHelper,
     UpdatePeers,
@@ -384,6 +385,8 @@ class ActorLoop(BaseActorLoop):
             peers.update_peers(effect.peers)
         elif isinstance(effect, DialPeer):
             peers.dial_now(effect.member)
+        elif isinstance(effect, SendOperator) and self._supervisor_link is not None:
+            self._supervisor_link.send(effect.message)
 
     def _spawn(self, effect: SpawnHelper) -> None:
         request = lifecycle.SpawnRequested(helper=effect.helper, arguments=effect.arguments)

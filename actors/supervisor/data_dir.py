@@ -225,6 +225,8 @@ class DataDirectory:
         self._inquire = inquire
         self._segment_bytes = config.storage.wal_segment_bytes
         self._name = name
+        self._made_for = [config.token, name, *sorted(node.name for node in config.nodes)]
+        """A cluster file that agrees in this differs only in addresses, from which it derives other ids."""
         self._wal_dir = next((node.wal_dir for node in config.nodes if node.name == name), "")
         self.member: MemberId = NO_MEMBER if join is not None else self.founding.member_id(name)
         self.store = StoreId(0)
@@ -392,7 +394,7 @@ class DataDirectory:
             by_clock = min(int(time.time()) - INCARNATION_EPOCH_S, INCARNATION_BY_CLOCK_MAX)
             self._incarnation = max(self._incarnation, by_clock)
         is_own = self._prefers_stored_identity or (self._was_replaced and cluster == self.founding.cluster)
-        if is_own and initial_members:
+        if (is_own or known.get("made_for") == self._made_for) and initial_members:
             self.founding, self.member = InitialCluster(cluster, initial_members), member
         elif cluster != self.founding.cluster or member != self.member:
             raise StartRefused(
@@ -424,6 +426,7 @@ class DataDirectory:
                 "cluster": f"{self.founding.cluster:x}",
                 "member": f"{self.member:x}",
                 "name": self._name,
+                "made_for": self._made_for,
                 "store": f"{self.store:x}",
                 "incarnation": self._incarnation,
                 "member_path": self._member_path,

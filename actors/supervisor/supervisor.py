@@ -31,6 +31,7 @@ from actors.supervisor.children import (
     ActorProcesses,
     RestartPolicy,
 )
+from actors.supervisor.control import ControlSocket
 from actors.supervisor.data_dir import DataDirectory, earlier_refusal, new_store_id, remember_refusal
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.process import EXIT_FAILED, run_in_child_process
@@ -43,7 +44,7 @@ from config.node import NodeConfig
 from protocol.damage import Damage, Damaged
 from protocol.errors import DiskFailed, PeerFault, StartRefused
 from protocol.message import Message
-from protocol.messages import gateway_raft, lifecycle
+from protocol.messages import gateway_raft, lifecycle, peer
 from protocol.node import InitialCluster
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation
 from protocol.urls import connect_urls
@@ -89,6 +90,7 @@ class Supervisor:
         self._directory = DataDirectory(data_dir, config, node.name, founding, join, self._inquire)
         self._log = structlog.get_logger().bind(node=node.name, actor="supervisor")
         self._children = ActorProcesses(config, node, self._directory, roles, launcher)
+        self._control = ControlSocket(data_dir)
         self._restarts = RestartPolicy(config.supervision)
         self._group_incarnation = Incarnation(0)
         self._restart_group_at: float | None = None
@@ -119,6 +121,7 @@ class Supervisor:
             self._failure = f"{type(error).__name__}: {error}"
         self._stopping = True
         self._stop_all()
+        self._control.close()
         self._directory.close()
         if self._failure:
             self._log.error("node_failed", reason=self._failure, data_dir=str(self._directory.path))
@@ -271,7 +274,8 @@ class Supervisor:
         poller = select.poll()
         poller.register(self._signal_read, select.POLLIN)
         by_descriptor = {child.supervisor_link.fileno(): child for child in self._children.running.values()}
-        for descriptor in by_descriptor:
+        commands = self._control.descriptors()
+        for descriptor in (*by_descriptor, *commands):
             poller.register(descriptor, select.POLLIN)
         if self._launcher is not None:
             poller.register(self._launcher.fileno(), select.POLLIN)
@@ -280,6 +284,9 @@ class Supervisor:
                 self._read(by_descriptor[descriptor])
             elif descriptor == self._signal_read:
                 os.read(self._signal_read, 4096)
+            elif descriptor in commands:
+                for request in self._control.receive():
+                    self._send_to_raft(request)
             else:
                 self._read_launcher()
         self._reap_all()
@@ -316,6 +323,8 @@ class Supervisor:
                 self._start_helper(message.helper, message.arguments)
             elif isinstance(message, gateway_raft.LeadershipChanged):
                 self._send_to_launcher(message)
+            elif isinstance(message, peer.LogState):
+                self._control.send(message)
 
     def _read_launcher(self) -> None:
         assert self._launcher is not None, "there is a launcher"

@@ -1,6 +1,7 @@
 """The output of `actd --version` and `actd --help`."""
 
 import platform
+from collections.abc import Mapping
 from typing import Final
 
 from config.flags.table import GROUPS, Flag, FlagSupport
@@ -13,25 +14,7 @@ USAGE: Final = """Usage:
   actd [flags]
     Start a node. Flags, ETCD_* variables and the configuration file are etcd's.
 
-  actd launch CLUSTER_FILE
-    Start the nodes of a cluster file on this machine.
-
-  actd keygen ca|server|peer|client|curve|revoke
-    Create keys and certificates.
-
-  actd snapshot DATA_DIR FILE
-    Save the data of a stopped member as a snapshot.
-
-  actd restore SNAPSHOT CLUSTER_FILE
-    Create the data directories of a new cluster from a snapshot.
-
-  actd inspect wal|db DATA_DIR
-    Print the data of a node. Never writes.
-
-  actd skip-entry DATA_DIR INDEX
-    Make a stopped member skip a log entry that no member can apply: a last resort (docs/operations.md).
-
-  actd --version
+{commands}  actd --version
     Print the version of etcd whose API is served, and actd's own.
 
   actd -h | --help
@@ -67,8 +50,10 @@ def _lines_of(flag: Flag) -> list[str]:
     return [f"  --{flag.name} '{flag.default}'", f"    {_SUPPORT_LABELS[flag.support]}{flag.note}"]
 
 
-def help_text() -> str:
-    lines = [USAGE]
+def help_text(commands: Mapping[str, str]) -> str:
+    """Return the help, given the summary of each command."""
+    listed = "".join(f"  actd {name} [--help]\n    {summary}\n\n" for name, summary in commands.items())
+    lines = [USAGE.format(commands=listed)]
     for group in GROUPS:
         lines += [f"{group.title}:", *(line for flag in group.flags for line in _lines_of(flag)), ""]
     return "\n".join(lines)

@@ -286,6 +286,33 @@ class RepairReply(Message):
     members: tuple[MemberView, ...]
 
 
+class RequestLogState(Message):
+    """`actd recover` at the sender asks for `LogState`. The receiver tries `peer_urls` too: members may have moved."""
+
+    number: Count
+    peer_urls: tuple[tuple[MemberId, tuple[str, ...]], ...]
+
+
+class LogState(Message):
+    """The end of a member's log and its latest configuration. `peer_urls` are those of its own settings."""
+
+    number: Count
+    member: MemberId
+    name: str
+    peer_urls: tuple[str, ...]
+    leader: MemberId
+    last: LogPosition
+    commit: Index
+    configuration: bytes
+
+
+class ContinueAlone(Message):
+    """Remove all other members, if there is still no leader and the log still ends at `last`; answer `LogState`."""
+
+    number: Count
+    last: LogPosition
+
+
 class OfferSnapshot(Message):
     """Start a snapshot transfer: names, sizes and CRC-32C of the files, and the position of the snapshot in the log."""
 
@@ -336,6 +363,7 @@ class ProbeSnapshotReply(Message):
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
+    | {"RequestLogState", "LogState", "ContinueAlone"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

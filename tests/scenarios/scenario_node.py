@@ -11,7 +11,7 @@ from scenario_words import effect_line, position_word, text_of
 
 from actors.raft.actor import RaftActor
 from actors.runtime.actor import Source
-from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
+from actors.runtime.effects import Effect, Halt, Log, Send, SendOperator, SendPeer, SpawnHelper
 from protocol import codec
 from protocol.entries import Entry, HardState, LogMark
 from protocol.message import Message
@@ -39,6 +39,7 @@ class Node:
         self.applied_index = Index(0)
         self.writes: deque[raft_wal.PersistEntries | raft_wal.CutLog] = deque()
         self.jobs: deque[Message] = deque()
+        self.to_operator: list[Message] = []
         self.actor: RaftActor = None  # type: ignore[assignment]  # set by `start`
 
     @property
@@ -108,6 +109,8 @@ class Node:
                 self.world.send(self.member, effect.to, codec.decode(effect.body), effect.actor)
             elif isinstance(effect, SpawnHelper):
                 self._spawn(effect)
+            elif isinstance(effect, SendOperator):
+                self.to_operator.append(effect.message)
             elif isinstance(effect, Halt):
                 self.up = False
             elif isinstance(effect, Send) and not isinstance(effect, Log):

@@ -168,3 +168,10 @@ def test_repaired_members_listen_on_the_endpoints_of_the_dashboard() -> None:
     commands = {step.terminal: step.command for step in steps_of(text_of("16")) if isinstance(step, Step)}
     for node in load_config(ROOT / "cluster.toml").nodes:
         assert f"--listen-zmq-urls http://{node.zmq}" in commands[node.name]
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_runbooks_show_what_their_commands_print() -> None:
+    follow([ROOT / "docs" / "operations.md"])

@@ -36,7 +36,7 @@ def test_only_this_member_is_left_in_log(tmp_path: Path) -> None:
     assert force_new_cluster(tmp_path, config, "n1", config.founding()) == ()
     wal = Wal.open(PosixDisk(tmp_path), owner, 1 << 16)
     wal.close()
-    assert wal.hard_state == HardState(Term(6), directory.member, Index(0))
+    assert wal.hard_state == HardState(Term(6), directory.member, Index(2))
     first, last = wal.recovered
     assert first == uncommitted
     assert (last.term, last.index, last.kind) == (6, 2, EntryKind.CONFIGURATION)

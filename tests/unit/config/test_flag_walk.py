@@ -227,7 +227,7 @@ def test_local_address_gate_takes_the_first_advertised_ip_address(urls: str, on:
 
 
 def test_help_contains_all_flags() -> None:
-    text = help_text()
+    text = help_text({})
     for flag in FLAGS.values():
         assert f"--{flag.name} '{flag.default}'\n" in text
         assert flag.note in text

@@ -1,0 +1,91 @@
+"""The plan for a cluster that has lost its quorum or its addresses, made from what the reachable members say.
+
+Members that are a quorum need only each other's addresses, and lose nothing. Otherwise the member with the newest log
+continues alone, and all others return as new members, also those that still run. If they kept their ids, one that has
+not got the new configuration yet could elect a leader together with lost members that come back, and that leader would
+overwrite the recovered log. With new ids, no member of the old configuration is ever heard again.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from protocol.entries import LogPosition
+from protocol.errors import ActdError
+from protocol.messages.peer import LogState
+from protocol.types import NO_MEMBER, MemberId
+from protocol.urls import parse_url
+from protocol.versions import NEWEST, V0_2
+from raft.configuration import Configuration, MemberRecord
+from raft.quorum import VoteResult, vote_result
+
+
+class RecoveryRefused(ActdError):
+    """A recovery is needless or would do harm; the text says why, and what to do."""
+
+
+@dataclass(frozen=True)
+class Move:
+    """A quorum answers, but some members are not where the member table says."""
+
+    peer_urls: dict[MemberId, tuple[str, ...]]
+
+
+@dataclass(frozen=True)
+class Restart:
+    """No quorum answers: `survivor`, whose log ends at `last`, continues alone."""
+
+    survivor: MemberId
+    last: LogPosition
+    removed: frozenset[MemberId]
+    reached: frozenset[MemberId]
+
+
+def configuration_of(state: LogState) -> Configuration:
+    return Configuration.received(state.configuration, NEWEST)
+
+
+def newest(states: Collection[LogState]) -> LogState:
+    """Return the state with the most up-to-date log (thesis, section 3.6.1)."""
+    return max(states, key=lambda state: (state.last, state.commit, -state.member))
+
+
+def moved_urls(record: MemberRecord, own_urls: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the peer URLs for the member table, for a member whose own settings say `own_urls`."""
+    if not own_urls or not set(own_urls).isdisjoint(record.peer_urls):
+        return record.peer_urls
+    # A member that was restarted without its initial flags advertises their default, which is localhost.
+    is_default = all(parse_url(url).is_local for url in own_urls) and not parse_url(record.peer_urls[0]).is_local
+    return record.peer_urls if is_default else own_urls
+
+
+def make_plan(asker: MemberId, states: dict[MemberId, LogState]) -> Move | Restart:
+    """Return what restores the cluster, given the answers that `asker` has got, its own among them.
+
+    Raises:
+        RecoveryRefused: nothing needs to be done, or not from this member.
+    """
+    best = newest(states.values())
+    configuration = configuration_of(best)
+    members = configuration.members
+    if configuration.version < V0_2:
+        raise RecoveryRefused("members of cluster version 0.1 cannot be asked; start one with --force-new-cluster")
+    if not set(members) <= set(configuration_of(states[asker]).members):
+        raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
+    votes = dict.fromkeys(states, True)
+    if vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON:
+        urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
+        moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
+        if not moves:
+            raise RecoveryRefused("the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults")
+        return Move(moves)
+    for state in states.values():
+        if state.leader != NO_MEMBER:
+            raise RecoveryRefused(
+                f"{state.name} has a leader, so the cluster has a quorum that this member does not reach; repair the "
+                "network. If the members were lost only seconds ago, try again"
+            )
+    if best.last.index == 0:
+        raise RecoveryRefused("no member that answers has data; start one that has, or restore a backup")
+    if best.member not in members:
+        raise RecoveryRefused(f"{best.name} has the newest log, but was being removed; stop it, and try again")
+    return Restart(best.member, best.last, frozenset(members) - {best.member}, frozenset(states))

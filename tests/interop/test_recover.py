@@ -1,0 +1,135 @@
+"""`actd recover` on real nodes. docs/operations.md, which a test follows, has the usual cases."""
+
+import contextlib
+import os
+import pty
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from clusters import Cluster, put_until_acknowledged, wait_until
+from flag_nodes import ACTD
+
+from actd import ActdError, Client
+from testing.launcher.cluster import ActdCluster, EtcdCluster
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+NO_LAZY_FOLLOWERS = {"lazy_replication_delay_ms": 0}
+
+
+def recover(directory: Path, *options: str) -> tuple[int, str]:
+    command = [ACTD, "recover", directory, *options]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=200, check=False)
+    return done.returncode, done.stdout + done.stderr
+
+
+def await_plan(directory: Path, *options: str, shows: str) -> str:
+    """Return the plan once it shows a text: the members need a moment to start, or to miss their leader."""
+    outputs = [""]
+    wait_until(
+        lambda: outputs.append(recover(directory, *options)[1]) or shows in outputs[-1], 120, lambda: outputs[-1]
+    )
+    return outputs[-1]
+
+
+def voters(client: Client) -> list[str]:
+    """Return the names of the members that have started and are no learners."""
+    with contextlib.suppress(ActdError):
+        return sorted(member.name for member in client.members() if member.name and not member.is_learner)
+    return []
+
+
+@contextlib.contextmanager
+def started(directory: Path, nodes: int) -> Iterator[Cluster]:
+    with contextlib.closing(Cluster(directory, nodes, raft=NO_LAZY_FOLLOWERS)) as cluster:
+        cluster.start_separately()
+        for name in cluster.names:
+            with Client(cluster.zmq(name), discover=False, timeout_s=60) as client:
+                put_until_acknowledged(client, name, "before")
+        yield cluster
+
+
+@pytest.mark.long
+def test_newest_of_two_survivors_continues_and_all_others_return(tmp_path: Path) -> None:
+    """The command runs on the survivor that is behind. One lost member returns with an empty directory."""
+    with started(tmp_path, 5) as cluster:
+        cluster.kill_node("n1")
+        with Client(cluster.zmq("n2"), discover=False, timeout_s=60) as client:
+            put_until_acknowledged(client, "newest", "only n2 survives with it")
+            cluster.kill_everything()
+            cluster.launch("n1")
+            cluster.launch("n2")
+            # Without a leader n1 cannot catch up.
+            await_plan(cluster.data / "n1", shows="continues alone")
+            status, output = recover(cluster.data / "n1", "--yes")
+            assert (status, "n2 serves again" in output) == (0, True), output
+            assert client.get("newest") is not None
+            (cluster.data / "n5").rename(tmp_path / "lost")
+            for name in ("n3", "n4", "n5"):
+                cluster.launch(name)
+            wait_until(lambda: voters(client) == cluster.names, 200, lambda: cluster.log)
+        for name in cluster.names:
+            with Client(cluster.zmq(name), discover=False, timeout_s=60) as client:
+                assert client.get("newest") is not None
+
+
+def test_plan_is_refused_if_the_quorum_returns_before_the_confirmation(tmp_path: Path) -> None:
+    with started(tmp_path, 3) as cluster:
+        assert recover(tmp_path)[0] == 2, "no data directory"
+        cluster.kill_node("n2")
+        cluster.kill_node("n3")
+        assert "no node runs on this directory" in recover(cluster.data / "n2")[1]
+        assert "Nothing was changed" in await_plan(cluster.data / "n1", "--wait-s=2", shows="continues alone")
+        keyboard, terminal = pty.openpty()
+        command = [ACTD, "recover", cluster.data / "n1"]
+        with subprocess.Popen(
+            command, stdin=terminal, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        ) as asking:
+            assert any("are lost" in line for line in asking.stdout or ())
+            cluster.launch("n2")
+            cluster.await_leader()
+            os.write(keyboard, b"y\n")
+            assert "has a quorum" in asking.communicate(timeout=100)[1]
+        os.close(keyboard)
+        os.close(terminal)
+        with cluster.client() as client:
+            wait_until(lambda: voters(client) == cluster.names, 60)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("settings", ["file", "flags"])
+def test_cluster_moves_to_new_addresses_with_all_members_and_data(settings: str, tmp_path: Path) -> None:
+    def make() -> ActdCluster | EtcdCluster:
+        return ActdCluster(tmp_path, 3) if settings == "file" else EtcdCluster(tmp_path, [str(ACTD)], 3)
+
+    def client_of(cluster: ActdCluster | EtcdCluster) -> Client:
+        return Client([f"http://{cluster.client_address(name)}" for name in cluster.names], timeout_s=60)
+
+    with contextlib.closing(make()) as old, client_of(old) as client:
+        old.launch_separately()
+        put_until_acknowledged(client, "k", "v")
+        wait_until(lambda: all(member.client_urls for member in client.members()), 60)
+        for name in old.names:
+            with client.at(f"http://{old.client_address(name)}") as own:
+                assert own.get("k") is not None
+        ids = {member.name: member.id for member in client.members()}
+    with contextlib.closing(make()) as new, client_of(new) as client:
+        new.launch_separately()
+        addresses = "--peer-urls=" + ",".join(f"{name}={new.peer_url(name)}" for name in new.names)
+        await_plan(new.data / "n2", addresses, shows="Nothing is lost")
+        wait_until(lambda: "needs no recovery" in recover(new.data / "n2", addresses, "--yes")[1], 120)
+        assert client.get("k") is not None
+        found = {member.name: (member.id, member.peer_urls) for member in client.members()}
+        assert found == {name: (ids[name], (new.peer_url(name),)) for name in new.names}
+
+
+@pytest.mark.long
+def test_launcher_forces_a_new_cluster_for_one_node(tmp_path: Path) -> None:
+    with started(tmp_path, 3) as cluster:
+        cluster.kill_everything()
+        assert cluster.launch(options=["--force-new-cluster"]).wait(60) == 2
+        cluster.launch("n1", options=["--force-new-cluster"])
+        with cluster.client("n1", timeout_s=60) as client:
+            wait_until(lambda: voters(client) == ["n1"], 60)
+            assert client.get("n1") is not None

@@ -1,0 +1,159 @@
+"""`actd recover` between raft actors in virtual time: its plans, and what holds when the lost members return."""
+
+import itertools
+import random
+
+import pytest
+from scenario_node import Node
+from scenario_world import World
+from verbs_clients import propose
+
+from protocol.entries import EntryKind
+from protocol.messages import peer, recovery
+from protocol.messages.membership import MemberView
+from protocol.types import MemberId, Term
+from raft.recovery import RecoveryRefused, Restart, make_plan
+
+ELECTION_MS = 5000
+"""Time in which a leader is elected, or found to be lost."""
+
+
+def started(size: int) -> World:
+    world = World()
+    world.has_data_directories = True
+    world.start_founders(size)
+    world.pass_time(ELECTION_MS)
+    return world
+
+
+def write(world: World) -> None:
+    """Propose a batch at each leader."""
+    for node in world.nodes.values():
+        if node.up and node.core.leading is not None:
+            propose(world, [node.name, "k"])
+    world.settle()
+
+
+def plan_at(node: Node) -> Restart:
+    node.to_operator.clear()
+    node.deliver(recovery.SurveyMembers(number=1, peer_urls={}), "supervisor")
+    node.world.settle()
+    plan = make_plan(node.member, {each.member: each for each in node.to_operator if isinstance(each, peer.LogState)})
+    assert isinstance(plan, Restart), "nobody has moved"
+    return plan
+
+
+def apply(node: Node, plan: Restart) -> None:
+    node.deliver(recovery.RecoverCluster(number=1, survivor=plan.survivor, last=plan.last), "supervisor")
+    node.world.settle()
+
+
+def cut_at_random(world: World, rng: random.Random) -> None:
+    world.links_cut = {frozenset(pair) for pair in itertools.combinations(world.nodes, 2) if rng.random() < 0.35}
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_survivor_keeps_what_any_survivor_has_committed_whatever_the_old_members_do(seed: int) -> None:
+    """The lost members return while they cannot reach the survivor, elect a leader of their own, and write."""
+    rng = random.Random(seed)
+    world = started(rng.choice((3, 4, 5)))
+    for _ in range(4):
+        cut_at_random(world, rng)
+        write(world)
+        world.pass_time(rng.randrange(2500))
+    nodes = rng.sample(list(world.nodes.values()), len(world.nodes))
+    left, lost = nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :]
+    for node in lost:
+        node.crash()
+    world.links_cut.clear()
+    world.pass_time(ELECTION_MS)
+    committed = {entry for node in left for entry in node.applied}
+    plan = plan_at(left[0])
+    apply(left[0], plan)
+    survivor = world.nodes[plan.survivor]
+    write(world)
+    assert committed <= set(survivor.applied)
+    assert survivor.applied[-1].kind == EntryKind.COMMANDS, "it serves"
+    kept = list(survivor.applied)
+    world.links_cut = {frozenset((survivor.member, node.member)) for node in lost}
+    for node in lost:
+        node.start()
+    for _ in range(4):
+        world.pass_time(rng.randrange(ELECTION_MS))
+        write(world)
+        if rng.random() < 0.5:
+            survivor.crash()
+            survivor.applied, survivor.applied_index = [], 0  # the store was not flushed
+            survivor.start()
+        cut_at_random(world, rng)
+    world.links_cut.clear()
+    world.pass_time(3 * ELECTION_MS)
+    assert [node for node in nodes if node.up] == [survivor], "the others have ended, to repair themselves"
+    assert survivor.core.leading is not None
+    assert survivor.applied[: len(kept)] == kept
+
+
+def without_quorum() -> tuple[World, Node]:
+    """Return a cluster of three, and the only member that runs."""
+    world = started(3)
+    world.node("n2").crash()
+    world.node("n3").crash()
+    world.pass_time(ELECTION_MS)
+    return world, world.node("n1")
+
+
+def test_cluster_with_a_quorum_is_refused() -> None:
+    world = started(3)
+    world.node("n3").crash()
+    with pytest.raises(RecoveryRefused, match="has a quorum and needs no recovery"):
+        plan_at(world.node("n1"))
+
+
+def test_member_without_data_does_not_continue_alone() -> None:
+    """It would be an empty store that looks healthy."""
+    world = World()
+    world.has_data_directories = True
+    world.start_founders(3)
+    world.node("n2").crash()
+    world.node("n3").crash()
+    with pytest.raises(RecoveryRefused, match="no member that answers has data"):
+        plan_at(world.node("n1"))
+
+
+def test_member_that_is_cut_off_is_refused_if_another_one_has_a_leader() -> None:
+    world = started(5)
+    asker, witness, *_ = [node for node in world.nodes.values() if node.core.leading is None]
+    world.links_cut = {frozenset((asker.member, each)) for each in world.nodes if each != witness.member}
+    world.pass_time(ELECTION_MS)
+    with pytest.raises(RecoveryRefused, match=f"{witness.name} has a leader"):
+        plan_at(asker)
+
+
+def test_plan_has_no_effect_after_the_quorum_was_back() -> None:
+    world, node = without_quorum()
+    plan = plan_at(node)
+    world.node("n2").start()
+    world.pass_time(ELECTION_MS)
+    apply(node, plan)
+    world.node("n2").crash()
+    world.pass_time(ELECTION_MS)
+    apply(node, plan)
+    assert len(node.core.configuration.voters) == 3
+
+
+def test_only_members_with_their_own_directory_can_order_a_recovery() -> None:
+    world, node = without_quorum()
+    world.has_data_directories = False  # the sender does not know the id of n2's directory
+    node.deliver(peer.ContinueAlone(number=1, last=node.core.log.last), "raft", MemberId(2))
+    assert len(node.core.configuration.voters) == 3
+
+
+def test_leader_that_the_old_members_have_added_is_not_followed() -> None:
+    """The survivor's log does not know it, so it is not among the removed members."""
+    world, node = without_quorum()
+    apply(node, plan_at(node))
+    views = tuple(MemberView(MemberId(each), "", (f"http://n{each}:2380",), (), False) for each in (1, 2, 3, 4))
+    described = peer.ClusterDescription(members=views, refusal="", store=world.data_directory_of(node.member))
+    node.deliver(described, "raft", MemberId(4))
+    node.deliver(peer.Heartbeat(term=Term(99), commit=0, round=0), "raft", MemberId(4))
+    assert node.core.leader == node.member
