@@ -69,7 +69,7 @@ def connections(client: Client, name: str) -> "Iterator[ConnectionPool[psycopg.C
     """Return a context with a connection pool that always uses the current settings."""
     key = settings_key(name)
     with client.cache(key) as settings:
-        if key not in settings:
+        if settings.get(key) is None:
             sys.exit(f"there are no settings for {name}: run `rotate` first")
         with ConnectionPool(lambda: settings[key].text, min_size=1, max_size=4) as pool:
             threading.Thread(target=replace_connections, args=(settings.snapshots(), pool), daemon=True).start()
