@@ -338,6 +338,18 @@ def test_machine_that_has_lost_its_whole_directory_joins_in_its_old_place(machin
     assert (len(after), len(after - before)) == (3, 1)
 
 
+def test_member_that_has_missed_a_rotation_returns_with_a_new_token(machines: Machines, tmp_path: Path) -> None:
+    node, directory, before = machines.nodes[1], f"--dir={machines.nodes[0].path}", machines.members()
+    shutil.copytree(node.pki, tmp_path / "pki")
+    command(rotate.app, "members", directory)
+    machines.processes[1].kill_tree()
+    shutil.copytree(tmp_path / "pki", node.pki, dirs_exist_ok=True)
+    machines.run(1, *shlex.split(command(join_token.app, directory))[1:])
+    machines.wait_until_ready()
+    assert node.authorities() == machines.nodes[0].authorities()
+    assert {member.id for member in machines.members()} == {member.id for member in before}
+
+
 @pytest.mark.long
 def test_certificates_of_a_minute_are_renewed_five_times_and_both_authorities_rotated(tmp_path: Path) -> None:
     with founded(tmp_path, "60s") as machines:
