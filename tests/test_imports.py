@@ -5,12 +5,13 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-BASE = ("protocol", "config", "storage")
+BASE = ("protocol", "config", "storage", "backup")
 ALLOWED = {
     "protocol": (),
     "raft": ("protocol",),
     "config": ("protocol", "raft"),
     "storage": ("protocol", "config"),
+    "backup": ("protocol", "config", "storage"),
     "actors": (*BASE, "raft"),
     "actors.gateway": (*BASE, "actors"),
     "actd": ("protocol",),
@@ -31,13 +32,13 @@ ALLOWED = {
 }  # fmt: skip
 """The packages that each package is allowed to import. A package inside another one has its own rules."""
 EDGE = {"time", "random", "os", "socket", "asyncio", "zmq", "threading", "subprocess"}
-PURE = ("raft", "storage", "actors", "testing.checker")
+PURE = ("raft", "storage", "backup", "actors", "testing.checker")
 AT_THE_EDGE = {
     "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/loop.py",
     "actors/runtime/main.py", "actors/runtime/logs.py",
     "actors/runtime/bootstrap.py", "actors/runtime/sockets.py",
     "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
-    "storage/engine/disk.py", "storage/engine/rocksdb.py",
+    "storage/engine/disk.py", "storage/engine/rocksdb.py", "backup/bucket.py",
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""
 RNG_TYPE_ONLY = {"raft/core.py", "actors/raft/actor.py", "raft/election.py"}

@@ -79,7 +79,7 @@ def stage_server(directory: Path) -> None:
     shutil.copytree(ROOT / "deploy" / "actd_server", folder)
     shutil.copytree(ROOT / "testing" / "launcher", folder / "_launcher")
     redirect_imports(folder.rglob("*.py"), "testing.launcher", "actd_server._launcher")
-    for name in (*PACKAGES, "dashboard"):
+    for name in (*PACKAGES, "backup", "dashboard"):
         shutil.copytree(ROOT / name, folder / name)
     copy_imported("tools", ["tools.actd", *COMMANDS.values()], folder / "tools")
 

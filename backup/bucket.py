@@ -1,0 +1,139 @@
+"""Where an archive is kept: an object store, or a directory. All calls block, and none is conditional."""
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Final, Protocol
+from urllib.parse import unquote, urlsplit
+
+from protocol.errors import ActdError, ConfigError, DiskFailed
+from storage.engine.disk import PosixDisk
+
+RETRIES_MAX: Final = 3
+REASON_CHARACTERS_MAX: Final = 400
+
+
+class BucketFailed(ActdError):
+    """A request has failed, or its outcome is unknown. It can be repeated."""
+
+
+class Bucket(Protocol):
+    """Files by name. A file appears whole or not at all. Each call can raise `BucketFailed`."""
+
+    def list(self, prefix: str) -> dict[str, int]:
+        """Return the sizes of the files in and below the folder `prefix`; of all files if that is empty."""
+        ...
+
+    def get(self, name: str) -> bytes:
+        """Return the content of a file, or raise `FileNotFoundError`."""
+        ...
+
+    def put(self, name: str, data: bytes) -> None:
+        """Write a file durably."""
+        ...
+
+    def delete(self, name: str) -> None:
+        """Delete a file, if it exists."""
+        ...
+
+
+def check_url(url: str) -> None:
+    """Raise `ConfigError` if `open_bucket` cannot open such a URL."""
+    parts = urlsplit(url)
+    if "@" in parts.netloc or parts.query:
+        raise ConfigError("a backup URL has no credentials or options; set them in the cloud's environment variables")
+    is_directory = parts.scheme == "file" and not parts.netloc and parts.path.startswith("/")
+    if not is_directory and not (parts.scheme in ("s3", "gs", "az") and parts.netloc):
+        raise ConfigError(f"{url}: is no backup URL; give s3://BUCKET/PREFIX, gs://..., az://... or file:///DIRECTORY")
+
+
+def open_bucket(url: str) -> Bucket:
+    """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork."""
+    check_url(url)
+    return Directory(Path(unquote(urlsplit(url).path))) if url.startswith("file:") else ObjectStore(url)
+
+
+@contextmanager
+def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iterator[None]:
+    try:
+        yield
+    except passes:
+        raise
+    except Exception as error:  # obstore's errors have no common base, and a dump after their first paragraph
+        reason = " ".join(str(error).partition("\n\n")[0].split())[:REASON_CHARACTERS_MAX]
+        raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from error
+
+
+class ObjectStore:
+    """A prefix in S3, Google Cloud Storage or Azure."""
+
+    def __init__(self, url: str) -> None:
+        from obstore.store import from_url  # only here, because it starts threads
+
+        self._url = url
+        with _failing(url):
+            retries = {"max_retries": RETRIES_MAX, "retry_timeout": timedelta(minutes=2)}
+            self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
+
+    def list(self, prefix: str) -> dict[str, int]:
+        with _failing(self._url):
+            return {each["path"]: each["size"] for page in self._store.list(prefix or None) for each in page}
+
+    def get(self, name: str) -> bytes:
+        with _failing(self._url, passes=FileNotFoundError):
+            return bytes(self._store.get(name).bytes())
+
+    def put(self, name: str, data: bytes) -> None:
+        with _failing(self._url):
+            self._store.put(name, data, use_multipart=False)
+
+    def delete(self, name: str) -> None:
+        with _failing(self._url), suppress(FileNotFoundError):
+            self._store.delete(name)
+
+
+class Directory:
+    """A directory that only its owner can read. obstore has one too, but does not sync its files."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    def list(self, prefix: str) -> dict[str, int]:
+        with _failing(self._root):
+            return dict(self._sizes(self._root / prefix))
+
+    def _sizes(self, path: Path) -> Iterator[tuple[str, int]]:
+        with suppress(FileNotFoundError):
+            if not path.is_dir():
+                yield str(path.relative_to(self._root)), path.stat().st_size
+            elif path.name != "lost+found":
+                for each in sorted(path.iterdir()):
+                    yield from self._sizes(each)
+
+    def get(self, name: str) -> bytes:
+        with _failing(self._root, passes=FileNotFoundError):
+            return (self._root / name).read_bytes()
+
+    def put(self, name: str, data: bytes) -> None:
+        path = self._root / name
+        with _failing(self._root):
+            for folder in reversed([each for each in path.parents if not each.exists()]):
+                folder.mkdir(mode=0o700, exist_ok=True)
+                PosixDisk(folder.parent).sync_dir(".")
+            descriptor, partial = tempfile.mkstemp(".partial", dir=path.parent)
+            try:
+                with os.fdopen(descriptor, "wb") as file:
+                    file.write(data)
+                    file.flush()
+                    os.fsync(descriptor)
+                Path(partial).rename(path)
+            finally:
+                Path(partial).unlink(missing_ok=True)
+            PosixDisk(path.parent).sync_dir(".")
+
+    def delete(self, name: str) -> None:
+        with _failing(self._root):
+            (self._root / name).unlink(missing_ok=True)

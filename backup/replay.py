@@ -1,0 +1,201 @@
+"""Makes the store of a past moment from an archive: a full copy, and the log after it, applied by the store's own code.
+
+It reads no clock, and holds one log file, or one piece for each thread, in memory.
+Invariant: the result is the moment that was asked for, or an `ArchiveError`. A damaged file is passed over only if
+other files have the same data.
+"""
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any, Final, cast
+
+from backup.archive import Archive, FileDamaged
+from backup.catalog import ArchiveError, History, StoreFile, Target, point_text
+from backup.names import Copy, Generation, LogFile, Point
+from protocol.commands import Origin, decode_kinds_and_bodies, encode_batch
+from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, time_of, without_time
+from protocol.errors import Corruption, InvariantViolation
+from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId
+from protocol.versions import NEWEST, require_readable
+from storage.dedup import window_key
+from storage.engine.disk import Disk
+from storage.engine.engine import SLICE_ROWS, Engine
+from storage.hash import hash_response_slices
+from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.mvcc.store import MvccStore
+
+NOBODY: Final = MemberId((1 << 64) - 1)
+"""The member of a replayed store. It has proposed nothing, so no responses are made."""
+WORK_DIR: Final = "verified"
+
+
+def store_hash_slices(engine: Engine) -> Generator[None, None, int]:
+    """Return the hash that a manifest records: that of etcd's `Hash`, with history, leases, users and roles."""
+    slices = hash_response_slices(engine, unpack_state(engine.get(STATE_KEY)), HashRequest(), b"")
+    response = yield from cast("Generator[None, None, bytes]", slices)  # a hash comes in one part
+    return HashResponse.FromString(response).hash
+
+
+def finish(slices: Generator[None, None, int]) -> int:
+    """Run all slices, and return their result."""
+    while True:
+        try:
+            next(slices)
+        except StopIteration as stop:
+            return int(stop.value)
+
+
+class Replay:
+    """Restores stores into directories of `disk`."""
+
+    def __init__(self, archive: Archive, disk: Disk, open_engine: Callable[[str], Engine]) -> None:
+        self._archive = archive
+        self._disk = disk
+        self._open_engine = open_engine
+        self.map: Callable[[Any, Any], Iterable[None]] = map
+        """Fetches the files of a copy; the `map` of an executor does that in parallel."""
+        self.on_progress: Callable[[int], None] = lambda _size: None
+        """Gets the stored size of each file that has been used."""
+
+    def restore(self, path: str, generation: Generation, to: Target) -> MvccStore:
+        """Return the store of a moment in the directory `path`, which it replaces. The caller closes its engine.
+
+        Raises:
+            ArchiveError: the moment is not restorable; the text names the file, and the latest moment before it.
+        """
+        while True:
+            history = self._history(generation)
+            copy = history.base(to)
+            with suppress(FileDamaged):  # an older copy may do
+                store = self._fetch(path, history, copy)
+                break
+        try:
+            self._advance(store, history, to)
+            if to.unix_ms is not None and not store.unix_ms and store.revision != copy.point.revision:
+                raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
+        except BaseException:
+            store.engine.close()
+            raise
+        return store
+
+    def verify(self, generation: Generation, *, every_copy: bool = False) -> Point:
+        """Restore the last two copies, or all, and replay the log from each to the next; return the end of the log.
+
+        Raises:
+            ArchiveError: a file is damaged, or a store does not have the hash that the cluster has recorded.
+        """
+        history = self._history(generation)
+        history.base(Target())
+        copies = history.copies if every_copy else history.copies[-2:]
+        for copy, following in zip(copies, [*copies[1:], None], strict=True):
+            store = self._fetch(WORK_DIR, history, copy)
+            with closing(store.engine):
+                _compare(store, history, copy, "its files")
+                if following is None:
+                    self._advance(store, history, Target(index=history.end.index))
+                elif history.leads_to(copy.point, Target(index=following.point.index)):
+                    self._advance(store, history, Target(index=following.point.index))
+                    _compare(store, history, following, "the copy before it and the log")
+        for name, reason in self._history(generation).damaged.items():
+            raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
+        return history.end
+
+    def _history(self, generation: Generation) -> History:
+        history = self._archive.catalog(generation.cluster).histories.get(generation)
+        return history or History(generation, [], {}, {})
+
+    def _fetch(self, path: str, history: History, copy: Copy) -> MvccStore:
+        self._disk.remove_tree(path)
+        self._disk.make_dir(path)
+        for _ in self.map(partial(self._fetch_file, path, history), history.manifests[copy].files):
+            pass
+        self._disk.sync_dir(path)
+        store = MvccStore(self._open_engine(path), ClusterId(history.generation.cluster), NOBODY)
+        if store.applied != copy.point.index:
+            store.engine.close()
+            raise ArchiveError(f"{copy.name}: has the store of entry {store.applied}")
+        return store
+
+    def _fetch_file(self, path: str, history: History, stored: StoreFile) -> None:
+        with closing(self._disk.open(f"{path}/{stored.name}", create=True)) as file:
+            for piece in [history.pieces[name] for name in stored.pieces]:
+                file.write_at(file.size(), self._archive.decode(piece.name, self._archive.get(piece.name)))
+                self.on_progress(piece.size)
+            file.sync()
+
+    def _advance(self, store: MvccStore, history: History, to: Target) -> None:
+        """Apply the log up to `to`. The end of the archive is the one that `history` knows."""
+        end = history.end.index
+        while store.applied < end and not _has_arrived(store, to):
+            require_readable(store.version, NEWEST)
+            chain = history.logs_after(store.applied)
+            if not chain:
+                if to.distance_from(Point.of(store.state())) == 0:
+                    return
+                raise history.refusal(Point.of(store.state()))
+            try:
+                for log in chain:
+                    if not all(self._apply(store, history, *part, to) for part in self._archive.parts(log)):
+                        return
+                    self.on_progress(log.size)
+            except FileDamaged:  # or it was merged meanwhile
+                history = self._history(history.generation)
+
+    def _apply(self, store: MvccStore, history: History, part: LogFile, data: bytes, to: Target) -> bool:
+        """Apply the entries of one file; return whether `to` is after them."""
+        if part.last.index <= store.applied:
+            return True
+        has_revision = to.revision is not None and part.last.revision >= to.revision
+        for entry in self._archive.entries(part, data)[store.applied + 1 - part.first :]:
+            if to.unix_ms is not None and (time_of(entry) or 0) > to.unix_ms:
+                return False
+            before = Point.of(store.state())
+            try:
+                for step in _steps(store, entry) if has_revision else (entry,):
+                    store.applied = Index(entry.index - 1)
+                    store.apply(step)
+                    if _has_arrived(store, to):
+                        return False
+            except (Corruption, InvariantViolation) as error:
+                raise history.refusal(before, f"{part.name}: {str(error).partition(';')[0]}") from error
+        if store.revision != part.last.revision:
+            raise ArchiveError(f"{part.name}: leads to {point_text(Point.of(store.state()))}, unlike in the cluster")
+        store.take_hash_checks()
+        store.leases.take_ttls()
+        store.auth.take_token_changes()
+        while store.compacting:
+            store.compact_step(SLICE_ROWS)
+        return True
+
+
+def _has_arrived(store: MvccStore, to: Target) -> bool:
+    return store.applied == to.index or (to.revision is not None and store.revision >= to.revision)
+
+
+def _steps(store: MvccStore, entry: Entry) -> Iterator[Entry]:
+    """Yield an entry as one entry for each command or expiry, so that a restore can end between its revisions."""
+    time = entry.data.removesuffix(without_time(entry.data))
+    if entry.kind == EntryKind.LEASE_UPKEEP:
+        upkeep = decode_upkeep(entry.data)
+        yield entry._replace(data=time + encode_upkeep(upkeep._replace(expired=())))
+        for lease in upkeep.expired:
+            yield entry._replace(data=encode_upkeep(upkeep._replace(expired=(lease,), recorded=())))
+    elif entry.kind == EntryKind.COMMANDS:
+        origin, commands = decode_kinds_and_bodies(entry.data)
+        key = window_key(origin.member, origin.batch_number)
+        window = store.engine.get(key)
+        yield entry._replace(data=time + encode_batch(origin, []))
+        is_duplicate = store.engine.get(key) == window
+        for at in range(0, 0 if is_duplicate else len(commands), 2):
+            own = Origin(NO_MEMBER, Incarnation(entry.index), at)
+            yield entry._replace(data=encode_batch(own, commands[at : at + 2]))
+    else:
+        yield entry
+
+
+def _compare(store: MvccStore, history: History, copy: Copy, source: str) -> None:
+    actual, recorded = finish(store_hash_slices(store.engine)), history.manifests[copy].hash
+    if actual != recorded:
+        raise ArchiveError(f"{copy.name}: the cluster has recorded the hash {recorded:x}, but {source} give {actual:x}")

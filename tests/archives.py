@@ -1,0 +1,71 @@
+"""A store whose history is written to an archive, as the backup actor does, for tests without a cluster."""
+
+from collections.abc import Callable
+
+from backup.archive import Archive
+from backup.names import Generation, LogFile, Point
+from backup.replay import finish, store_hash_slices
+from storage.engine.disk import Disk
+from storage.engine.engine import Engine
+from testing.simulator.storage.store_driver import CLUSTER, StoreDriver
+
+START_MS = 1_800_000_000_000
+GENERATION = Generation(CLUSTER, START_MS)
+
+
+class MemoryBucket(dict[str, bytes]):
+    """A bucket in a dict."""
+
+    def list(self, prefix: str) -> dict[str, int]:
+        return {name: len(data) for name, data in self.items() if name.startswith(prefix)}
+
+    def get(self, name: str) -> bytes:
+        if name not in self:
+            raise FileNotFoundError(name)
+        return self[name]
+
+    def put(self, name: str, data: bytes) -> None:
+        self[name] = data
+
+    def delete(self, name: str) -> None:
+        self.pop(name, None)
+
+
+class Recorder(StoreDriver):
+    """Archives its entries on request."""
+
+    def __init__(self, archive: Archive, disk: Disk, open_engine: Callable[[str], Engine]) -> None:
+        super().__init__(lambda: open_engine("store"))
+        self.archive, self.disk, self.generation = archive, disk, GENERATION
+        self.unix_ms = START_MS
+        self.archived = 0
+
+    @property
+    def point(self) -> Point:
+        return Point.of(self.store.state())
+
+    @property
+    def hash(self) -> int:
+        return finish(store_hash_slices(self.store.engine))
+
+    def log(self) -> LogFile:
+        """Archive the new entries."""
+        entries, self.archived = self.entries[self.archived :], len(self.entries)
+        return self.archive.write_log(self.generation, entries, self.point)
+
+    def copy(self, hashed: int | None = None) -> int:
+        """Archive the store; return the number of pieces that were sent."""
+        self.disk.remove_tree("checkpoint")
+        self.store.engine.flush()
+        self.store.engine.checkpoint("checkpoint")
+        arguments = (self.generation, self.disk, "checkpoint", self.point, hashed or self.hash, self.unix_ms)
+        return len(list(self.archive.write_copy(self.archive.catalog(), *arguments)))
+
+    def seconds(self, count: int, pause_ms: int = 1000) -> list[LogFile]:
+        """Archive `count` files with one put each."""
+        logs = []
+        for _ in range(count):
+            self.unix_ms += pause_ms
+            self.put(b"/k/%d" % (self.store.revision % 7), b"%d" % self.store.revision)
+            logs.append(self.log())
+        return logs

@@ -1,0 +1,288 @@
+"""The archive restores the moment that is asked for, or names what is wrong; merging and thinning lose no moment."""
+
+import random
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pyrage
+import pytest
+from archives import GENERATION, START_MS, MemoryBucket, Recorder
+
+from backup import plans
+from backup.archive import Archive
+from backup.bucket import BucketFailed, check_url, open_bucket
+from backup.catalog import ArchiveError, History, Target
+from backup.names import Generation, Point
+from backup.replay import Replay, finish, store_hash_slices
+from config.cluster import StorageConfig
+from protocol.entries import EntryKind, GrantedLease, without_time
+from protocol.errors import ConfigError
+from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import KV, KV_END
+from storage.mvcc.store import MvccStore
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+
+KEY = pyrage.x25519.Identity.generate()
+HOUR_MS = 3_600_000
+
+
+class World(Recorder):
+    """An archive in memory, which begins with a copy of a store with one key."""
+
+    def __init__(self, *recipients: str) -> None:
+        self.bucket, disk = MemoryBucket(), SimDisk(random.Random(1))
+        super().__init__(Archive(self.bucket, recipients), disk, partial(SimEngine, disk))
+        self.seconds(1)
+        self.copy()
+
+    def replay(self, *identities: object) -> Replay:
+        disk = SimDisk(random.Random(1))
+        return Replay(Archive(self.bucket, identities=identities), disk, partial(SimEngine, disk))
+
+    def restore(self, **target: int) -> MvccStore:
+        return self.replay(KEY).restore("restored", self.generation, Target(**target))
+
+    def history(self) -> History:
+        return self.archive.catalog().histories[self.generation]
+
+    def tidy(self, keep_ms: int = 1 << 40) -> None:
+        for _ in range(3):
+            list(self.archive.tidy(self.archive.catalog(), GENERATION.cluster, self.unix_ms, keep_ms, 3))
+
+
+def hash_of(store: MvccStore) -> int:
+    return finish(store_hash_slices(store.engine))
+
+
+def test_each_index_and_time_restores_keys_leases_and_users() -> None:
+    world, moments = World(), []
+    steps = [
+        lambda: world.grant(7),
+        lambda: world.put(b"leased", lease=7),
+        lambda: world.one(AuthUserAddRequest(name="ann", hashedPassword="eA==")),
+        lambda: world.compact(world.put(b"/k/1").response.header.revision),
+        lambda: world.revoke(7),
+    ]
+    for number, step in enumerate(steps):
+        world.unix_ms += 10
+        step()
+        moments.append((world.point, world.hash))
+        if number % 2 == 0:
+            world.log()
+        if number == 1:
+            world.copy()
+    assert len({hashed for _, hashed in moments}) == len(steps)
+    for point, hashed in moments:
+        for target in ({"index": point.index}, {"unix_ms": point.unix_ms}, {"unix_ms": point.unix_ms + 9}):
+            store = world.restore(**target)
+            assert (Point.of(store.state()), hash_of(store)) == (point, hashed)
+    assert world.replay().verify(GENERATION, every_copy=True) == world.point
+
+
+def test_a_restore_ends_between_the_revisions_of_one_entry_and_skips_duplicates() -> None:
+    world = World()
+    for lease in (1, 2):
+        world.grant(lease)
+    world.do(*(PutRequest(key=b"/k/1", value=b"%d" % number) for number in range(3)))
+    world.do(PutRequest(key=b"a", lease=1), PutRequest(key=b"b", lease=2))
+    world.apply(EntryKind.COMMANDS, without_time(world.entries[-2].data))
+    world.upkeep([GrantedLease(1, 2), GrantedLease(2, 3)])
+    world.log()
+    for revision in range(2, world.store.revision + 1):
+        store = world.restore(revision=revision)
+        expected = world.range(b"\0", b"\0", revision=revision).response.kvs
+        rows = [record for _, record in store.engine.scan(KV, KV_END)]
+        assert store.revision == revision
+        assert all(pair.SerializeToString() in row for pair, row in zip(expected, rows, strict=True))
+    assert hash_of(store) == world.hash
+
+
+@pytest.mark.parametrize("fault", ["missing", "cut", "altered", "swapped"])
+@pytest.mark.parametrize("position", [1, 3])
+def test_a_damaged_log_file_is_named_with_the_latest_moment_before_it(fault: str, position: int) -> None:
+    world = World()
+    logs = world.seconds(5 if fault == "missing" else 4)
+    name, bucket, good = logs[position].name, world.bucket, logs[position - 1].last.revision
+    data = bucket.pop(name)
+    if fault != "missing":
+        bucket[name] = {"cut": data[:-1], "altered": data[:-1] + b"?", "swapped": bucket[logs[2].name]}[fault]
+    for target in ({}, {"unix_ms": world.unix_ms}, {"revision": world.store.revision}):
+        with pytest.raises(ArchiveError, match=rf"{name.partition('-')[0]}-.* revision {good} of .* --to {good}$"):
+            world.restore(**target)
+    with pytest.raises(ArchiveError, match=name.partition("-")[0]):
+        world.replay().verify(GENERATION)
+    assert world.restore(revision=good).revision == good
+
+
+def test_a_file_of_another_generation_is_refused() -> None:
+    world = World()
+    world.generation = Generation(GENERATION.cluster, START_MS + 1)
+    (log,) = world.seconds(1)
+    world.bucket[log.name.replace(world.generation.folder, GENERATION.folder)] = world.bucket.pop(log.name)
+    world.generation = GENERATION
+    with pytest.raises(ArchiveError, match="renamed"):
+        world.restore()
+
+
+@pytest.mark.parametrize("folder", ["pieces", "copies"])
+def test_an_older_copy_replaces_a_damaged_one_and_verify_reports_it(folder: str) -> None:
+    world = World()
+    world.seconds(2)
+    world.copy()
+    first, second = sorted(name for name in world.bucket if folder in name)
+    world.bucket[second] = world.bucket[second][::-1]
+    assert hash_of(world.restore()) == world.hash
+    with pytest.raises(ArchiveError, match=second):
+        world.replay().verify(GENERATION)
+    world.bucket[first] = b""
+    with pytest.raises(ArchiveError, match=f"{first}: has 0 bytes.*Nothing"):
+        world.restore()
+
+
+def test_a_copy_closes_a_gap_and_moments_in_the_gap_are_refused() -> None:
+    world = World()
+    before, lost, _ = world.seconds(3)
+    del world.bucket[lost.name]
+    world.copy()
+    start = world.point
+    world.seconds(1)
+    assert [(span.first.revision, span.last) for span in world.history().spans] == [
+        (2, before.last),
+        (start.revision, world.point),
+    ]
+    assert hash_of(world.restore()) == world.hash
+    with pytest.raises(ArchiveError, match=f"--to {before.last.revision}"):
+        world.restore(unix_ms=lost.last.unix_ms)
+    with pytest.raises(ArchiveError, match="earliest moment that can be restored is revision 2"):
+        world.restore(unix_ms=START_MS)
+    with pytest.raises(ArchiveError, match="ends before that"):
+        world.restore(revision=99)
+
+
+def test_verify_finds_a_log_that_does_not_lead_to_the_recorded_hash() -> None:
+    world = World()
+    world.seconds(1)
+    world.copy(hashed=world.hash ^ 1)
+    with pytest.raises(ArchiveError, match="but the copy before it and the log give"):
+        world.replay().verify(GENERATION)
+
+
+def test_encrypted_files_are_merged_without_the_private_key_and_need_it_to_be_read() -> None:
+    world = World(str(KEY.to_public()))
+    world.seconds(8)
+    world.tidy()
+    assert [name[-6:] for name in world.bucket if "/log/" in name] == [".2.zip"]
+    assert [world.restore(revision=revision).revision for revision in range(2, 11)] == list(range(2, 11))
+    for identities, text in (((), "encrypted with age"), ((pyrage.x25519.Identity.generate(),), "for another key")):
+        with pytest.raises(ArchiveError, match=text):
+            world.replay(*identities).restore("restored", GENERATION, Target())
+
+
+def test_a_restore_continues_when_its_files_are_merged_under_it() -> None:
+    world = World()
+    world.seconds(8)
+    replay = world.replay()
+    replay.on_progress = lambda _size: world.tidy()
+    assert hash_of(replay.restore("restored", GENERATION, Target())) == world.hash
+
+
+@pytest.mark.parametrize("keep_ms", [5 * HOUR_MS, 60 * HOUR_MS])
+@pytest.mark.parametrize("seed", range(4))
+def test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_moment(seed: int, keep_ms: int) -> None:
+    rng, world, moments, running = random.Random(seed), World(), [], [iter(()), iter(())]
+    for hour in range(120):
+        world.archived -= rng.choice((0, 0, 1, 2)) if hour > 1 else 0  # files overlap
+        world.seconds(1, HOUR_MS)
+        moments.append((world.point, world.hash))
+        if hour % 4 == 0:
+            world.copy()
+        member = rng.randrange(2)
+        if not [step for _, step in zip(range(rng.randrange(1, 20)), running[member], strict=False)]:
+            listed = MemoryBucket({name: data for name, data in world.bucket.items() if rng.random() < 0.97})
+            listed |= {name: data for name, data in world.bucket.items() if "/copies/" in name}
+            catalog = Archive(listed).catalog()
+            running[member] = world.archive.tidy(catalog, GENERATION.cluster, world.unix_ms, keep_ms, 3)
+        span = world.history().spans[-1]
+        assert span.last == world.point
+        assert span.first.unix_ms <= max(world.unix_ms - keep_ms, START_MS + 1000)
+    world.tidy(keep_ms)
+    assert len(world.bucket) < 45
+    assert world.history().spans[0].first.unix_ms > world.unix_ms - keep_ms - plans.DAY_MS
+    for point, hashed in moments[-keep_ms // HOUR_MS - 1 :: 5]:
+        assert hash_of(world.restore(unix_ms=point.unix_ms)) == hashed
+
+
+def test_an_old_generation_stays_until_its_successor_is_older_than_keep() -> None:
+    world = World()
+    world.seconds(1, 100 * HOUR_MS)
+    world.generation = Generation(GENERATION.cluster, world.unix_ms)
+    world.seconds(1)
+    world.tidy(HOUR_MS)
+    world.copy()
+    world.tidy(HOUR_MS)
+    catalog = world.archive.catalog()
+    assert catalog.choose(Target()).generation == world.generation
+    assert catalog.choose(Target(unix_ms=START_MS + HOUR_MS)).spans[0].first.revision == 2
+    assert catalog.choose(Target(revision=3)).generation == GENERATION
+    assert not plans.deletions(catalog, GENERATION.cluster, 2 * START_MS, HOUR_MS), "a wrong clock"
+    world.seconds(1, 2 * HOUR_MS)
+    assert not plans.deletions(world.archive.catalog(), GENERATION.cluster + 1, world.unix_ms, HOUR_MS)
+    world.tidy(HOUR_MS)
+    assert list(world.archive.catalog().histories) == [world.generation]
+    assert hash_of(world.restore()) == world.hash
+
+
+@pytest.mark.parametrize(("cluster", "text"), [(GENERATION.cluster, "lower revision"), (1, "several clusters")])
+def test_an_empty_successor_or_another_cluster_is_not_chosen_by_guess(cluster: int, text: str) -> None:
+    world, other = World(), World()
+    world.seconds(2)
+    other.generation = Generation(cluster, START_MS + 1)
+    other.archive = world.archive
+    other.copy()
+    with pytest.raises(ArchiveError, match=text):
+        world.archive.catalog().choose(Target())
+    assert world.archive.catalog().choose(Target(), START_MS).end == world.point
+
+
+def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tmp_path: Path) -> None:
+    def open_engine(member: str, path: str) -> RocksEngine:
+        return RocksEngine(tmp_path / member, path, StorageConfig())
+
+    archive = Archive(open_bucket(f"file://{tmp_path}/bucket"))
+    for member in "ab":
+        (tmp_path / member).mkdir()
+        recorder = Recorder(archive, PosixDisk(tmp_path / member), partial(open_engine, member))
+        with closing(recorder.store.engine):
+            recorder.seconds(5 if member == "b" else 0)
+            recorder.put(b"first", member.encode())
+            recorder.copy()
+            recorder.put(b"second", member.encode())
+            recorder.copy()
+    history = archive.catalog().histories[GENERATION]
+    tables = [
+        (file.name, *file.pieces) for each in history.manifests.values() for file in each.files if ".sst" in file.name
+    ]
+    assert (len(tables), len(set(tables)), len({name for name, _ in tables})) == (6, 4, 2)
+    store = Replay(archive, PosixDisk(tmp_path / "a"), partial(open_engine, "a")).restore("new", GENERATION, Target())
+    with closing(store.engine):
+        assert hash_of(store) == history.manifests[history.copies[-1]].hash
+    assert not [path for path in (tmp_path / "bucket").rglob("*") if path.stat().st_mode & 0o077]
+
+
+def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
+    for url in ("/backup", "file://backup", "s3://", "ftp://host/x", "s3://id:secret@bucket"):
+        with pytest.raises(ConfigError, match="backup URL") as refused:
+            check_url(url)
+        assert "secret" not in str(refused.value)
+    with pytest.raises(ConfigError, match="no public key") as refused:
+        Archive(MemoryBucket(), [str(KEY)])
+    assert "SECRET" not in str(refused.value)
+    with pytest.raises(ArchiveError, match="newer release"):
+        Archive(MemoryBucket({f"v2/{1:016x}/x": b""})).catalog()
+    (tmp_path / "file").touch()
+    with pytest.raises(BucketFailed, match="Not a directory"):
+        open_bucket(f"file://{tmp_path}/file").put("a/b", b"")
