@@ -1,13 +1,14 @@
 """Where an archive is kept: an object store, or a directory. All calls block, and none is conditional."""
 
 import os
+import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Final, Protocol
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 from protocol.errors import ActdError, ConfigError, DiskFailed
 from storage.engine.disk import PosixDisk
@@ -42,18 +43,16 @@ class Bucket(Protocol):
 
 def check_url(url: str) -> None:
     """Raise `ConfigError` if `open_bucket` cannot open such a URL."""
-    parts = urlsplit(url)
-    if "@" in parts.netloc or parts.query:
+    if re.search(r"://[^/]*@|\?", url):
         raise ConfigError("a backup URL has no credentials or options; set them in the cloud's environment variables")
-    is_directory = parts.scheme == "file" and not parts.netloc and parts.path.startswith("/")
-    if not is_directory and not (parts.scheme in ("s3", "gs", "az") and parts.netloc):
+    if not re.match(r"file:///|(s3|gs|az)://\w", url):
         raise ConfigError(f"{url}: is no backup URL; give s3://BUCKET/PREFIX, gs://..., az://... or file:///DIRECTORY")
 
 
 def open_bucket(url: str) -> Bucket:
     """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork."""
     check_url(url)
-    return Directory(Path(unquote(urlsplit(url).path))) if url.startswith("file:") else ObjectStore(url)
+    return Directory(Path(unquote(url.removeprefix("file://")))) if url.startswith("file:") else ObjectStore(url)
 
 
 @contextmanager

@@ -17,14 +17,16 @@ from protocol.commands import Origin, decode_kinds_and_bodies, encode_batch
 from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, time_of, without_time
 from protocol.errors import Corruption, InvariantViolation
 from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
 from protocol.versions import NEWEST, require_readable
+from storage.alarms import ALARM_END, ALARM_PREFIX
 from storage.dedup import window_key
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
-from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
 from storage.mvcc.store import MvccStore
+from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 
 NOBODY: Final = MemberId((1 << 64) - 1)
 """The member of a replayed store. It has proposed nothing, so no responses are made."""
@@ -54,7 +56,7 @@ class Replay:
         self._archive = archive
         self._disk = disk
         self._open_engine = open_engine
-        self.map: Callable[[Any, Any], Iterable[None]] = map
+        self.map: Callable[[Any, Any], Iterable[FileDamaged | None]] = map
         """Fetches the files of a copy; the `map` of an executor does that in parallel."""
         self.on_progress: Callable[[int], None] = lambda _size: None
         """Gets the stored size of each file that has been used."""
@@ -109,8 +111,10 @@ class Replay:
     def _fetch(self, path: str, history: History, copy: Copy) -> MvccStore:
         self._disk.remove_tree(path)
         self._disk.make_dir(path)
-        for _ in self.map(partial(self._fetch_file, path, history), history.manifests[copy].files):
-            pass
+        # All fetches end before a failure is raised, because another copy may then take this directory.
+        failures = list(self.map(partial(self._fetch_file, path, history), history.manifests[copy].files))
+        for error in filter(None, failures):
+            raise error
         self._disk.sync_dir(path)
         store = MvccStore(self._open_engine(path), ClusterId(history.generation.cluster), NOBODY)
         if store.applied != copy.point.index:
@@ -118,12 +122,17 @@ class Replay:
             raise ArchiveError(f"{copy.name}: has the store of entry {store.applied}")
         return store
 
-    def _fetch_file(self, path: str, history: History, stored: StoreFile) -> None:
+    def _fetch_file(self, path: str, history: History, stored: StoreFile) -> FileDamaged | None:
         with closing(self._disk.open(f"{path}/{stored.name}", create=True)) as file:
             for piece in [history.pieces[name] for name in stored.pieces]:
-                file.write_at(file.size(), self._archive.decode(piece.name, self._archive.get(piece.name)))
+                try:
+                    data = self._archive.get(piece.name)
+                except FileDamaged as error:
+                    return error
+                file.write_at(file.size(), self._archive.decode(piece.name, data))
                 self.on_progress(piece.size)
             file.sync()
+        return None
 
     def _advance(self, store: MvccStore, history: History, to: Target) -> None:
         """Apply the log up to `to`. The end of the archive is the one that `history` knows."""
@@ -168,6 +177,23 @@ class Replay:
         while store.compacting:
             store.compact_step(SLICE_ROWS)
         return True
+
+
+def begin_new_cluster(store: MvccStore, term: int, revision: int | None) -> StoreState:
+    """Make a restored store that of a new cluster, at an entry of its own in `term`. Only its engine stays usable.
+
+    With a `revision`, it continues there, and all before it counts as compacted.
+    """
+    store.save_counts()
+    state = store.state()._replace(applied=Index(store.applied + 1), term=Term(term))
+    if revision is not None:
+        cursor = Revision(store.cursor if store.compacting else max(store.finished, 0))
+        state = state._replace(revision=Revision(revision), compacted=Revision(revision), cursor=cursor)
+    # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
+    for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):
+        store.engine.write([(key, None) for key in store.engine.scan_keys(start, end)])
+    store.engine.write([(STATE_KEY, pack_state(state))])
+    return state
 
 
 def _has_arrived(store: MvccStore, to: Target) -> bool:

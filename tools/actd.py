@@ -60,6 +60,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "user": "tools.user",
         "renew": "tools.renew",
         "rotate": "tools.rotate",
+        "backup": "tools.backup",
         "import-v2": "tools.import_v2",
         "dashboard": "tools.dashboard",
         "inspect": "tools.inspect.__main__",

@@ -1,7 +1,8 @@
 """Founds a secured cluster on this machine, and prints the command with which others join: `actd init --host HOST`.
 
 Writes two authorities, the node's configuration, and credentials for the user root. Then runs the node in this
-terminal, or with `--systemd` as a service. Run it again after an interruption: it keeps what exists.
+terminal, or with `--systemd` as a service. Run it again after an interruption: it keeps what exists. With `--restore`
+the cluster begins with the data and the users of a backup.
 """
 
 import secrets
@@ -10,7 +11,7 @@ from typing import Annotated, Final
 
 import typer
 
-from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
 from config.flags.translation import plan
 from protocol.entries import LogMark
 from protocol.errors import ConfigError
@@ -18,11 +19,12 @@ from raft.configuration import founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.snapshot_file import StoreBuilder
 from tools.actd import resolve
+from tools.backup import Chosen, Identities, Source, To
 from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import Authorities
 from tools.pki.directory import CLIENT_PORT, NodeDirectory
-from tools.restore import FIRST_POSITION, write_directory
+from tools.restore import FIRST_POSITION, NewNode, restore_moment, write_directory
 
 LIFETIME_S_MIN: Final = 10
 FOUNDING_FILE: Final = "founding"
@@ -31,11 +33,16 @@ FOUNDING_FILE: Final = "founding"
 app = Command("init", __doc__)
 
 
-def write_first_data(node: NodeDirectory) -> None:
-    """Create the data directory of a cluster of one, in which authentication is enabled before anything runs."""
+def write_first_data(node: NodeDirectory, source: Source | None) -> None:
+    """Create the data directory of a cluster of one. Without a backup, it begins with authentication enabled."""
     settings = node.settings()
     settings.given |= {"initial-cluster-state": "new", "initial-cluster-token": secrets.token_hex(16)}
     first = plan(settings, resolve, has_data=False)
+    if source is not None:
+        restore_moment(source, NewNode(first.config, first.node.name, first.founding, node.data), None, dry_run=False)
+        if not source.has_authentication:
+            typer.echo("As in the backup, authentication is off: every user with a certificate can do everything.")
+        return
     fresh = node.data.with_name("data.new")
     shutil.rmtree(fresh, ignore_errors=True)
     term, index = FIRST_POSITION
@@ -56,11 +63,20 @@ def main(
         str, typer.Option(help="of the certificates, which are renewed after two thirds of it")
     ] = "365d",
     systemd: console.Systemd = False,
+    restore: Annotated[str, typer.Option(help="URL of a continuous backup to begin with")] = "",
+    to: To = "",
+    identity: Identities = None,
+    generation: Chosen = None,
 ) -> None:
     """Found a cluster with mutual TLS and authentication, and run its first node."""
     node = console.open_directory(node_dir)
     own, lifetime_s = console.own_member(node, host, port), console.seconds("--lifetime", lifetime, LIFETIME_S_MIN)
     founding = node.path / FOUNDING_FILE
+    if not restore and (to or identity or generation):
+        raise ConfigError("--to, --identity and --generation need --restore URL")
+    if restore and node.config.exists() and not founding.exists():
+        raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")
+    source = Source(restore, to, identity, generation) if restore else None
     if not node.config.exists():
         if node.data.exists():
             raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
@@ -69,8 +85,8 @@ def main(
         founding.touch()
     if founding.exists():
         node.create(own, [own], node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s))
-        if not node.has_data:
-            write_first_data(node)
+        if not node.has_data or (node.data / RESTORING_DIR).exists():
+            write_first_data(node, source)
         founding.unlink()
         PosixDisk(node.path).sync_dir(".")
     elif not node.has_data:

@@ -1,24 +1,27 @@
-"""Creates the data directories of a new cluster from a snapshot of actd or etcd (`etcdctl snapshot save`).
+"""Makes the data of a new cluster from a continuous backup, or from a snapshot file of actd or etcd.
 
-`actd restore SNAPSHOT CLUSTER_FILE [--node NAME]`, or for one node with the flags of `etcdutl snapshot restore`, the
-variables `ETCD_*` or `--config-file`. They define the new cluster. Give it a new token, so that members of the old
-cluster cannot join. Restore every node from the same snapshot with the same options.
-Existing files are not changed.
+`actd restore URL_OR_FILE CLUSTER_FILE [--node NAME]`, or with the flags of `etcdutl snapshot restore`, the variables
+`ETCD_*` or `--config-file`. They define the new cluster. Give it a new token, so that members of the old cluster cannot
+join. From a URL, restore one node and start it: the others then join it ([backup.md](../backup.md#restore)). From a
+file, restore every node with the same options. Existing data is not changed, and a killed restore can be repeated.
 """
 
+import fcntl
 import hashlib
 import mmap
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sized
-from contextlib import closing
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sized
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 import typer
 
-from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.data_dir import NODE_FILE_NAMES, PRIVATE_UMASK, RESTORING_DIR, DataDirectory
+from backup.replay import finish
 from config.cluster import ClusterConfig, StorageConfig
 from config.flags.sources import read_settings
 from config.flags.translation import parse_initial_cluster, plan
@@ -26,22 +29,26 @@ from config.loader import load_config
 from protocol.entries import HardState, LogMark
 from protocol.errors import ConfigError, Corruption, StartRefused
 from protocol.node import InitialCluster
-from protocol.types import NO_MEMBER, Index, Term
+from protocol.types import NO_MEMBER, Index, StoreId, Term
 from raft.configuration import founding_configuration
-from storage.bbolt import BoltFile
+from storage.bbolt import BoltFile, BoltWriter
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
+from storage.mvcc.records import STATE_KEY, VERSION_KEY, unpack_cluster_version, unpack_state
 from storage.snapshot_dirs import STORE_DIR
-from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in
+from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_buckets
+from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
+from tools.backup import Chosen, Identities, Source, To
 from tools.command import Command
 
 FIRST_POSITION: Final = (Term(1), Index(1))
 """The position of the only entry in the log of a restored cluster: the snapshot."""
 DIGEST_BYTES: Final = 32
 SECTOR_BYTES: Final = 512
-SUFFIX: Final = ".restoring"
+LOST_STORE: Final = StoreId(2)
+"""Stands for the data directories that are gone. Real ones have odd ids."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
@@ -54,6 +61,7 @@ class Restored(NamedTuple):
 
     built: RestoredStore
     hash_kv: int
+    """At the revision of the snapshot. The members of the old cluster report the same value."""
 
 
 def has_digest(data: Sized) -> bool:
@@ -89,6 +97,10 @@ class NewNode(NamedTuple):
     founding: InitialCluster
     data_dir: Path
 
+    @property
+    def title(self) -> str:
+        return f"{self.data_dir}: {self.name} of cluster {self.founding.cluster:x}"
+
 
 def nodes_of_file(cluster_file: Path, names: list[str] | None, parent: Path | None) -> list[NewNode]:
     config = load_config(cluster_file)
@@ -112,26 +124,108 @@ def node_of_flags(flags: Mapping[str, object]) -> NewNode:
     return NewNode(node.config, node.node.name, node.founding, node.data_dir)
 
 
-def restore_node(file: BoltFile, node: NewNode, *, bump: int, mark_compacted: bool) -> Restored:
-    """Create the data directory of one node. After an error, it does not exist.
-
-    Raises:
-        StartRefused: the directory is not empty.
-        Corruption: the snapshot is damaged.
-        DiskFailed: the directory cannot be written.
-    """
-    target, config = node.data_dir, node.config
-    if target.exists() and any(target.iterdir()):
+def check_empty(target: Path) -> None:
+    """Refuse a directory that has more than a new file system has, unless that is from an unfinished restore."""
+    if set(PosixDisk(target).list(".")) - {"lost+found"} and not (target / RESTORING_DIR).exists():
         raise StartRefused(f"{target}: is not empty; restore into a new directory")
-    fresh = target.with_name(target.name + SUFFIX)
-    shutil.rmtree(fresh, ignore_errors=True)
-    directory = DataDirectory(fresh, config, node.name, node.founding)
-    restored = write_restored(file, directory, config.storage, bump=bump, mark_compacted=mark_compacted)
-    if target.exists():
-        target.rmdir()
-    fresh.rename(target)
-    PosixDisk(target.parent).sync_dir(".")
+
+
+def _remove_node_files(target: Path) -> None:
+    if (target / WAL_DIR).is_symlink():  # to --wal-dir
+        shutil.rmtree((target / WAL_DIR).resolve(), ignore_errors=True)
+    names = NODE_FILE_NAMES - {"lost+found", RESTORING_DIR}
+    for path in [*(target / name for name in names), *(target / RESTORING_DIR).iterdir()]:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+
+@contextmanager
+def restoring(target: Path) -> Iterator[Path]:
+    """Return a context with a folder for work inside the data directory, which can be a mount point.
+
+    No node starts there before the context has ended. After an error the directory is as it was.
+    """
+    check_empty(target)
+    work, is_new = target / RESTORING_DIR, not target.exists()
+    target.mkdir(parents=True, exist_ok=True, mode=0o700)
+    work.mkdir(exist_ok=True, mode=0o700)
+    PosixDisk(target).sync_dir(".")
+    lock = os.open(work, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(lock)
+        raise StartRefused(f"{target}: another `actd restore` is writing it; wait for that one") from None
+    umask = os.umask(PRIVATE_UMASK)
+    try:
+        _remove_node_files(target)
+        yield work
+        PosixDisk(target).sync_dir(".")
+    except BaseException:
+        _remove_node_files(target)
+        shutil.rmtree(target if is_new else work)
+        raise
+    else:
+        work.rmdir()
+        for directory in (target, target.parent):
+            PosixDisk(directory).sync_dir(".")
+    finally:
+        os.umask(umask)
+        os.close(lock)
+
+
+def restore_from_backup(source: Source, node: NewNode, bump: int | None = None) -> RestoredStore:
+    """Create the data directory of the only voter. The other initial members have lost theirs, and may return."""
+    directory = DataDirectory(node.data_dir, node.config, node.name, node.founding)
+    with restoring(node.data_dir) as work:
+        restored = source.restore(work, bump)
+        with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
+            state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
+        first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
+        lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
+        del lost[directory.member]
+        alone = first.alone(directory.member, first.members[directory.member])
+        configuration = alone.with_returning(replace(first, members=first.members | lost), lost)
+        mark = LogMark(state.applied, state.term, configuration.encode(), "")
+        with _with_log(directory, node.config.storage, state.term, mark):
+            (work / STORE_DIR).rename(node.data_dir / STORE_DIR)
     return restored
+
+
+def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> RestoredStore:
+    with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as work:
+        restored = source.restore(Path(work), bump)
+        with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
+            write_snapshot(engine, Path(work), file)
+    return restored
+
+
+def write_snapshot(engine: RocksEngine, work: Path, file: Path) -> None:
+    """Write a store in etcd's format with its digest: first in the folder `work`, so that `file` appears whole."""
+    partial = work / "snapshot.db"
+    with partial.open("w+b") as output:
+
+        def write_at(at: int, data: bytes) -> None:
+            output.seek(at)
+            output.write(data)
+
+        writer = BoltWriter(write_at)
+        for bucket, pairs in etcd_buckets(engine):
+            writer.begin(bucket)
+            for key, value in pairs:
+                writer.put(key, value)
+            writer.end()
+        size = writer.finish()
+        output.truncate(size)
+        output.seek(0)
+        write_at(size, hashlib.file_digest(output, "sha256").digest())
+        output.flush()
+        os.fsync(output.fileno())
+    partial.chmod(0o600)
+    partial.rename(file)
+    PosixDisk(file.parent).sync_dir(".")
 
 
 def write_restored(
@@ -145,7 +239,7 @@ def write_restored(
 
     def fill(engine: RocksEngine) -> Restored:
         built = StoreBuilder(engine, term, index).build(file, bump=bump, mark_compacted=mark_compacted)
-        return Restored(built, _hash(engine, built))
+        return Restored(built, finish(hash_slices(engine, built.revision, built.compacted, 1 << 30)))
 
     return write_directory(directory, config, term, mark, fill)
 
@@ -162,38 +256,73 @@ def write_directory(
         mark: the position and the members of the store.
         fill: writes the store.
     """
-    directory.open()
-    try:
+    with _with_log(directory, config, term, mark), closing(RocksEngine(directory.path, STORE_DIR, config)) as engine:
+        result = fill(engine)
+        engine.flush()
+    return result
+
+
+@contextmanager
+def _with_log(directory: DataDirectory, config: StorageConfig, term: Term, mark: LogMark) -> Iterator[None]:
+    directory.open(is_restoring=True)
+    with closing(directory):
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
         wal = Wal.open(PosixDisk(directory.path), owner, config.wal_segment_bytes)
         wal.append(HardState(term, NO_MEMBER, mark.index), ())
         wal.set_mark(mark)
         wal.close()
-        with closing(RocksEngine(directory.path, STORE_DIR, config)) as engine:
-            result = fill(engine)
-            engine.flush()
-    finally:
-        directory.close()
-    return result
+        yield
 
 
-def _hash(engine: RocksEngine, built: RestoredStore) -> int:
-    """Return HashKV at the revision of the snapshot. The members of the old cluster report the same value."""
-    slices = hash_slices(engine, built.revision, built.compacted, 1 << 30)
-    while True:
-        try:
-            next(slices)
-        except StopIteration as stop:
-            value: int = stop.value
-            return value
+def summary(store: RestoredStore) -> str:
+    return (
+        f"revision {store.revision}, compacted {max(store.compacted, 0)}, keys {store.keys}, leases {store.leases}, "
+        f"users {store.users}"
+    )
+
+
+def restore_from_file(snapshot: Path, nodes: list[NewNode], bump: int, *, mark_compacted: bool, skip: bool) -> None:
+    with snapshot.open("rb") as opened:
+        if not snapshot.stat().st_size:
+            raise Corruption(f"{snapshot}: is empty, or a pipe; give a file that `etcdctl snapshot save` has written")
+        # The map is not closed: that fails as long as an exception refers to a view of it.
+        data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
+    file = BoltFile(check_digest(data, skip=skip))
+    for node in nodes:
+        directory = DataDirectory(node.data_dir, node.config, node.name, node.founding)
+        with restoring(node.data_dir):
+            done = write_restored(file, directory, node.config.storage, bump=bump, mark_compacted=mark_compacted)
+        typer.echo(f"{node.title}, {summary(done.built)}, hash {done.hash_kv:x}")
+
+
+def restore_moment(source: Source, place: NewNode | Path, bump: int | None, *, dry_run: bool) -> None:
+    """Make a node's directory or a snapshot file, and say what follows."""
+    if isinstance(place, NewNode):
+        check_empty(place.data_dir)
+    elif place.exists():
+        raise StartRefused(f"{place}: exists; give a new file")
+    source.print_plan()
+    if dry_run:
+        typer.echo("Nothing was written. `actd backup verify` also reads the files.")
+    elif isinstance(place, NewNode):
+        typer.echo(f"{place.title}, {summary(restore_from_backup(source, place, bump))}")
+        if others := [each.name for each in place.founding.initial_members if each.name != place.name]:
+            typer.echo(f"Start {place.name} first. Then start {', '.join(others)} with empty directories, to join it.")
+    else:
+        typer.echo(f"{place}: {summary(snapshot_from_backup(source, place, bump))}")
 
 
 @app.command()
 def main(
-    snapshot: Annotated[Path, typer.Argument(help="file written by `etcdctl snapshot save`, from actd or etcd")],
+    source: Annotated[str, typer.Argument(help="URL of a backup, or a file of `etcdctl snapshot save`")],
     cluster_file: Annotated[Path | None, typer.Argument(help="cluster file of the new cluster")] = None,
+    to: To = "",
+    identity: Identities = None,
+    generation: Chosen = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="with a URL: only show the plan")] = False,
+    snapshot: Annotated[Path | None, typer.Option(help="with a URL: write this file in etcd's format instead")] = None,
     data_dir: Annotated[Path | None, typer.Option(help="the data directory; with a cluster file, their parent")] = None,
-    node: Annotated[list[str] | None, typer.Option(help="restore only this node; can be repeated")] = None,
+    node: Annotated[list[str] | None, typer.Option(help="restore only this node; with a URL, else the first")] = None,
     name: Annotated[str, FLAG] = "",
     initial_cluster: Annotated[str, FLAG] = "",
     initial_cluster_token: Annotated[str, FLAG] = "",
@@ -201,41 +330,42 @@ def main(
     wal_dir: Annotated[str, FLAG] = "",
     config_file: Annotated[str, FLAG] = "",
     bump_revision: Annotated[
-        int,
+        int | None,
         typer.Option(
-            min=0, help="increase the revision by this number, so that it is higher than any that clients have seen"
+            min=0,
+            help="increase the revision by this number, so that it is higher than any that clients have seen. With a "
+            "URL it is a billion, and compacts the history; 0 keeps revisions and history",
         ),
-    ] = 0,
+    ] = None,
     mark_compacted: Annotated[
-        bool, typer.Option(help="with --bump-revision: end the watches that started before the restore")
+        bool, typer.Option(help="with a file and --bump-revision: end the watches that started before the restore")
     ] = False,
     skip_hash_check: Annotated[bool, typer.Option(help="accept a file without a SHA-256 digest")] = False,
 ) -> None:
-    """Restore the nodes of a cluster file, or the node that the flags describe, from a snapshot."""
+    """Restore a node from a continuous backup, or nodes from a snapshot file."""
     flags = {"name": name, "wal-dir": wal_dir, "config-file": config_file, "initial-cluster": initial_cluster}
     flags |= {
         "initial-cluster-token": initial_cluster_token,
         "initial-advertise-peer-urls": initial_advertise_peer_urls,
     }
+    is_url = "://" in source
+    if not is_url and (to or identity or generation or dry_run or snapshot or Path(source).is_dir()):
+        raise ConfigError(f"{source}: is no URL of a continuous backup, such as file://{Path(source).absolute()}")
+    if snapshot:
+        if cluster_file or data_dir or node or any(flags.values()):
+            raise ConfigError("give either --snapshot or the new cluster")
+        return restore_moment(Source(source, to, identity, generation), snapshot, bump_revision, dry_run=dry_run)
     if any(flags.values()) if cluster_file else node:
         raise ConfigError("give either a cluster file, with --node, or the flags of one node, with --name")
     nodes = (
         nodes_of_file(cluster_file, node, data_dir) if cluster_file else [node_of_flags(flags | {"data-dir": data_dir})]
     )
-    with snapshot.open("rb") as opened:
-        if not snapshot.stat().st_size:
-            raise Corruption(f"{snapshot}: is empty, or a pipe; give a file that `etcdctl snapshot save` has written")
-        # The map is not closed: that fails as long as an exception refers to a view of it.
-        data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
-    file = BoltFile(check_digest(data, skip=skip_hash_check))
-    for each in nodes:
-        restored = restore_node(file, each, bump=bump_revision, mark_compacted=mark_compacted)
-        built = restored.built
-        typer.echo(
-            f"{each.data_dir}: {each.name} of cluster {each.founding.cluster:x}, revision {built.revision}, compacted "
-            f"{max(built.compacted, 0)}, keys {built.keys}, leases {built.leases}, users {built.users}, "
-            f"hash {restored.hash_kv:x}"
-        )
+    if not is_url:
+        bump = bump_revision or 0
+        return restore_from_file(Path(source), nodes, bump, mark_compacted=mark_compacted, skip=skip_hash_check)
+    if node and len(nodes) > 1:
+        raise ConfigError("from a URL, restore one --node; the others join it")
+    return restore_moment(Source(source, to, identity, generation), nodes[0], bump_revision, dry_run=dry_run)
 
 
 if __name__ == "__main__":

@@ -5,13 +5,12 @@ every entry of the member's log, because the last ones can have been acknowledge
 data directory is not changed. The folder of FILE needs space for the snapshot and, on another file system, the store.
 """
 
-import hashlib
 import os
 import shutil
 import tempfile
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Annotated, BinaryIO
+from typing import Annotated
 
 import typer
 
@@ -19,14 +18,12 @@ from actors.supervisor.data_dir import stopped_member
 from config.cluster import StorageConfig
 from protocol.errors import Corruption, StartRefused
 from protocol.types import NO_MEMBER, ClusterId
-from storage.bbolt import BoltWriter
-from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STORE_DIR, stage_path
-from storage.snapshot_file import etcd_buckets
 from tools.command import Command
 from tools.inspect.show_wal import read_log
+from tools.restore import write_snapshot
 from tools.takeover.new_directory import node_directory
 
 app = Command("snapshot", __doc__)
@@ -62,11 +59,7 @@ def save_snapshot(directory: Path, file: Path) -> int:
             # The store is flushed rarely: after a crash the latest writes are only in the log.
             for entry in log.behind_mark():
                 store.apply(entry)
-            with (work / "snapshot.db").open("w+b") as output:
-                _export(engine, output)
-        (work / "snapshot.db").chmod(0o600)
-        (work / "snapshot.db").rename(file)
-    PosixDisk(file.parent).sync_dir(".")
+            write_snapshot(engine, work, file)
     return store.revision
 
 
@@ -77,30 +70,6 @@ def _link_or_copy(source: str, target: str) -> None:
             os.link(source, target)
             return
     shutil.copyfile(source, target)
-
-
-def _export(engine: RocksEngine, output: BinaryIO) -> None:
-    """Write the store in etcd's format with its digest, and sync it."""
-
-    def write_at(at: int, data: bytes) -> None:
-        output.seek(at)
-        output.write(data)
-
-    writer = BoltWriter(write_at)
-    for bucket, pairs in etcd_buckets(engine):
-        writer.begin(bucket)
-        for key, value in pairs:
-            writer.put(key, value)
-        writer.end()
-    size = writer.finish()
-    output.truncate(size)
-    output.seek(0)
-    digest = hashlib.sha256()
-    while part := output.read(1 << 20):
-        digest.update(part)
-    write_at(size, digest.digest())
-    output.flush()
-    os.fsync(output.fileno())
 
 
 @app.command()

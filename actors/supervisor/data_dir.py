@@ -54,13 +54,15 @@ This file makes tools for etcd's directories stop before they do harm. Keep it.
 """
 
 REFUSAL_FILE: Final = "refused"
+RESTORING_DIR: Final = "restoring"
+"""Where `actd restore` builds the store. No node starts while it exists."""
 
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
 NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset(
     (IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR)
-) | {REFUSAL_FILE, END_FILE, STORIES_FILE, "fixtures", "lost+found"}
+) | {REFUSAL_FILE, RESTORING_DIR, END_FILE, STORIES_FILE, "fixtures", "lost+found"}
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
@@ -241,13 +243,16 @@ class DataDirectory:
         self.umask = PRIVATE_UMASK
         """After `open`: the original umask of the process, for files that other users need."""
 
-    def open(self) -> None:
+    def open(self, *, is_restoring: bool = False) -> None:
         """Lock the directory and read its identity file; create both if they do not exist.
 
         Raises:
             StartRefused: the directory cannot be used; the text says why and what to do.
             Damaged: its data cannot be used. It stays locked; open it again after `repair`.
         """
+        # Before the lock, which the restore needs.
+        if not is_restoring and os.access(self.path / RESTORING_DIR, os.F_OK):
+            raise StartRefused(f"{self.path}: its restore has not finished; wait for it, or repeat it")
         if self._lock is None:
             self._take_lock()
         self._restrict_permissions()

@@ -1,0 +1,58 @@
+"""Reads an archive on the user's machine, with the user's own credentials and keys."""
+
+import tempfile
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+from backup.archive import Archive, read_identities
+from backup.bucket import open_bucket
+from backup.catalog import Target
+from backup.replay import Replay
+from config.cluster import StorageConfig
+from protocol.protobuf.mvcc_pb2 import KeyValue
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import key_value_bytes, kv_bounds
+from storage.snapshot_dirs import STORE_DIR
+
+DOWNLOADS_MAX: Final = 8
+"""Files that are fetched at once."""
+
+
+def open_archive(url: str, identity_files: Sequence[Path]) -> Archive:
+    return Archive(open_bucket(url), identities=read_identities(identity_files))
+
+
+@contextmanager
+def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
+    """Return a context in which stores are restored below `directory`."""
+    replay = Replay(archive, PosixDisk(directory), lambda path: RocksEngine(directory, path, StorageConfig()))
+    with ThreadPoolExecutor(DOWNLOADS_MAX) as executor:
+        replay.map = executor.map
+        try:
+            yield replay
+        finally:
+            executor.shutdown(cancel_futures=True)
+
+
+def read_range(
+    url: str, identity_files: Sequence[Path], cluster: int, to: int | datetime, start: bytes, end: bytes | None
+) -> tuple[int, list[KeyValue]]:
+    """Return the revision of a moment, and its pairs from `start` to before `end`. The store needs room in TMPDIR.
+
+    Raises:
+        ActdError: the backup cannot be read, or does not have this moment.
+    """
+    archive, target = open_archive(url, identity_files), Target.of(to)
+    history = archive.catalog(cluster).choose(target)
+    if target.distance_from(history.end) > 0:  # the cluster runs, so it may have changed after the backup's end
+        raise history.refusal(history.end)
+    with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
+        store = replay.restore(STORE_DIR, history.generation, target)
+        with closing(store.engine):
+            rows = store.engine.scan(*kv_bounds(start, end))
+            return store.revision, [KeyValue.FromString(key_value_bytes(record)) for _, record in rows]
