@@ -1,7 +1,6 @@
 """Where an archive is kept: an object store, or a directory. All calls block, and none is conditional."""
 
 import os
-import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import unquote
 
+from config.backup import url_problem
 from protocol.errors import ActdError, ConfigError, DiskFailed
 from storage.engine.disk import PosixDisk
 
@@ -43,10 +43,8 @@ class Bucket(Protocol):
 
 def check_url(url: str) -> None:
     """Raise `ConfigError` if `open_bucket` cannot open such a URL."""
-    if re.search(r"://[^/]*@|\?", url):
-        raise ConfigError("a backup URL has no credentials or options; set them in the cloud's environment variables")
-    if not re.match(r"file:///|(s3|gs|az)://\w", url):
-        raise ConfigError(f"{url}: is no backup URL; give s3://BUCKET/PREFIX, gs://..., az://... or file:///DIRECTORY")
+    if problem := url_problem(url):
+        raise ConfigError(problem if "@" in url or "?" in url else f"{url}: {problem}")
 
 
 def open_bucket(url: str) -> Bucket:

@@ -82,7 +82,7 @@ class Replay:
             raise
         return store
 
-    def verify(self, generation: Generation, *, every_copy: bool = False) -> Point:
+    def verify(self, generation: Generation, *, every_copy: bool = False, path: str = WORK_DIR) -> Point:
         """Restore the last two copies, or all, and replay the log from each to the next; return the end of the log.
 
         Raises:
@@ -92,7 +92,7 @@ class Replay:
         history.base(Target())
         copies = history.copies if every_copy else history.copies[-2:]
         for copy, following in zip(copies, [*copies[1:], None], strict=True):
-            store = self._fetch(WORK_DIR, history, copy)
+            store = self._fetch(path, history, copy)
             with closing(store.engine):
                 _compare(store, history, copy, "its files")
                 if following is None:

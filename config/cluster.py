@@ -9,6 +9,7 @@ from typing import Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from config.auth import TokenOptions, parse_token_options
+from config.backup import BackupConfig
 from config.node import NodeConfig
 from protocol.errors import ConfigError
 from protocol.node import InitialCluster, InitialMember, cluster_id_of, member_id_of
@@ -254,6 +255,7 @@ class ClusterConfig(BaseModel):
     supervision: SupervisionConfig = SupervisionConfig()
     links: LinksConfig = LinksConfig()
     dashboard: DashboardConfig | None = None
+    backup: BackupConfig | None = None
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:

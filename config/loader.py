@@ -11,6 +11,7 @@ from typing import Final
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
+from config.backup import BackupConfig
 from config.cluster import (
     AuthConfig,
     ClusterConfig,
@@ -52,6 +53,7 @@ _SECTIONS: Final[dict[str, type[BaseModel]]] = {
     "supervision": SupervisionConfig,
     "links": LinksConfig,
     "dashboard": DashboardConfig,
+    "backup": BackupConfig,
     "client_transport_security": TlsConfig,
     "peer_transport_security": PeerTlsConfig,
     "curve": CurveConfig,
@@ -89,7 +91,8 @@ def describe(problem: ErrorDetails) -> str:
         text = _LIMITS[kind].format_map(problem["ctx"])
     else:
         text = f"must be {_KINDS.get(kind.partition('_')[0], 'a section with its own keys')}"
-    return f"{text}, not {given!r}" if isinstance(given, str | int | float | bool) else text
+    is_shown = isinstance(given, str | int | float | bool) and problem["loc"][:1] != ("backup",)
+    return f"{text}, not {given!r}" if is_shown else text
 
 
 def describe_with_key(problem: ErrorDetails) -> str:

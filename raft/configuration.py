@@ -70,6 +70,8 @@ class Configuration:
     """Members that a repair or `actd recover` has removed, the latest last. Unlike those that an operator has removed,
     their machines return under a new id, as voters if the record has `auto_promote`. A record without URLs only lets
     the old identity learn of its end: another member has its place."""
+    generation: int = 0
+    """The folder of this history in the backup; 0: it has none yet. From cluster version 0.3 on."""
 
     @property
     def joint(self) -> bool:
@@ -219,6 +221,7 @@ class Configuration:
             auto_leave=False,
             members={member: MemberRecord(record.name, record.peer_urls, record.client_urls, record.store)},
             removed=self.removed_without((member,)),
+            generation=0,  # the others may have committed more, so the history forks here
         )
 
     def views(self) -> tuple[MemberView, ...]:

@@ -52,6 +52,9 @@ def _cut_index(state: MemberState, last: Index) -> Index:
         gets_appends = progress.state is not ProgressState.SNAPSHOT and progress.replied_since(since)
         if gets_appends and furthest <= progress.matched < index and progress.matched >= state.log.mark.index:
             index = progress.matched
+    needed = state.backup_needs_after
+    if needed is not None and max(furthest, state.log.mark.index) <= needed < index:
+        index = needed
     return index
 
 

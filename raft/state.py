@@ -125,6 +125,8 @@ class MemberState:
         self.applying = applied
         """Index of the last entry that the applier has received."""
         self.applied = applied
+        self.backup_needs_after: Index | None = None
+        """A leader keeps the entries after this one for the backup, as for a slow follower."""
         self.pending_writes = PendingWrites(HardState(self.term, self.voted_for, self.commit), self.log.last.index)
         self.configurations = LoggedConfigurations(founding, recovered.mark, recovered.entries)
         self.newest_version = founding.version

@@ -59,6 +59,7 @@ from protocol.messages.raft_applier import (
     StoreOpened,
     UpkeepRefused,
 )
+from protocol.messages.raft_backup import PointApplied
 from protocol.node import NodeIdentity
 from protocol.types import Incarnation, Index, Millis, Revision
 from storage.alarms import alarm_name
@@ -135,7 +136,8 @@ class StoreOpener:
 class AppliedReports:
     """What was reported last, and when the next report is due."""
 
-    def __init__(self, raft: RaftConfig) -> None:
+    def __init__(self, raft: RaftConfig, *, has_backup: bool) -> None:
+        self._has_backup = has_backup
         # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
         self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
         self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
@@ -167,6 +169,9 @@ class AppliedReports:
             self._raft_due = Millis(now + REPORT_DELAY_MS)
             self.unreported_bytes = 0
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
+            if self._has_backup:
+                point = (applied, store.term, store.revision, store.unix_ms)
+                effects.append(Send("raft", PointApplied.make(point=point)))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
 
@@ -273,7 +278,7 @@ class ApplierActor:
         self._spools = SpoolDirectory(disk, f"applier-{identity.incarnation}")
         self._reads = ReadQueue(self._spools, config.limits.max_response_bytes, self._errors)
         self._held_for_job: deque[tuple[Message, Source]] = deque()
-        self._reports = AppliedReports(config.raft)
+        self._reports = AppliedReports(config.raft, has_backup=config.backup is not None)
         self._stopped = False
         self._held_until_applied: deque[tuple[Message, Source]] = deque()
         """Gateway messages that follow an early reply whose entry is not applied yet."""

@@ -1,8 +1,8 @@
 """The applier's work between requests: flushes, checkpoints, defragmentation and hash checks.
 
-Checkpoints are for followers that need a snapshot, and for exports to clients. Defragmentation rewrites the engine's
-tables in background jobs. A hash check hashes the part of the store that a log entry names, one slice at a time, and
-the leader's gateway compares the hashes of the members.
+Checkpoints are for followers that need a snapshot, for exports to clients and for the backup. Defragmentation rewrites
+the engine's tables in background jobs. A hash check hashes the part of the store that a log entry names, one slice at a
+time, and the leader's gateway compares the hashes of the members.
 
 Invariants: an index that is reported as durable was applied before the flush began; one job rewrites one table, so
 other work waits for one table at most; only the newest hash check runs, and compaction pauses while it does.
@@ -25,6 +25,7 @@ from protocol.messages.raft_applier import (
     SnapshotBuilt,
     StoreFlushed,
 )
+from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
 from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import HashCheck, hash_check_slices
 from storage.mvcc.records import TABLES
@@ -111,6 +112,7 @@ class Checkpoints:
         """Make a checkpoint on this thread: after the flush little is left to write."""
         store = self._store()
         path = snapshot_path(name)
+        answer = BackupCheckpointBuilt if name.startswith(BACKUP) else SnapshotBuilt
         try:
             self._disk.make_dir(SNAPSHOT_DIR)
             self._disk.remove_tree(path)
@@ -118,11 +120,11 @@ class Checkpoints:
         except DiskFailed as error:
             if is_export(name):
                 return self.exports.checkpointed(name, str(error))
-            failed = SnapshotBuilt(name=name, index=None, term=store.term)
+            failed = answer(name=name, index=None, term=store.term)
             return [Send("raft", failed), Log("error", "snapshot_failed", {"name": name, "reason": str(error)})]
         if is_export(name):
             return self.exports.checkpointed(name, "")
-        built = SnapshotBuilt(name=name, index=store.applied, term=store.term)
+        built = answer(name=name, index=store.applied, term=store.term)
         return [Send("raft", built), Log("info", "snapshot_built", {"name": name, "index": store.applied})]
 
 

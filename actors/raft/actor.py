@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft import metrics
+from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import LostData
 from actors.raft.members import MembershipRequests, OwnRemoval
@@ -37,6 +38,7 @@ from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
 from protocol.messages.gateway_raft import BatchCommitted
 from protocol.messages.lifecycle import ActorStalled
+from protocol.messages.raft_backup import BACKUP
 from protocol.node import NodeIdentity
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
 from raft import invariants, membership
@@ -171,6 +173,7 @@ class RaftActor(ActorEffects):
         self.addresses = PeerAddresses(self)
         self.removal = OwnRemoval(self)
         self.snapshots = SnapshotScheduler(self, self.addresses)
+        self.backup = BackupFeed(self)
         self.health = NodeHealth(self)
         self.probes = PeerProbes(self)
         self.lost_data = LostData(self)
@@ -209,7 +212,9 @@ class RaftActor(ActorEffects):
         handlers.add(lifecycle.StopActor, self._on_stop)
         handlers.add(peer.RepairRequest, self.repairs.on_request)
         self.members.add_handlers(handlers)
+        handlers.add(lifecycle.HelperEnded, self._on_helper_ended)
         self.snapshots.add_handlers(handlers)
+        self.backup.add_handlers(handlers)
         self.recovery.add_handlers(handlers)
 
     # --- the actor interface ------------------------------------------------------------------------
@@ -301,6 +306,8 @@ class RaftActor(ActorEffects):
         if not self.snapshots.installing and not core.lacks_store:
             self._emit_to_applier(core)
         self.snapshots.end_turn(core, now)
+        if self.backup.points:
+            self.backup.end_turn(core, now)
         if self._stopping_until is not None and core.leading is None:
             self.halt(Halt("stopped"))
         return self._take_effects()
@@ -309,6 +316,7 @@ class RaftActor(ActorEffects):
         if self.core is not None:
             metrics.measure(self.core, self.metrics, self.is_connected)
             self.repairs.measure(self.core)
+            self.backup.measure(self.core)
 
     def check_invariants(self) -> None:
         if self.core is not None:
@@ -464,6 +472,14 @@ class RaftActor(ActorEffects):
             self._last_leadership = None
             self._early_reply = None
             self._is_traced = False
+        elif message.actor == BACKUP:
+            self.backup.on_started(core)
+
+    def _on_helper_ended(self, message: lifecycle.HelperEnded, core: Raft, now: Millis) -> None:
+        if message.helper == BACKUP:
+            self.backup.on_ended(message.failure, now)
+        else:
+            self.snapshots.on_helper_ended(message, core, now)
 
     def _on_trace_raft(self, message: gateway_raft.TraceRaft) -> None:
         self._is_traced = message.enabled

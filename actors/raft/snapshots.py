@@ -117,7 +117,6 @@ class SnapshotScheduler:
         handlers.add(raft_applier.SnapshotSendEnded, self._on_send_ended)
         handlers.add(raft_applier.SnapshotStaged, self._on_staged)
         handlers.add(raft_applier.SnapshotInstalled, self._on_installed)
-        handlers.add(lifecycle.HelperEnded, self._on_helper_ended)
 
     # --- log cuts ----------------------------------------------------------------------------------
 
@@ -193,7 +192,7 @@ class SnapshotScheduler:
         self._actor.log("snapshot_sent", {"peer": f"{outgoing.to:x}", "delivered": delivered})
         self._actor.emit(Send("applier", raft_applier.DropSnapshot(name=outgoing.name)))
 
-    def _on_helper_ended(self, message: lifecycle.HelperEnded, core: Raft, now: Millis) -> None:
+    def on_helper_ended(self, message: lifecycle.HelperEnded, core: Raft, now: Millis) -> None:
         if message.helper == "snapshot_sender":
             self._sender_runs = False
             if self._outgoing is not None and self._outgoing.spawned:

@@ -220,6 +220,24 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 
+def run_backup(context: ProcessContext) -> int:
+    from actors.backup import BackupActor
+    from backup.archive import Archive, read_identities
+    from backup.bucket import open_bucket
+    from protocol.messages.raft_backup import VERIFIED_SUFFIX
+    from storage.engine.rocksdb import RocksEngine
+
+    def open_engine(path: str) -> RocksEngine:
+        return RocksEngine(context.data_dir, path, context.config.storage, read_only=not path.endswith(VERIFIED_SUFFIX))
+
+    config = context.config.backup
+    assert config is not None, "raft starts this actor only on a node with a backup"
+    identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
+    archive = Archive(open_bucket(config.url), config.recipients, identities)
+    actor = BackupActor(context.identity.cluster, config, archive, context.disk(), open_engine, context.arguments)
+    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
+
+
 EXPORTER_NICENESS = 10
 ROLES: dict[str, Role] = {
     "raft": run_raft,
@@ -228,4 +246,5 @@ ROLES: dict[str, Role] = {
     "snapshot_sender": run_snapshot_sender,
     "snapshot_receiver": run_snapshot_receiver,
     "snapshot_exporter": run_snapshot_exporter,
+    "backup": run_backup,
 }

@@ -27,7 +27,7 @@ from protocol.messages.peer import HELPER_KINDS
 from protocol.node import NodeIdentity
 from protocol.types import Incarnation
 
-HELPERS: Final = (*HELPER_KINDS, "snapshot_exporter")
+HELPERS: Final = (*HELPER_KINDS, "snapshot_exporter", "backup")
 """All helpers: actors that run for one task."""
 HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
 """The actor that starts a helper and receives `HelperEnded`, if it is not raft."""

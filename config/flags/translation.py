@@ -81,6 +81,13 @@ CURVE_FLAGS: Final = {
     "secret_key_file": "curve-secret-key-file",
     "client_keys_dir": "curve-client-keys-dir",
 }
+BACKUP_FLAGS: Final = {
+    "url": "backup-url",
+    "keep": "backup-keep",
+    "recipients": "backup-recipients",
+    "verify_every": "backup-verify-every",
+    "identity_file": "backup-identity-file",
+}
 
 FLAG_PHRASES: Final = {
     "client_transport_security has no certificate": "there is no --cert-file and no --auto-tls",
@@ -108,6 +115,7 @@ FLAG_OF_KEY: Final = {
     **{f"nodes.0.client_transport_security.{key}": flag for key, flag in (TLS_FLAGS | COMMON_TLS_FLAGS).items()},
     **{f"nodes.0.peer_transport_security.{key}": flag for key, flag in (PEER_TLS_FLAGS | COMMON_TLS_FLAGS).items()},
     **{f"nodes.0.curve.{key}": flag for key, flag in CURVE_FLAGS.items()},
+    **{f"backup.{key}": flag for key, flag in BACKUP_FLAGS.items()},
     "nodes.0.name": "name",
     "nodes.0.zmq": "listen-zmq-urls",
     "nodes.0.listen_client_urls": "listen-client-urls",
@@ -402,6 +410,8 @@ def error_text(settings: Settings, problem: ErrorDetails) -> str:
             if key.startswith(section):
                 text = re.sub(rf"\b{re.escape(key.removeprefix(section))}\b", f"--{name}", text)
         return text
+    if flag in BACKUP_FLAGS.values():
+        return f"{settings.source(flag)}: {text}"  # a wrong value can be a secret
     return f"{settings.source(flag)}={settings.text(flag)}: {text}"
 
 
@@ -435,6 +445,14 @@ def usage_table(settings: Settings) -> dict[str, Any]:
     }
     given = {key: value for key, value in thresholds.items() if value > 0}  # otherwise the default, as in etcd
     return given | {"audit_file": settings.text("audit-log-file")}
+
+
+def backup_table(settings: Settings) -> dict[str, Any] | None:
+    given = {key: flag for key, flag in BACKUP_FLAGS.items() if settings.given.get(flag)}
+    if given and "url" not in given:
+        raise ConfigError(f"{settings.source(min(given.values()))}: there is no backup; set --backup-url too")
+    table = {key: (settings.parts if key == "recipients" else settings.text)(flag) for key, flag in given.items()}
+    return table or None
 
 
 def check_support(settings: Settings, *, has_data: bool) -> None:
@@ -665,6 +683,7 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
         "watch": watch_table(settings),
         "leases": leases_table(settings),
         "usage": usage_table(settings),
+        "backup": backup_table(settings),
     }
     try:
         config = ClusterConfig.model_validate(table)

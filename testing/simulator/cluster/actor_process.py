@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from testing.simulator.clients.history import Call
     from testing.simulator.cluster.node import SimNode
 
-HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter")
-"""Short-lived actors for snapshots."""
+HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter", "backup")
+"""Actors that run for one task."""
 TURN_US: Final = {"gateway": 60, "raft": 50, "wal": 40, "applier": 80}
 """Mean duration of a turn, without disk waits."""
 LONG_WAIT_US: Final = 50_000

@@ -1,0 +1,423 @@
+"""The backup actor: archives the applied log every second, and from time to time a checkpoint of the store.
+
+It is a helper of raft, and runs on the leader (docs/decisions/0047). Two tasks run side by side, so that a long copy
+never delays the log. Each is a generator that yields what it waits for: a pause, an answer of raft, or a blocking call,
+which runs in a thread.
+
+Invariants: it writes only committed entries, and only into the generation that the log has committed, so a second
+actor does no harm; it holds one log file and one piece of a copy in memory; it takes at most half of the free disk.
+"""
+
+import re
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from actors.runtime.actor import ActorMetrics, Source
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
+from backup.archive import Archive
+from backup.catalog import NOWHERE, ArchiveError, Catalog, History, Span, start_of
+from backup.names import Generation, Point
+from backup.plans import DAY_MS, FILES_PER_MERGE
+from backup.replay import Replay, finish, store_hash_slices
+from config.backup import BackupConfig
+from protocol.commands import CommandKind, decode_batch
+from protocol.entries import Entry, EntryKind, time_of
+from protocol.errors import ActdError, Corruption, DiskFailed
+from protocol.message import Message
+from protocol.messages.lifecycle import StopActor
+from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
+from protocol.messages.raft_backup import (
+    BACKUP,
+    FAILING,
+    VERIFIED_SUFFIX,
+    BackupCheckpointBuilt,
+    BackupJobEnded,
+    BackupReported,
+    BeginGeneration,
+    LogRead,
+    ReadLog,
+)
+from protocol.types import ClusterId, Millis
+from storage.engine.disk import Disk
+from storage.engine.engine import Engine
+from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.snapshot_dirs import snapshot_path
+
+Result = TypeVar("Result")
+Task = Generator[int | Message | Callable[[], Any], Any, Result]
+"""Yields a pause in milliseconds, a request to raft or a blocking call, and gets the answer or the result."""
+
+STOP_MS_MAX: Final = 1500
+"""An actor that is to stop archives the last entries for at most this long."""
+SOON_MS: Final = 50
+IDLE_ENTRIES_MAX: Final = 2000
+"""Hash checks that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
+_HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
+_SECRETS: Final = re.compile(r"\?\S+|(?<=://)[^/\s]*@")
+"""The parts of a URL in an error that can have a token."""
+
+
+class Pace(NamedTuple):
+    """How often the backup does what."""
+
+    log_ms: int = 1000
+    tidy_ms: int = 60_000
+    idle_ms: int = 3_600_000
+    """Between two listings, with and without new files."""
+    retry_ms_max: int = 300_000
+    """The pause after a failed copy or verification doubles up to this."""
+    copy_ms: int = DAY_MS
+    copy_entries: int = 1_000_000
+    copy_bytes_min: int = 64 << 20
+    """A copy is due after that time, or these entries, or log files of its own size and at least these bytes."""
+    first_verification_ms: int = 600_000
+    files_per_merge: int = FILES_PER_MERGE
+
+
+class BackupActor:
+    """One member's turn at the backup."""
+
+    name = BACKUP
+
+    def __init__(
+        self,
+        cluster: ClusterId,
+        config: BackupConfig,
+        archive: Archive,
+        disk: Disk,
+        open_engine: Callable[[str], Engine],
+        arguments: dict[str, object],
+        pace: Pace = Pace(),  # noqa: B008 - immutable
+    ) -> None:
+        self.metrics = ActorMetrics()
+        self._config, self._pace = config, pace
+        self._archive, self._disk, self._open_engine = archive, disk, open_engine
+        self._checkpoint = str(arguments["name"])
+        self._generation = Generation(cluster, 0)
+        self._end = NOWHERE
+        """The point after which the log is archived next."""
+        self._read_index = 0
+        """Up to here, the entries after `_end` are only hash checks."""
+        self._copied = 0
+        """The index of this actor's last copy."""
+        self._spans: list[Span] = []
+        self._resumed = 0
+        """The log files up to `_end` have no gap from this index on."""
+        self._now, self._clock_offset_ms = Millis(0), 0
+        self._stop_at: Millis | None = None
+        self._tasks: dict[str, Task[None]] = {}
+        self._wake_at: dict[str, Millis] = {}
+        self._outcomes: dict[str, tuple[Any, Exception | None]] = {}
+        self._failures: set[str] = set()
+        self._verified: dict[str, float] = {}
+        self._reported: BackupReported | None = None
+        self._effects: list[Effect] = []
+        self._handlers: Handlers[[], None] = Handlers()
+        self._handlers.add(LogRead, lambda message: self._resume("log", message))
+        self._handlers.add(BackupCheckpointBuilt, lambda message: self._resume("upkeep", message))
+        self._handlers.add(BackupJobEnded, lambda ended: self._resume(ended.task, *self._outcomes.pop(ended.task)))
+        self._handlers.add(StopActor, self._on_stop)
+
+    # --- the actor interface, and how tasks run ---------------------------------------------------
+
+    @property
+    def deadline(self) -> Millis | None:
+        return min([*self._wake_at.values(), *filter(None, [self._stop_at])], default=None)
+
+    def start(self, now: Millis) -> list[Effect]:
+        self._tasks["log"], self._wake_at["log"] = self._archive_log(), now
+        return []
+
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        self._now = now
+        self._handlers.of(message)(message)
+        return []
+
+    def wake(self, now: Millis) -> list[Effect]:
+        self._now = now
+        for task in [task for task, at in self._wake_at.items() if at <= now]:
+            del self._wake_at[task]
+            self._resume(task)
+        return []
+
+    def end_turn(self, now: Millis) -> list[Effect]:
+        effects, self._effects = self._effects, []
+        report = self._report()
+        if report != self._reported:
+            self._reported = report
+            effects.append(Send("raft", report))
+        has_ended = "log" not in self._tasks or (self._stop_at is not None and now >= self._stop_at)
+        return [*effects, Halt("stopped")] if has_ended else effects
+
+    def measure(self) -> None:
+        """Do nothing: raft has the gauges."""
+
+    def check_invariants(self) -> None:
+        assert self._resumed <= self._end.index, "the log is archived from where it was resumed"
+
+    def _on_stop(self, _message: StopActor) -> None:
+        self._stop_at = self._stop_at or Millis(self._now + STOP_MS_MAX)
+        if "log" in self._wake_at:
+            self._wake_at["log"] = self._now
+
+    def _resume(self, task: str, result: object = None, error: Exception | None = None) -> None:
+        try:
+            awaited = self._tasks[task].send(result) if error is None else self._tasks[task].throw(error)
+        except StopIteration:
+            del self._tasks[task]
+            return
+        if isinstance(awaited, int):
+            self._wake_at[task] = Millis(self._now + awaited)
+        elif isinstance(awaited, Message):
+            self._effects.append(Send("raft", awaited))
+        else:
+            self._effects.append(RunInBackground(partial(self._run, task, awaited), f"backup_{task}"))
+
+    def _run(self, task: str, call: Callable[[], Any]) -> Message:
+        try:
+            self._outcomes[task] = call(), None
+        except ActdError as error:
+            self._outcomes[task] = None, error
+        return BackupJobEnded(task=task)
+
+    def _attempt(self, what: str, task: Task[Result]) -> Task[Result | None]:
+        """Return the result of a task, or None after a failure, which is reported until `what` succeeds."""
+        try:
+            result = yield from task
+        except ActdError as error:
+            if what not in self._failures:
+                self._log("error", "backup_failed", task=what, reason=_SECRETS.sub("", str(error)))
+            self._failures.add(what)
+            return None
+        if what in self._failures:
+            self._failures.remove(what)
+            self._log("info", "backup_recovered", task=what)
+        return result
+
+    def _log(self, level: str, event: str, **fields: object) -> None:
+        self._effects.append(Log(level, event, fields))
+
+    # --- the log ---------------------------------------------------------------------------------
+
+    def _archive_log(self) -> Task[None]:
+        while (catalog := (yield from self._attempt("log", _call(self._list)))) is None:
+            yield self._pace.log_ms
+        yield from self._choose_generation(catalog)
+        self._tasks["upkeep"], self._wake_at["upkeep"] = self._upkeep(), self._now
+        entries: list[Entry] = []
+        last = self._end
+        while True:
+            began = self._now
+            read, more = yield from self._read_to_point(last)
+            if read.is_foreign or read.generation != self._generation.began_ms:
+                return  # the next actor chooses anew
+            last = Point(*read.end or last)
+            if read.is_cut:
+                self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
+                entries, self._end, self._resumed = [], last, last.index
+            entries += more
+            is_copied = bool(entries) and entries[0].index <= self._copied
+            if is_copied or len(entries) > IDLE_ENTRIES_MAX or not all(map(_is_hash_check, more)):
+                write = partial(self._archive.write_log, self._generation, entries, last)
+                while (yield from self._attempt("log", _call(write))) is None:
+                    yield self._pace.log_ms
+                entries, self._end = [], last
+            self._read_index = last.index
+            if self._stop_at is not None and last.index >= read.commit:
+                return
+            is_urgent = last.index < read.applied or self._stop_at is not None
+            yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
+
+    def _list(self) -> Catalog:
+        return self._archive.catalog(self._generation.cluster)
+
+    def _history(self, catalog: Catalog) -> History:
+        return catalog.histories.get(self._generation) or History(self._generation, [], {}, {})
+
+    def _read(self, after: Point) -> Task[LogRead]:
+        read: LogRead = yield ReadLog(after=after)
+        if read.unix_ms is not None:
+            self._clock_offset_ms = read.unix_ms - self._now
+        return read
+
+    def _read_to_point(self, after: Point) -> Task[tuple[LogRead, list[Entry]]]:
+        """Return raft's last answer, and the entries from `after` to its point."""
+        entries: list[Entry] = []
+        while (read := (yield from self._read(after))).entries and read.end is None:
+            entries += read.entries
+            last = entries[-1]
+            after = Point(last.index, last.term, 0, time_of(last) or 0)
+        return read, [*entries, *read.entries] if read.entries else []
+
+    @property
+    def _unix_ms(self) -> int:
+        """The members' time. This machine's own clock could be wrong, and have files deleted that are to be kept."""
+        return self._now + self._clock_offset_ms
+
+    def _choose_generation(self, catalog: Catalog) -> Task[None]:
+        """Continue the cluster's generation if it has one whose files fit its log. Otherwise begin one."""
+        while (read := (yield from self._read(NOWHERE))).unix_ms is None:
+            yield SOON_MS
+        self._generation = self._generation._replace(began_ms=read.generation)
+        history = self._history(catalog)
+        if read.generation and not (yield from self._read(history.end)).is_foreign:
+            # A copy can be ahead of the log files.
+            self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
+            self._resumed = self._end.index
+        else:
+            began_ms = max(self._unix_ms, read.generation + 1, *(each.began_ms + 1 for each in catalog.histories))
+            while (read := (yield from self._read(NOWHERE))).generation != began_ms:
+                self._effects.append(Send("raft", BeginGeneration(generation=began_ms)))
+                yield SOON_MS
+            self._generation = self._generation._replace(began_ms=began_ms)
+        if self._end == NOWHERE:
+            self._end = Point(*read.end or NOWHERE)
+            self._resumed = self._end.index
+        self._log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
+
+    # --- copies, merging, thinning and verification ----------------------------------------------
+
+    @property
+    def _is_whole(self) -> bool:
+        """Whether a copy and the log after it lead to `_end`."""
+        return bool(self._spans) and self._spans[-1].last.index >= self._resumed
+
+    def _upkeep(self) -> Task[None]:
+        pace, every_ms = self._pace, self._config.verify_every_ms
+        verify_at = self._now + min(every_ms or 0, pace.first_verification_ms)
+        retry_ms = pace.log_ms
+        while True:
+            tended = self._end
+            if not (yield from self._tend()):
+                began, failures = self._now, set(self._failures)
+                while self._now - began < retry_ms and self._failures >= failures:  # or the bucket is back
+                    yield pace.log_ms
+                retry_ms = min(2 * retry_ms, pace.retry_ms_max)
+                continue
+            retry_ms, began = pace.log_ms, self._now
+            # Without new files there is nothing to merge, but a listing still finds those that somebody has deleted.
+            while self._is_whole and self._now - began < (pace.idle_ms if self._end == tended else pace.tidy_ms):
+                if every_ms and self._now >= verify_at:
+                    has_result = yield from self._attempt("verify", self._verify())
+                    verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
+                yield pace.log_ms
+
+    def _look(self) -> Task[Catalog]:
+        """List the archive, and believe it rather than what was written: somebody may have deleted files."""
+        written = self._end.index
+        catalog: Catalog = yield self._list
+        self._spans, self._resumed = self._history(catalog).spans, max(self._resumed, written)
+        return catalog
+
+    def _tend(self) -> Task[bool]:
+        """Make a copy if one is due, then merge and thin out; return whether all has succeeded."""
+        catalog = yield from self._attempt("copy", self._copy_if_due())
+        if catalog is None:
+            # A full bucket gets room only by this.
+            catalog = yield from self._attempt("tidy", self._look())
+        if catalog is not None:
+            keep_ms, files = self._config.keep_ms, self._pace.files_per_merge
+            steps = self._archive.tidy(catalog, self._generation.cluster, self._unix_ms, keep_ms, files)
+            yield from self._attempt("tidy", _step_by_step(steps))
+        return self._is_whole and self._failures.isdisjoint(("copy", "tidy"))
+
+    def _copy_if_due(self) -> Task[Catalog]:
+        catalog = yield from self._look()
+        if "log" in self._failures or (self._is_whole and not self._is_copy_old(self._history(catalog))):
+            return catalog
+        path, check_space = snapshot_path(self._checkpoint), self._space_check()
+        built: BackupCheckpointBuilt = yield BuildSnapshot(name=self._checkpoint)
+        try:
+            if built.index is None:
+                raise DiskFailed("the store has made no checkpoint")
+            point, hashed = yield partial(self._hash, path)
+            catalog = yield self._list
+            taken_ms = max(self._unix_ms, point.unix_ms)
+            steps = self._archive.write_copy(catalog, self._generation, self._disk, path, point, hashed, taken_ms)
+            yield from _step_by_step(steps, check_space)
+        finally:
+            self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
+        self._log("info", "backup_copied", index=point.index, revision=point.revision)
+        self._copied = point.index
+        while self._end.index < point.index and "log" not in self._failures:
+            yield SOON_MS  # or a listing would show a gap before the copy
+        return (yield from self._look())
+
+    def _is_copy_old(self, history: History) -> bool:
+        if not history.copies or self._end.revision <= history.copies[-1].point.revision:
+            return False
+        copy, pace = history.copies[-1], self._pace
+        copy_bytes = sum(history.pieces[name].size for name in history.pieces_of(copy))
+        return (
+            self._end.unix_ms - start_of(copy).unix_ms >= min(pace.copy_ms, self._config.keep_ms)
+            or self._end.index - copy.point.index >= pace.copy_entries
+            or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
+        )
+
+    def _hash(self, path: str) -> tuple[Point, int]:
+        with closing(self._open_engine(path)) as engine:
+            return Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
+
+    def _space_check(self) -> Callable[..., None]:
+        """Return a function that fails if half of the space that is free now is gone."""
+        bytes_min = self._disk.free_bytes() // 2
+
+        def check(_size: int = 0) -> None:
+            if self._disk.free_bytes() < bytes_min:
+                raise DiskFailed("half of the free disk space is gone; make room on the member's disk")
+
+        return check
+
+    def _verify(self) -> Task[bool]:
+        """Restore the backup and compare hashes; return False if a new gap has got in the way."""
+        path = snapshot_path(self._checkpoint + VERIFIED_SUFFIX)
+        replay = Replay(self._archive, self._disk, self._open_engine)
+        replay.on_progress = self._space_check()
+        try:
+            last: Point = yield partial(replay.verify, self._generation, path=path)
+        except (ArchiveError, Corruption) as error:
+            if not self._is_whole:
+                return False
+            self._verified["actd_backup_verification_failed"] = 1
+            self._log("error", "backup_verification_failed", reason=str(error))
+        else:
+            self._verified = {"actd_backup_verified_timestamp_seconds": self._unix_ms // 1000}
+            self._log("info", "backup_verified", index=last.index, revision=last.revision)
+        finally:
+            self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint + VERIFIED_SUFFIX)))
+        yield from self._look()  # it now knows the damaged files, and a copy follows if it needs one of them
+        return True
+
+    def _report(self) -> BackupReported:
+        gauges = self._verified | {f'{FAILING}{{task="{task}"}}': 1 for task in sorted(self._failures)}
+        if not self._spans:
+            return BackupReported(restorable=0, gauges=gauges)
+        *earlier, (first, last) = self._spans
+        last = max(last, self._end) if self._is_whole else last
+        for end, point in (("from", first), ("to", last)):
+            gauges[f'actd_backup_restorable_revision{{end="{end}"}}'] = point.revision
+            unix_ms = max(point.unix_ms, first.unix_ms)
+            gauges[f'actd_backup_restorable_timestamp_seconds{{end="{end}"}}'] = unix_ms / 1000
+        if earlier:
+            gauges["actd_backup_gap_timestamp_seconds"] = earlier[-1].last.unix_ms / 1000
+        return BackupReported(restorable=max(last.index, self._read_index if self._is_whole else 0), gauges=gauges)
+
+
+def _call(call: Callable[[], Result]) -> Task[Result]:
+    result: Result = yield call
+    return result
+
+
+def _step_by_step(steps: Iterator[None], check: Callable[[], None] = lambda: None) -> Task[None]:
+    while (yield partial(next, steps, True)) is None:
+        check()
+
+
+def _is_hash_check(entry: Entry) -> bool:
+    """Whether an entry only compares the members' stores, which an idle cluster does too."""
+    return entry.kind == EntryKind.COMMANDS and all(
+        kind == CommandKind.AS_NODE and body[:1] in _HASH_CHECKS for kind, body in decode_batch(entry.data).commands
+    )

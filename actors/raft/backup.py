@@ -1,0 +1,152 @@
+"""What raft does for the backup: it runs that actor while this member leads, and hands it the applied entries.
+
+The backup asks about once a second, so a put does no work for it. raft reports the backup's metrics, because they must
+also tell of an actor that has crashed or hangs.
+"""
+
+from collections import deque
+from typing import Final
+
+from actors.raft.effects import ActorEffects
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Log, Send, SpawnHelper
+from protocol.entries import time_of
+from protocol.messages.lifecycle import StopActor
+from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
+from protocol.messages.raft_backup import (
+    BACKUP,
+    FAILING,
+    VERIFIED_SUFFIX,
+    BackupCheckpointBuilt,
+    BackupReported,
+    BeginGeneration,
+    LogRead,
+    PointApplied,
+    ReadLog,
+)
+from protocol.types import Index, Millis, Term
+from protocol.versions import V0_3
+from raft import membership
+from raft.core import Raft
+from raft.log import Log as RaftLog
+
+POINT_DISTANCE_BYTES: Final = 4 << 20
+"""Entries between two points that are remembered. A file of the backup ends at a point."""
+READ_BYTES_MAX: Final = 8 << 20
+RESTART_MS: Final = 1000
+RESTART_MS_MAX: Final = 60_000
+"""The pause before the actor starts again doubles with each crash, until one has run for this long."""
+
+
+class BackupFeed:
+    """The backup actor of this member, and what it reads."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self.points: deque[tuple[int, int, int, int]] = deque()
+        """Oldest first. Empty on a node without a backup."""
+        self._actor = actor
+        self._name = ""
+        """That of the running actor's checkpoint; empty if none runs."""
+        self._term: Term | None = None
+        """The term in which this member leads."""
+        self._spawned = 0
+        self._spawned_at = self._spawn_at = Millis(0)
+        self._pause_ms = 0
+        self._report = BackupReported(restorable=0, gauges={})
+        self._awaited: tuple[int, Millis] | None = None
+        """An index that the backup lacks, and since when."""
+
+    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(PointApplied, self._on_point)
+        handlers.add(ReadLog, self._on_read)
+        handlers.add(BeginGeneration, lambda message, core, _now: membership.begin_generation(core, message.generation))
+        handlers.add(BackupReported, self._on_report)
+        handlers.add(BackupCheckpointBuilt, self._on_built)
+        handlers.add(BuildSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
+        handlers.add(DropSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
+
+    def end_turn(self, core: Raft, now: Millis) -> None:
+        """Start or stop the actor. It starts when the leader has applied an entry of its own term."""
+        term = core.term if core.leading is not None else None
+        if term != self._term:
+            self._term, self._awaited = term, None
+            self._report = BackupReported(restorable=0, gauges={})
+            core.backup_needs_after = core.log.mark.index
+            if self._name:
+                self._actor.emit(Send(BACKUP, StopActor()))
+        if not self._name and term == self.points[-1][1] and now >= self._spawn_at and core.version >= V0_3:
+            self._spawned, self._spawned_at = self._spawned + 1, now
+            self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
+            self._actor.emit(SpawnHelper(BACKUP, {"name": self._name}))
+
+    def on_started(self, core: Raft) -> None:
+        if core.leading is None:  # there was no link yet when the leadership ended
+            self._actor.emit(Send(BACKUP, StopActor()))
+
+    def on_ended(self, failure: str, now: Millis) -> None:
+        """Delete what the actor has left, and plan its next start."""
+        name, self._name = self._name, ""
+        for directory in (name, name + VERIFIED_SUFFIX) if name else ():
+            self._actor.emit(Send("applier", DropSnapshot(name=directory)))
+        is_repeated = failure and now - self._spawned_at < RESTART_MS_MAX
+        self._pause_ms = min(max(2 * self._pause_ms, RESTART_MS), RESTART_MS_MAX) if is_repeated else 0
+        self._spawn_at = Millis(now + max(self._pause_ms, RESTART_MS))
+        if failure:
+            self._report.gauges[f'{FAILING}{{task="process"}}'] = 1
+            self._actor.emit(Log("error", "backup_failed", {"task": "process", "reason": failure}))
+
+    def _on_point(self, message: PointApplied, core: Raft, _now: Millis) -> None:
+        points, log = self.points, core.log
+        while points and points[0][0] <= log.mark.index:
+            points.popleft()
+        before = points[-2][0] if len(points) > 1 else log.mark.index
+        if points and log.bytes_between(Index(before), Index(points[-1][0])) < POINT_DISTANCE_BYTES:
+            points.pop()
+        points.append(message.point)
+
+    def _on_read(self, message: ReadLog, core: Raft, now: Millis) -> None:
+        after, log, unix_ms = Index(message.after[0]), core.log, core.wall_clock(now)
+        found: dict[str, object] = {}
+        if after < log.mark.index or message.after[1] == 0:
+            found = {"is_cut": True, "end": self.points[-1]}
+        elif _contradicts(log, message.after):
+            found = {"is_foreign": True}
+        elif end := next((point for point in self.points if point[0] > after), None):
+            entries = log.slice(Index(after + 1), end[0] - after, READ_BYTES_MAX)
+            found = {"entries": entries, "end": end if entries[-1].index == end[0] else None}
+        core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after
+        read = LogRead(
+            applied=self.points[-1][0],
+            commit=core.commit,
+            generation=membership.committed_configuration(core).generation,
+            unix_ms=unix_ms and max(unix_ms, log.unix_ms),
+        )
+        self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
+
+    def _on_built(self, message: BackupCheckpointBuilt, _core: Raft, _now: Millis) -> None:
+        is_awaited = message.name == self._name
+        self._actor.emit(Send(BACKUP, message) if is_awaited else Send("applier", DropSnapshot(name=message.name)))
+
+    def _on_report(self, message: BackupReported, _core: Raft, _now: Millis) -> None:
+        self._report = message
+
+    def measure(self, core: Raft) -> None:
+        gauges = self._actor.metrics.gauges
+        for key in [key for key in gauges if key.startswith("actd_backup_")]:
+            del gauges[key]
+        if self._term is None:
+            return
+        if self._awaited is None or self._awaited[0] <= self._report.restorable:
+            self._awaited = (core.applied, core.now) if core.applied > self._report.restorable else None
+        gauges.update(self._report.gauges)
+        gauges["actd_backup_lag_seconds"] = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
+        if core.version < V0_3:
+            gauges[f'{FAILING}{{task="version"}}'] = 1
+
+
+def _contradicts(log: RaftLog, point: tuple[int, int, int, int]) -> bool:
+    """Whether a point is of another history. Disks that were rolled back give the same terms again, but not times."""
+    index, term, _, unix_ms = point
+    if log.term_at(Index(index)) != term:
+        return True
+    return index > log.mark.index and time_of(log.between(Index(index), Index(index))[0]) not in (None, unix_ms)

@@ -1,0 +1,89 @@
+"""The section `[backup]`. No error repeats a URL or a recipient, because a wrong one can have a secret in it."""
+
+import os
+import re
+from pathlib import Path
+from typing import Final, Self
+
+from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
+
+_UNITS_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
+
+
+def url_problem(url: str) -> str:
+    """Return why `url` names no place for a backup; empty if it does."""
+    if re.search(r"://[^/]*@|\?", url) or re.match(r"(s3|gs|az)://[^/]*:", url):
+        return "a backup URL has no credentials or options; set them in the cloud's environment variables"
+    if re.match(r"file:///|(s3|gs|az)://\w", url):
+        return ""
+    return "is no backup URL; give s3://BUCKET/PREFIX, gs://..., az://... or file:///DIRECTORY"
+
+
+def _milliseconds(text: str) -> int:
+    found = re.fullmatch(r"([1-9][0-9]{0,5})([smhdw])", text)
+    if found is None:
+        raise ValueError("must be a time such as 30d, in s, m, h, d or w")
+    return int(found[1]) * _UNITS_MS[found[2]]
+
+
+class BackupConfig(BaseModel):
+    """Continuous backup, the same on every member. Without this section there is none."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
+
+    url: str = Field(description="`s3://BUCKET/PREFIX`, `gs://…`, `az://…` or `file:///DIRECTORY`")
+    keep: str = Field("30d", description="for how long every moment stays restorable")
+    recipients: tuple[str, ...] = Field((), description="public keys of age, for which the files are encrypted")
+    verify_every: str = Field("", description="interval at which the leader restores the backup; empty: never")
+    identity_file: str = Field("", description="a recipient's private key; only `verify_every` needs it")
+
+    @field_validator("url")
+    @classmethod
+    def _known(cls, value: str) -> str:
+        if problem := url_problem(value):
+            raise ValueError(problem)
+        return value
+
+    @field_validator("keep")
+    @classmethod
+    def _time(cls, value: str) -> str:
+        _milliseconds(value)
+        return value
+
+    @field_validator("verify_every")
+    @classmethod
+    def _time_or_never(cls, value: str) -> str:
+        return value and cls._time(value)
+
+    @field_validator("recipients")
+    @classmethod
+    def _public_keys(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        import pyrage  # only nodes with a backup load it
+
+        for number, recipient in enumerate(value, 1):
+            try:
+                pyrage.x25519.Recipient.from_str(recipient)
+            except pyrage.RecipientError:
+                raise ValueError(f"number {number} is no public key of age; `age-keygen` prints one: age1...") from None
+        return value
+
+    @field_validator("identity_file")
+    @classmethod
+    def _readable(cls, value: str) -> str:
+        if value and not os.access(value, os.R_OK):
+            raise ValueError("cannot be read; give the file that `age-keygen` wrote")
+        return value and str(Path(value).absolute())
+
+    @model_validator(mode="after")
+    def _relations(self) -> Self:
+        if self.verify_every and self.recipients and not self.identity_file:
+            raise ValueError("verify_every needs identity_file, because the backup is encrypted")
+        return self
+
+    @property
+    def keep_ms(self) -> int:
+        return _milliseconds(self.keep)
+
+    @property
+    def verify_every_ms(self) -> int | None:
+        return _milliseconds(self.verify_every) if self.verify_every else None
