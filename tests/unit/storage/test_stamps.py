@@ -4,11 +4,13 @@ from random import Random
 
 import pytest
 
-from protocol.caller import Identity
-from protocol.entries import GrantedLease
+from protocol.caller import Identity, encode_with_identity
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import EntryKind, GrantedLease
 from protocol.errors import ClientError
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import LeaseId
+from protocol.v2 import V2Action, V2Command, encode_v2_command
 from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY
 from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, revision_at, stamp_of
 from testing.simulator.storage.memory_engine import SimEngine
@@ -51,6 +53,21 @@ def test_revisions_have_the_time_of_their_entry_and_their_own_author() -> None:
         None,
     ]
     assert [at(driver, unix_ms) for unix_ms in (999, 1000, 1999, 2000, 3000, 2**62)] == [None, 4, 4, 5, 7, 7]
+
+
+def test_one_entry_has_several_authors_also_with_v2() -> None:
+    driver = new_driver()
+    driver.unix_ms = 1000
+    write = encode_v2_command(V2Command(V2Action.SET, b"/a", b"1", expires_ns=5))
+    expiry = encode_v2_command(V2Command(V2Action.EXPIRE, now_ns=9))
+    commands = [
+        *(CommandKind.AS_USER, encode_with_identity(Identity("ann", 1), CommandKind.V2, write)),
+        *(CommandKind.PUT, PutRequest(key=b"b").SerializeToString()),
+        *(CommandKind.AS_NODE, bytes((CommandKind.V2,)) + expiry),
+    ]
+    driver.apply(EntryKind.COMMANDS, encode_batch(Origin(1, 1, 1), commands))
+    authors = [stamp_of(driver.store.engine, revision)[3:] for revision in (2, 3, 4)]
+    assert authors == [("ann", False), ("", False), ("", True)]
 
 
 def test_stamps_are_compacted_with_the_history_and_change_no_size() -> None:
