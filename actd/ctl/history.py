@@ -1,6 +1,7 @@
 """`actdctl history` and `undo`: who has changed what and when, and the way back."""
 
 import asyncio
+import contextlib
 import importlib
 import os
 from collections.abc import Iterable
@@ -84,7 +85,9 @@ def undo(
     revision: Annotated[int, typer.Option(min=0, max=2**62, show_default=False, help="revert only this revision")] = 0,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="also keys that have changed meanwhile")] = False,
     leased: Annotated[bool, typer.Option("--leased", help="also keys whose lease has ended; they get none")] = False,
-    backup: Annotated[str, typer.Option(metavar="URL", envvar="ACTD_BACKUP_URL", help="for a compacted history")] = "",
+    backup: Annotated[
+        str, typer.Option(metavar="URL", help="if the history is compacted; default: the cluster's")
+    ] = "",
     identity: Annotated[list[Path] | None, typer.Option(exists=True, help="the age key of that backup")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="only show the plan, with all its keys")] = False,
     yes: Yes = False,
@@ -121,12 +124,15 @@ async def _read_backup(
 ) -> Iterable[KeyValue]:
     """Read it with the user's own access to the bucket: a member that served it would bypass the roles of that time."""
     if not url:
-        raise Failure("the history does not reach back that far: give --backup URL to read the backup", Exit.REFUSED)
+        with contextlib.suppress(ActdError, KeyError):
+            url = (await client.metrics())["actd_backup_info"][0].labels["url"]
+    if not url:
+        raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
     try:
         reading = importlib.import_module("backup.reading")
     except ImportError as error:
         raise Failure("to read a backup, install the package actd-server", Exit.USAGE) from error
-    note("the history is compacted: reading the backup")
+    note(f"the history is compacted: reading the backup at {url}")
     try:
         _, pairs = reading.read_range(
             url, identities, client.cluster_id, moment, start, None if end == FROM_KEY else end

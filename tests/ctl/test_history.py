@@ -2,10 +2,11 @@
 
 import asyncio
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
 
+import pyrage
 import pytest
 from clusters import Cluster, running, wait_until
 from command_line import ctl
@@ -218,6 +219,33 @@ def test_undo_keeps_what_changes_after_the_plan(client: Client, monkeypatch: pyt
     monkeypatch.setattr(history, "confirm", lambda *_: (client.put("p/a", "theirs"), client.lease_revoke(lease)))
     assert "1 of 3 keys" in ctl("undo", "p/", "--to", revision, "--overwrite", code=Exit.REFUSED).err
     assert contents(client, "p/") == {"p/a": b"theirs", "p/b": b"old"}
+
+
+def test_undo_reads_the_backup_if_the_history_is_compacted(
+    make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    identity = pyrage.x25519.Identity.generate()
+    (tmp_path / "key").write_text(str(identity))
+    cluster = make_cluster(1, backup={"url": f"file://{tmp_path}/bucket", "recipients": [str(identity.to_public())]})
+    cluster.start()
+    with cluster.client() as client:
+
+        def await_backup(revision: int) -> None:
+            name = "actd_backup_restorable_revision"
+            wait_until(lambda: (client.metrics().value(name, end="to") or 0) >= revision, 120, cluster.log)
+
+        await_backup(client.txn().then(Put("p/a", "1"), Put("p/b", "1"), Put("q", "1")).commit().revision)
+        then = moment()
+        client.delete_prefix("p/")
+        wrong = client.put("q", "2").revision
+        last = client.put("p/b", "later").revision
+        client.compact(last)
+        await_backup(last)
+        command = ("--endpoints", cluster.client_address("n1"), "undo", "--yes")
+        assert "encrypted" in ctl(*command, "p/", "--to", then, code=Exit.REFUSED).err
+        ctl(*command, "p/", "--to", then, "--identity", tmp_path / "key")
+        ctl(*command, "--revision", wrong, "--identity", tmp_path / "key")
+        assert contents(client, "") == {"p/a": b"1", "p/b": b"later", "q": b"1"}
 
 
 @pytest.mark.parametrize("arguments", [(), ("p/",), ("--to", 5), ("p/", "--to", 5, "--revision", 5)])

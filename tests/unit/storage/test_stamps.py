@@ -15,7 +15,7 @@ from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY
 from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, revision_at, stamp_of
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import StoreDriver
+from testing.simulator.storage.store_driver import MEMBER, StoreDriver
 
 
 def new_driver() -> StoreDriver:
@@ -58,14 +58,14 @@ def test_revisions_have_the_time_of_their_entry_and_their_own_author() -> None:
 def test_one_entry_has_several_authors_also_with_v2() -> None:
     driver = new_driver()
     driver.unix_ms = 1000
-    write = encode_v2_command(V2Command(V2Action.SET, b"/a", b"1", expires_ns=5))
-    expiry = encode_v2_command(V2Command(V2Action.EXPIRE, now_ns=9))
+    write = encode_v2_command(V2Command(V2Action.SET, b"/a", b"1", expires_ns=18 * 10**17))
+    expiry = encode_v2_command(V2Command(V2Action.EXPIRE, now_ns=19 * 10**17))
     commands = [
         *(CommandKind.AS_USER, encode_with_identity(Identity("ann", 1), CommandKind.V2, write)),
         *(CommandKind.PUT, PutRequest(key=b"b").SerializeToString()),
         *(CommandKind.AS_NODE, bytes((CommandKind.V2,)) + expiry),
     ]
-    driver.apply(EntryKind.COMMANDS, encode_batch(Origin(1, 1, 1), commands))
+    driver.apply(EntryKind.COMMANDS, encode_batch(Origin(MEMBER, 1, 1), commands))
     authors = [stamp_of(driver.store.engine, revision)[3:] for revision in (2, 3, 4)]
     assert authors == [("ann", False), ("", False), ("", True)]
 
