@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import stat
 import subprocess
 import sys
@@ -286,3 +287,16 @@ def test_nearly_full_disk_is_named(tmp_path: Path) -> None:
             os.posix_fallocate(filler.fileno(), 0, disk.free_bytes() - 30_000_000)
         found = await_findings(urls(cluster), "The disk of n1 is nearly full")
         assert re.match(rf"{tmp_path}/small/n1 has [\d.]+ MB of 419 MB free", found["disk_full"].evidence)
+
+
+@pytest.mark.long
+def test_status_tells_the_story_of_a_repair_and_doctor_finds_nothing_after_it(three: ActdTarget) -> None:
+    leader, one, _ = roles(three)
+    await_findings(urls(three))
+    endpoints = ("--endpoints", urls(three, leader), *SOON)
+    three.kill_node(one)
+    shutil.rmtree(three.data / one)
+    three.launch(one)
+    story = rf"{one} has repaired itself \(.* UTC\): .* is empty"
+    wait_until(lambda: re.search(story, ctl("status", *endpoints, code=None).out.decode()), 120)
+    await_findings(urls(three))
