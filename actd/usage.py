@@ -6,7 +6,7 @@ what the client's user may read.
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Final
 
@@ -81,7 +81,7 @@ async def clients(client: AsyncClient) -> ClientList:
 
 async def du(
     client: AsyncClient, prefix: str | bytes = "", separator: str | bytes = "/", limit: int = 50
-) -> AsyncIterator[DiskUsage]:
+) -> AsyncGenerator[DiskUsage, None]:
     """Yield the sizes of the `limit` largest children of `prefix` as they are measured; the last result is complete.
 
     etcd cannot measure, so the client reads all keys and values there, and `history_bytes` is None.

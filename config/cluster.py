@@ -31,7 +31,9 @@ class DashboardConfig(BaseModel):
     )
     curve_key: str = Field("", description="the dashboard's `.key_secret` file, if nodes use CURVE")
     curve_servers: str = Field("", description="the nodes' `.key` file, if they use CURVE")
-    ca_file: str = Field("", description="CA of the nodes' certificates, to read their metrics")
+    ca_file: str = Field("", description="CA of the nodes' certificates, if their client ports use TLS")
+    cert_file: str = Field("", description="the dashboard's certificate, if the client ports require one")
+    key_file: str = Field("", description="the key of that certificate")
 
 
 class LimitsConfig(BaseModel):

@@ -6,36 +6,29 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dashboard.health.history import HealthHistory
-from dashboard.logins import SESSION_HEADER, Logins, clients_of, user_of
+from actd import Member, StatusResult
+from actd.doctor import Reading
+from dashboard.logins import SESSION_HEADER, Logins, login_of
 from dashboard.responses import BadRequest, answer, json_body
 
 
 async def summary(request: Request) -> Response:
-    client = await clients_of(request).at_leader()
-    members = await client.members(linearizable=False)
-    status = await client.status()
-    health: HealthHistory = request.app.state.health
-    health.use_members(members)
-    silent = await health.silent_members()
-    return answer(
-        {
-            "user": user_of(request),
-            "revision": status.revision,
-            "term": status.raft_term,
-            "version": status.version,
-            "members": [
-                {
-                    "id": f"{member.id:x}",
-                    "name": member.name,
-                    "is_leader": member.id == status.leader,
-                    "is_learner": member.is_learner,
-                    "is_down": member.name in silent,
-                }
-                for member in members
-            ],
-        }
-    )
+    login = login_of(request)
+    await login.at_leader()
+    members, statuses = await login.members(), await login.statuses()
+    newest = max(filter(None, statuses.values()), key=lambda one: (one.raft_term, one.revision), default=StatusResult())
+    reading: Reading | None = request.app.state.health.reading
+    working = {one.member.id for one in reading.members if reading.works(one)} if reading else set()
+
+    def role(member: Member) -> str:
+        if member not in statuses and member.id in working:
+            return "unknown"
+        if statuses.get(member) is None:
+            return "down"
+        return "leader" if member.id == newest.leader else "learner" if member.is_learner else "follower"
+
+    described = [{"id": f"{member.id:x}", "name": member.name, "role": role(member)} for member in members]
+    return answer({"user": login.user, "revision": newest.revision, "members": described})
 
 
 async def log_in(request: Request) -> Response:

@@ -4,6 +4,8 @@ import os
 import socket
 from typing import Final
 
+TOKEN_VARIABLE: Final = "ACTD_DASHBOARD_TOKEN"  # noqa: S105 (only its name)
+"""The token of the dashboard's own login. Other users of the machine could read it in a command line."""
 LOOPBACK: Final = frozenset({"127.0.0.1", "localhost", "::1"})
 
 
@@ -33,7 +35,7 @@ def open_listener(address: str, *, allow_insecure: bool = False) -> socket.socke
         raise ListenRefused(f"{address}: {reason}") from error
 
 
-def url_of(listener: socket.socket) -> str:
-    """Return the address of the pages for a browser on this machine."""
+def url_of(listener: socket.socket, token: str = "") -> str:
+    """Return the address of the pages for a browser on this machine. With `token`, it logs the browser in."""
     host, port = listener.getsockname()[:2]
-    return f"http://{f'[{host}]' if ':' in host else host}:{port}/"
+    return f"http://{f'[{host}]' if ':' in host else host}:{port}/{token and f'#login={token}'}"

@@ -1,6 +1,7 @@
 """Responses of the API: JSON, endless streams of JSON lines, and errors."""
 
 import asyncio
+import contextlib
 import json
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, Final
@@ -8,9 +9,8 @@ from typing import Any, Final
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
-from actd import ActdError, Unavailable
-from dashboard.health.history import HealthHistory
-from dashboard.logins import LoginRequired
+from actd import ActdError, PermissionDenied, Unavailable, Unsupported
+from dashboard.logins import LoginRequired, login_of
 from protocol.errors import ErrorCode
 
 HEARTBEAT_S: Final = 10.0
@@ -49,7 +49,9 @@ def describe(error: Exception) -> tuple[int, str]:
     assert isinstance(error, ActdError), "the other errors are faults of the dashboard"
     if error.code in LOGIN_ERRORS:
         return 401, LOGIN_TEXT
-    if error.code == ErrorCode.PERMISSION_DENIED:
+    if isinstance(error, Unsupported):
+        return 501, str(error)
+    if isinstance(error, PermissionDenied):
         return 403, "you do not have permission for this"
     text = str(error).removeprefix("etcdserver: ")
     return (503 if error.retryable else 400), text
@@ -58,9 +60,13 @@ def describe(error: Exception) -> tuple[int, str]:
 async def on_error(request: Request, error: Exception) -> Response:
     status, text = describe(error)
     if isinstance(error, Unavailable) and not error.outcome_unknown:
-        health: HealthHistory = request.app.state.health
-        if finding := await health.missing_majority():
-            text = f"{finding.title}: {finding.text}"
+        with contextlib.suppress(ActdError, LoginRequired):  # the first error says enough
+            login = login_of(request)
+            statuses = await login.statuses()
+            voters = [member for member in await login.members() if not member.is_learner]
+            down = sorted(member.name for member in voters if statuses.get(member) is None)
+            if down and 2 * len(down) >= len(voters):
+                text = f"No majority: {' and '.join(down)} did not answer. The overview says what to do."
     return JSONResponse({"error": text}, status)
 
 

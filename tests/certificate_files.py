@@ -15,13 +15,13 @@ HOSTS = ("127.0.0.1", "localhost")
 class CertificateFiles:
     """A directory with a CA and a server certificate. Tests add client certificates."""
 
-    def __init__(self, directory: Path, ca_name: str = "test CA") -> None:
+    def __init__(self, directory: Path, ca_name: str = "test CA", days: float = 10) -> None:
         self.directory = directory
         directory.mkdir(parents=True, exist_ok=True)
-        self.ca = make_ca(ca_name, 10)
+        self.ca = make_ca(ca_name, days)
         self.ca_file = directory / "ca.pem"
         write_file(self.ca_file, self.ca.certificate_pem, 0o644)
-        self.cert_file, self.key_file = self.write("server", issue(self.ca, "server", HOSTS, 10, server=True))
+        self.cert_file, self.key_file = self.write("server", issue(self.ca, "server", HOSTS, days, server=True))
 
     def write(self, name: str, pair: CertificateAndKey) -> tuple[Path, Path]:
         """Write a certificate and its key to the directory; return the paths."""

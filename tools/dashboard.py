@@ -1,30 +1,32 @@
-"""Serves web pages that show a cluster: `actd dashboard --endpoints tcp://127.0.0.1:2381`.
+"""Serves web pages that show a cluster of actd or etcd: `actd dashboard --endpoints 127.0.0.1:2379`.
 
-`python -m tools.dashboard` in a checkout. Open http://127.0.0.1:2382/. It is a client like any other: the cluster does
-not depend on it. If authentication is enabled, log in as a user of the store.
+`python -m tools.dashboard` in a checkout. Open the address that it prints. It is a client like any other, with the
+connection flags of `actdctl`. If it has a certificate, key or password, only that address gives their rights; other
+visitors log in as users of the store.
 """
 
 import asyncio
 import contextlib
+import os
+import secrets
 import socket
-import ssl
 import sys
-from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from actd import CurveKeys
-from actd.endpoints import initial_endpoints
+from actd.ctl.connection import Connection, with_connection
 from dashboard.application import build_app
-from dashboard.listener import ListenRefused, open_listener, url_of
+from dashboard.listener import LOOPBACK, TOKEN_VARIABLE, ListenRefused, open_listener, url_of
+from dashboard.logins import has_credentials
 from dashboard.settings import DashboardSettings
 from protocol.errors import ConfigError
 from tools.command import Command
 
 STOP_TIMEOUT_S: Final = 1
+TOKEN_CHARACTERS_MIN: Final = 20
 
 app = Command("dashboard", __doc__)
 
@@ -51,10 +53,9 @@ class QuietServer(uvicorn.Server):
 
 
 @app.command()
+@with_connection
 def dashboard(
-    endpoints: Annotated[
-        str, typer.Option(help="ZeroMQ endpoints of the nodes, separated by commas")
-    ] = "tcp://127.0.0.1:2381",
+    connection: Connection,
     listen: Annotated[str, typer.Option(help="address of the pages")] = "127.0.0.1:2382",
     listen_fd: Annotated[int, typer.Option(hidden=True, help="use this listening socket of the parent process")] = -1,
     host_name: Annotated[
@@ -63,30 +64,25 @@ def dashboard(
     allow_insecure_listen: Annotated[
         bool, typer.Option("--allow-insecure-listen", help="allow addresses that other machines reach, without TLS")
     ] = False,
-    curve_key: Annotated[Path | None, typer.Option(help="the dashboard's .key_secret file, if nodes use CURVE")] = None,
-    curve_servers: Annotated[Path | None, typer.Option(help="the .key file of the nodes, if they use CURVE")] = None,
     controls_fd: Annotated[int, typer.Option(hidden=True, help="the socket to the launcher of the demo")] = -1,
-    ca_file: Annotated[str, typer.Option(help="CA of the nodes' certificates, to read their metrics")] = "",
 ) -> None:
     """Serve the dashboard until Ctrl-C or SIGTERM."""
+    given_token = os.environ.get(TOKEN_VARIABLE, "")
+    if 0 < len(given_token) < TOKEN_CHARACTERS_MIN:
+        raise ConfigError(f"{TOKEN_VARIABLE} could be guessed: give it {TOKEN_CHARACTERS_MIN} random characters")
+    new_token = secrets.token_urlsafe(32) if has_credentials(connection) and not given_token else ""
+    connection.client().close()  # refuses endpoints and files that are wrong, before the server starts
     try:
         if listen_fd >= 0:
             listener = socket.socket(fileno=listen_fd)
         else:
             listener = open_listener(listen, allow_insecure=allow_insecure_listen)
-        names = DashboardSettings.host_names | {listener.getsockname()[0], *(host_name or ())}
-        curve = CurveKeys.load(curve_key, curve_servers) if curve_key and curve_servers else None
-        settings = DashboardSettings(initial_endpoints(endpoints), frozenset(names), curve, ca_file, controls_fd)
-    except (ListenRefused, ValueError) as error:
+    except ListenRefused as error:
         raise ConfigError(str(error)) from error
-    try:
-        if ca_file:
-            ssl.create_default_context(cafile=ca_file)
-    except OSError as error:
-        raise ConfigError(f"--ca-file {ca_file}: {error.strerror}") from error
-    server = QuietServer(build_app(settings))
+    names = LOOPBACK | {listener.getsockname()[0], *(host_name or ())}
+    server = QuietServer(build_app(DashboardSettings(connection, given_token or new_token, names, controls_fd)))
     if listen_fd < 0:
-        typer.echo(url_of(listener))
+        typer.echo(url_of(listener, new_token))
         sys.stdout.flush()
     asyncio.run(server.serve([listener]))
 

@@ -12,6 +12,7 @@ if __name__ == "__main__":
 import gc
 import importlib
 import os
+import secrets
 import select
 import shutil
 import signal
@@ -41,7 +42,7 @@ from actors.tls.certificates import check_tls
 from config.cluster import ClusterConfig, DashboardConfig
 from config.loader import load_config
 from config.node import NodeConfig
-from dashboard.listener import ListenRefused, open_listener, url_of
+from dashboard.listener import TOKEN_VARIABLE, ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError
 from protocol.messages import gateway_raft, lifecycle
 from tools.command import Command
@@ -253,28 +254,37 @@ class Launcher:
             more_options: more options of its command.
             descriptors: open files that it inherits.
         """
-        endpoints = [f"tcp://{node.zmq}" for node in self._config.nodes if node.zmq]
-        if not endpoints:
-            return "The dashboard is not started: it needs a node with a `zmq` address."
         try:
             listener = open_listener(settings.listen, allow_insecure=settings.allow_insecure_listen)
         except ListenRefused as error:
             return f"The dashboard is not started: {error}"
-        options = ["--endpoints", ",".join(endpoints), "--listen-fd", str(listener.fileno()), *more_options]
-        options += [f"--host-name={name}" for name in settings.host_names]
-        for name in ("curve_key", "curve_servers", "ca_file"):
-            options += [f"--{name.replace('_', '-')}={value}"] if (value := getattr(settings, name)) else []
+        options = [*dashboard_connection(settings, self._config.nodes), "--listen-fd", str(listener.fileno())]
+        options += [*more_options, *(f"--host-name={name}" for name in settings.host_names)]
+        token = secrets.token_urlsafe(32) if settings.cert_file or settings.curve_key else ""
+        # The variables of etcdctl may be those of another cluster.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCDCTL_")}
         with listener:
             self._dashboard = subprocess.Popen(
                 [sys.executable, "-m", "tools.dashboard", *options],
-                env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])},
+                env=environment | {"PYTHONPATH": str(Path(__file__).parents[1]), TOKEN_VARIABLE: token},
                 stdin=subprocess.DEVNULL,
                 pass_fds=(listener.fileno(), *descriptors),
                 # In its own process group it gets no SIGINT from Ctrl-C. It ends with the launcher.
                 process_group=0,
                 preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
             )
-            return f"See the cluster in your browser: {url_of(listener)}"
+            return f"See the cluster in your browser: {url_of(listener, token)}"
+
+
+def dashboard_connection(settings: DashboardConfig, nodes: Sequence[NodeConfig]) -> list[str]:
+    """Return the dashboard's connection flags: for the ZeroMQ ports if its settings fit them, else the client ports."""
+    if settings.curve_key or (all(node.zmq for node in nodes) and not (settings.ca_file or settings.cert_file)):
+        endpoints = [f"tcp://{node.zmq}" for node in nodes if node.zmq]
+    else:
+        endpoints = [node.client_urls[0] for node in nodes]
+    files = {"cacert": settings.ca_file, "cert": settings.cert_file, "key": settings.key_file}
+    files |= {"curve-key": settings.curve_key, "curve-servers": settings.curve_servers}
+    return [f"--endpoints={','.join(endpoints)}", *(f"--{name}={path}" for name, path in files.items() if path)]
 
 
 @app.command()

@@ -17,7 +17,7 @@ from typing import Final
 from protocol.entries import LogPosition
 from protocol.messages.peer import PeerMessage
 from protocol.node import NodeIdentity
-from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from raft.core import Raft
 from raft.pending_writes import Ready
 
@@ -27,6 +27,8 @@ BUSY_ENTRIES_MIN: Final = 10
 BUSY_INTERVAL_MS: Final = 600
 """The time instead if `BUSY_ENTRIES_MIN` entries were added since the last report. Each report wakes four processes."""
 EVENTS_KEPT_MAX: Final = 100
+TERMS_MAX: Final = 6
+"""A state has the terms of this many entries at the end of the log."""
 MESSAGES_MAX: Final = 200
 """Limit of message records in one report."""
 ELECTION_KINDS: Final = frozenset({"RequestVote", "RequestVoteReply", "TimeoutNow"})
@@ -42,6 +44,7 @@ def id_text(member: MemberId) -> str:
 
 def describe_state(core: Raft) -> Record:
     configuration, log, leading = core.configuration, core.log, core.leading
+    tail = log.between(Index(max(log.first_index, log.last.index - TERMS_MAX + 1)), log.last.index)
     return {
         "type": "state",
         "role": core.role.value,
@@ -52,6 +55,7 @@ def describe_state(core: Raft) -> Record:
         "timeout_in_ms": max(0, core.elections.due - core.now) if leading is None else None,
         "first": log.first_index,
         "last": log.last.index,
+        "terms": [entry.term for entry in tail],
         "durable": log.durable,
         "committed": core.commit,
         "applied": core.applied,

@@ -1,38 +1,45 @@
 """The connections and watchers of all members, as the members list them."""
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
-from actd import ActdError, AsyncClient, CallTimedOut
+import psutil
+
+from actd import ActdError, AsyncClient, Member, RequestRefused
+from actd.usage import clients
 from dashboard.keys.text import range_text
-from dashboard.responses import describe
-from protocol.documents.clients import LIST
-
-TIMEOUT_S: Final = 5.0
+from dashboard.logins import Login
 
 
-async def list_members(clients: Mapping[str, AsyncClient]) -> list[dict[str, Any]]:
-    """Return the lists of each member, given a client for each endpoint; `error` says why one is missing."""
-    return list(await asyncio.gather(*(_list_member(endpoint, client) for endpoint, client in clients.items())))
+def own_addresses() -> list[str]:
+    """Return the addresses of the dashboard's connections, as members see them. A name could be anybody's."""
+    found = [connection.laddr for connection in psutil.Process().net_connections("tcp") if connection.raddr]
+    hosts = [(address.ip.removeprefix("::ffff:"), address.port) for address in found]  # grpcio uses IPv6 sockets
+    return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in hosts]
 
 
-async def _list_member(endpoint: str, client: AsyncClient) -> dict[str, Any]:
-    result: dict[str, Any] = {"endpoint": endpoint, "connections": [], "watchers": [], "error": ""}
+async def list_members(login: Login) -> list[dict[str, Any]]:
+    """Return the lists of each member; `error` says why they are missing.
+
+    Raises:
+        RequestRefused: the user is not root, or the server is etcd.
+    """
+    members = await login.members()
+    return list(await asyncio.gather(*map(_list_member, members, members.values())))
+
+
+async def _list_member(member: Member, client: AsyncClient | None) -> dict[str, Any]:
+    missing = {"name": member.name, "connections": [], "watchers": [], "error": "does not answer"}
+    if client is None:
+        return missing
     try:
-        result["member"] = f"{(await client.status(timeout_s=TIMEOUT_S)).member_id:x}"
-        async with client.documents(LIST, timeout_s=TIMEOUT_S) as responses:
-            parts = [part async for part in responses]
-    except CallTimedOut:
-        result["error"] = "does not answer"
-    except ActdError as error:
-        result["error"] = describe(error)[1]
-    else:
-        result["connections"] = [connection.model_dump() for part in parts for connection in part.connections]
-        result["watchers"] = [_with_range(watcher.model_dump()) for part in parts for watcher in part.watchers]
-    return result
-
-
-def _with_range(watcher: dict[str, Any]) -> dict[str, Any]:
-    key, end = bytes.fromhex(watcher.pop("key")), bytes.fromhex(watcher.pop("range_end"))
-    return watcher | {"range": range_text(key, end)}
+        found = await clients(client)
+    except RequestRefused:
+        raise
+    except ActdError:
+        return missing
+    watchers = [
+        one.model_dump() | {"range": range_text(bytes.fromhex(one.key), bytes.fromhex(one.range_end))}
+        for one in found.watchers
+    ]
+    return {"name": member.name, "connections": [one.model_dump() for one in found.connections], "watchers": watchers}

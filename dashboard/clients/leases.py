@@ -3,8 +3,8 @@
 import asyncio
 from typing import Any, Final
 
-from actd import AsyncClient, KeyValue, LeaseTimeResult
-from dashboard.keys.text import key_text
+from actd import AsyncClient, KeyValue, LeaseTimeResult, PermissionDenied
+from protocol.documents.usage import key_text
 
 LEASES_MAX: Final = 500
 """Each lease costs one request to the leader."""
@@ -17,14 +17,21 @@ WAITING_MAX: Final = 100
 
 
 async def read_leases(client: AsyncClient) -> tuple[list[LeaseTimeResult], int]:
-    """Return the first leases, and the number of all."""
+    """Return those of the first leases whose keys the user may read, and the number of all."""
     ids = await client.leases()
     found: list[LeaseTimeResult] = []
     wanted = ids[:LEASES_MAX]
     while len(found) < len(wanted) and sum(len(lease.keys) for lease in found) < READ_KEYS_MAX:
         part = wanted[len(found) : len(found) + min(len(found) + 1, IN_FLIGHT_MAX)]
-        found += await asyncio.gather(*(client.lease_time_to_live(lease, keys=True) for lease in part))
+        found += await asyncio.gather(*(_read_lease(client, lease) for lease in part))
     return [lease for lease in found if lease.ttl_s >= 0], len(ids)
+
+
+async def _read_lease(client: AsyncClient, lease: int) -> LeaseTimeResult:
+    try:
+        return await client.lease_time_to_live(lease, keys=True)
+    except PermissionDenied:
+        return LeaseTimeResult(ttl_s=-1)  # like one that has expired
 
 
 def described(lease: LeaseTimeResult) -> dict[str, Any]:

@@ -4,7 +4,8 @@ import asyncio
 from typing import Any, Final
 
 from actd import AsyncClient, Permission
-from dashboard.keys.text import key_text, range_text
+from dashboard.keys.text import range_text
+from protocol.documents.usage import key_text
 
 ROOT: Final = "root"
 """The role that is allowed to do everything."""

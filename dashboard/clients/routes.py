@@ -1,26 +1,24 @@
 """The API of the view "Clients"."""
 
-from typing import Final
+from typing import Any, Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from actd import PermissionDenied, Unsupported
 from dashboard.clients import leases as lease_lists
 from dashboard.clients import permissions as access_rules
-from dashboard.clients.connections import list_members
+from dashboard.clients.connections import list_members, own_addresses
 from dashboard.keys.text import key_bytes
-from dashboard.logins import client_of, clients_of
+from dashboard.logins import client_of, login_of
 from dashboard.responses import BadRequest, answer
 from dashboard.view import View
 
 
 async def connections(request: Request) -> Response:
     """Return the connections and watchers of each member."""
-    client = client_of(request)
-    names = {f"{member.id:x}": member.name for member in await client.members(linearizable=False)}
-    found = await list_members(clients_of(request).by_member())
-    return answer({"members": [member | {"name": names.get(member.get("member", ""), "")} for member in found]})
+    return answer({"members": await list_members(login_of(request)), "own_addresses": own_addresses()})
 
 
 async def leases(request: Request) -> Response:
@@ -30,10 +28,30 @@ async def leases(request: Request) -> Response:
 
 
 async def locks(request: Request) -> Response:
+    """Return locks and elections. Each participant has the client that keeps its lease alive, if that is known."""
     client = client_of(request)
     found, count = await lease_lists.read_leases(client)
-    read = {"leases": len(found), "keys": sum(len(lease.keys) for lease in found)}
-    return answer({"queues": await lease_lists.read_queues(client, found), "read": read, "count": count})
+    queues = await lease_lists.read_queues(client, found)
+    listed: list[dict[str, Any]] = []
+    why_unknown = ""
+    try:
+        listed = [
+            one for member in (await list_members(login_of(request)) if queues else ()) for one in member["connections"]
+        ]
+    except PermissionDenied:
+        why_unknown = "Only root sees the user and address of a holder."
+    except Unsupported:
+        why_unknown = "etcd does not tell which client keeps a lease alive."
+    owners = {
+        f"{lease:x}": {field: one[field] for field in ("user", "name", "address")}
+        for one in listed
+        for lease in one["leases"]
+    }
+    for queue in queues:
+        for participant in (queue["holder"], *queue["waiting"]):
+            participant["client"] = owners.get(participant["lease"])
+    read = {"leases": len(found), "keys": sum(len(lease.keys) for lease in found), "connections": len(listed)}
+    return answer({"queues": queues, "read": read, "count": count, "why_unknown": why_unknown})
 
 
 async def access(request: Request) -> Response:

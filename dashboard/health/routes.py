@@ -6,17 +6,24 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dashboard.health.findings import findings, full_in
 from dashboard.health.history import HealthHistory
-from dashboard.logins import client_of
+from dashboard.logins import login_of
 from dashboard.responses import BadRequest, answer
 from dashboard.view import View
 
 
-async def history(request: Request) -> Response:
-    """Return the points after the time `after`, and what is wrong now."""
-    await client_of(request).members(linearizable=False)  # refused if a login is necessary
+async def health_of(request: Request) -> HealthHistory:
+    """Return the history to a visitor whom the cluster accepts."""
     health: HealthHistory = request.app.state.health
+    login = login_of(request)
+    if login is not health.observer and not login.user:
+        await login.client.members(linearizable=False)
+    return health
+
+
+async def history(request: Request) -> Response:
+    """Return the points after the time `after`, and when each member's store will be full."""
+    health = await health_of(request)
     try:
         after = float(request.query_params.get("after", "0"))
     except ValueError as error:
@@ -26,8 +33,7 @@ async def history(request: Request) -> Response:
     return answer(
         {
             "points": [point for point in points if point["time"] > after],
-            "findings": [finding._asdict() for finding in findings(points)],
-            "full_in_s": {name: full_in(points, name) for name in names},
+            "full_in_s": {name: health.doctor.full_in_s(name) for name in names},
         }
     )
 

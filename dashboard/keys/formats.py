@@ -11,6 +11,7 @@ SHOWN_BYTES_MAX: Final = 256 * 1024
 """Longer values are cut, and shown as text or hex only."""
 HEX_BYTES_MAX: Final = 16 * 1024
 HEX_LINE_BYTES: Final = 16
+PREVIEW_BYTES: Final = 200
 
 
 class Format(NamedTuple):
@@ -30,6 +31,15 @@ def formats_of(value: bytes) -> list[Format]:
         found.append(Format("Text", text))
     found.append(Format("Hex", hex_dump(value[:HEX_BYTES_MAX])))
     return found
+
+
+def preview_of(value: bytes) -> str:
+    """Return the beginning of a value in one line."""
+    shown = value[:PREVIEW_BYTES]
+    text = _text(shown, is_cut=len(shown) < len(value))
+    if text is not None:
+        return "".join(character if character.isprintable() else "\ufffd" for character in " ".join(text.split()))
+    return "a Kubernetes object" if value.startswith(b"k8s\0") else f"binary: {shown[:24].hex(' ', -2)}"
 
 
 def _structured(value: bytes) -> list[Format]:

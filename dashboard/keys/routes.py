@@ -1,23 +1,28 @@
 """The API of the view "Keys"."""
 
+import asyncio
 from typing import Any, Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from actd import KeyValue, RequestRefused
+from actd import KeyValue, PermissionDenied
 from dashboard.keys import search as keys_search
 from dashboard.keys import writes
-from dashboard.keys.formats import formats_of
+from dashboard.keys.formats import formats_of, preview_of
 from dashboard.keys.history import oldest_revision, read_events, read_versions
-from dashboard.keys.text import key_bytes, key_text
-from dashboard.keys.tree import Entry, permitted_entries, read_level
-from dashboard.logins import client_of, clients_of, user_of
+from dashboard.keys.text import key_bytes
+from dashboard.keys.tree import ENTRIES_MAX, Level, permitted_entries, read_level
+from dashboard.logins import client_of, login_of
 from dashboard.responses import BadRequest, answer, json_body, live
 from dashboard.view import View
-from protocol.errors import ErrorCode
+from protocol.documents.usage import key_text
 
+ROWS_MAX: Final = 50
+ROWS_BYTES_MAX: Final = 4 << 20
+"""A page of a folder's table also ends after values of this size, because only whole values can be read."""
+ROWS_IN_FLIGHT: Final = 5
 TTL_S_MAX: Final = 9_000_000_000
 
 
@@ -32,22 +37,44 @@ def _key(request: Request, name: str = "key") -> bytes:
     return key_bytes(request.query_params.get(name, ""))
 
 
-def _entries(entries: list[Entry]) -> list[dict[str, Any]]:
-    return [{"key": key_text(entry.name), "is_folder": entry.is_folder} for entry in entries]
+async def _level(request: Request, entries_max: int) -> dict[str, Any]:
+    login, prefix = login_of(request), _key(request, "prefix")
+    start, revision = _key(request, "start"), _number(request, "revision")
+    is_restricted = False
+    try:
+        level = await read_level(login.client, prefix, start=start, revision=revision, entries_max=entries_max)
+    except PermissionDenied:
+        if prefix:
+            raise
+        entries = [entry for entry in await permitted_entries(login.client, login.user) if entry.name >= start]
+        level, is_restricted = Level(entries, None, revision), True
+    return {
+        "entries": [{"key": key_text(entry.name), "is_folder": entry.is_folder} for entry in level.entries],
+        "following": None if level.following is None else key_text(level.following),
+        "revision": level.revision,
+        "is_restricted": is_restricted,
+    }
 
 
 async def tree(request: Request) -> Response:
     """Return the entries directly below a prefix."""
-    client, prefix = client_of(request), _key(request, "prefix")
-    try:
-        level = await read_level(client, prefix, start=_key(request, "start"), revision=_number(request, "revision"))
-    except RequestRefused as error:
-        if prefix or error.code != ErrorCode.PERMISSION_DENIED:
-            raise
-        entries = await permitted_entries(client, user_of(request))
-        return answer({"entries": _entries(entries), "following": None, "is_restricted": True})
-    following = None if level.following is None else key_text(level.following)
-    return answer({"entries": _entries(level.entries), "following": following, "revision": level.revision})
+    return answer(await _level(request, ENTRIES_MAX))
+
+
+async def folder(request: Request) -> Response:
+    """Return fewer entries than `tree`, with the size and the beginning of each value."""
+    client, level = client_of(request), await _level(request, ROWS_MAX)
+    entries, read_bytes = level["entries"], 0
+    for at in range(0, len(entries), ROWS_IN_FLIGHT):
+        if read_bytes > ROWS_BYTES_MAX:
+            return answer(level | {"entries": entries[:at], "following": entries[at]["key"]})
+        rows = [entry for entry in entries[at : at + ROWS_IN_FLIGHT] if not entry["is_folder"]]
+        pairs = await asyncio.gather(*(client.get(key_bytes(row["key"]), revision=level["revision"]) for row in rows))
+        for row, pair in zip(rows, pairs, strict=True):
+            if pair is not None:
+                row |= {"size": len(pair.value), "revision": pair.mod_revision, "preview": preview_of(pair.value)}
+                read_bytes += len(pair.value)
+    return answer(level)
 
 
 async def count(request: Request) -> Response:
@@ -121,9 +148,11 @@ async def search(request: Request) -> Response:
 
 
 async def changes(request: Request) -> Response:
-    """Stream the changes of a key, or else below a prefix."""
-    client, key = await clients_of(request).at_leader(), _key(request)
-    return live(keys_search.changes(client, key or _key(request, "prefix"), is_prefix=not key))
+    """Stream the changes of a key, or else below a prefix: those of the last `back` revisions, and all new ones."""
+    client, key = await login_of(request).at_leader(), _key(request)
+    return live(
+        keys_search.changes(client, key or _key(request, "prefix"), _number(request, "back"), is_prefix=not key)
+    )
 
 
 def _field(body: dict[str, Any], name: str, kind: type) -> Any:
@@ -165,7 +194,10 @@ VIEW: Final = View(
     "keys",
     "Keys",
     (
-        *(Route(f"/{page.__name__}", page) for page in (tree, count, value, history, events, oldest, search, changes)),
+        *(
+            Route(f"/{page.__name__}", page)
+            for page in (tree, folder, count, value, history, events, oldest, search, changes)
+        ),
         *(Route(f"/{page.__name__}", page, methods=["POST"]) for page in (put, delete, restore)),
     ),
 )

@@ -2,13 +2,14 @@
 
 import asyncio
 import contextlib
-import itertools
 import time
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, Final
 
-from actd import AsyncClient, WatchEvent
-from dashboard.keys.text import key_text
+from actd import AsyncClient, WatchCompacted, WatchEvent
+from dashboard.keys.formats import preview_of
+from protocol.documents.usage import key_text
 
 FOUND_MAX: Final = 200
 PROGRESS_S: Final = 0.2
@@ -16,10 +17,14 @@ PROGRESS_S: Final = 0.2
 CHECK_TIME_KEYS: Final = 500
 CHANGES_S: Final = 0.25
 CHANGES_MAX: Final = 100
-"""Changes of one message. A full message ends the watch for `GAP_S`."""
+"""So many new changes in one message end the watch for `GAP_S`."""
+SHOWN_MAX: Final = 201
+"""One more than the page keeps, so that it knows that there were more."""
 GAP_S: Final = 4.0
 """Nobody can read so many changes, and a watch of all keys takes a quarter of a busy cluster's rate."""
-PREVIEW_BYTES: Final = 100
+PAST_CHANGES_MAX: Final = 20_000
+PAST_BYTES_MAX: Final = 32 << 20
+"""After so many past changes, or so many bytes of their values, the rest of the past is skipped."""
 
 
 async def search(client: AsyncClient, prefix: bytes, text: bytes, revision: int = 0) -> AsyncGenerator[Any, None]:
@@ -42,28 +47,56 @@ async def search(client: AsyncClient, prefix: bytes, text: bytes, revision: int 
     yield {"keys": found, "scanned": scanned, "done": True, "is_complete": found_count < FOUND_MAX}
 
 
-async def changes(client: AsyncClient, key: bytes, *, is_prefix: bool) -> AsyncGenerator[Any, None]:
+async def changes(client: AsyncClient, key: bytes, back: int, *, is_prefix: bool) -> AsyncGenerator[Any, None]:
     """Yield the changes of a key or below a prefix, several at a time; of too many, only samples.
 
-    The first message of each watch has no events. With `is_after_gap`, changes before it were skipped.
+    They begin `back` revisions ago. The first message of each watch has no events. With `since`, the changes begin
+    at this revision; with `is_after_gap`, changes before it were skipped.
     """
-    for number in itertools.count():
-        async with client.watch(key, None if is_prefix else b"") as watch:
-            yield {"events": [], "is_after_gap": number > 0}
-            while len(events := await _next_events(watch)) < CHANGES_MAX:
-                yield {"events": events}
-        yield {"events": events}
-        await asyncio.sleep(GAP_S)
+    # Any read that the user may make tells the revision.
+    now = (await client.range(key or b"\0", count_only=True)).revision if back else 0
+    start = max(1, now + 1 - back) if back else 0
+    first: dict[str, Any] = {"since": start}
+    open_watch = client.watch_prefix if is_prefix else client.watch
+    while True:
+        try:
+            async with open_watch(key, start_revision=start) as watch:
+                yield {"events": [], **first}
+                async for events in _batches(watch, now):
+                    yield {"events": events}
+        except WatchCompacted as error:
+            start, first = error.compact_revision, {"since": error.compact_revision, "is_compacted": True}
+        else:
+            await asyncio.sleep(GAP_S)
+            start, first = 0, {"is_after_gap": True}
 
 
-async def _next_events(watch: AsyncIterator[WatchEvent]) -> list[dict[str, Any]]:
-    """Return the next event and those of the following `CHANGES_S`, at most `CHANGES_MAX`."""
-    events = [described(await anext(watch))]
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(CHANGES_S):
-            while len(events) < CHANGES_MAX:
-                events.append(described(await anext(watch)))
-    return events
+async def _batches(watch: AsyncIterator[WatchEvent], now: int) -> AsyncIterator[list[dict[str, Any]]]:
+    """Yield an event together with those of the following `CHANGES_S`, until there are too many.
+
+    Events up to the revision `now` are the past. They come at once, and a batch has only the newest of them.
+    """
+    past_count = past_bytes = 0
+    is_too_much = False
+    while not is_too_much:
+        events: deque[WatchEvent] = deque(maxlen=SHOWN_MAX)
+        new_count = 0
+        event = await anext(watch)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CHANGES_S):
+                while True:
+                    events.append(event)
+                    if event.revision > now:
+                        new_count += 1
+                    else:
+                        past_count, past_bytes = past_count + 1, past_bytes + len(event.value)
+                    is_too_much = (
+                        new_count == CHANGES_MAX or past_count > PAST_CHANGES_MAX or past_bytes > PAST_BYTES_MAX
+                    )
+                    if is_too_much:
+                        break
+                    event = await anext(watch)
+        yield [described(event) for event in events]
 
 
 def described(event: WatchEvent) -> dict[str, Any]:
@@ -71,6 +104,6 @@ def described(event: WatchEvent) -> dict[str, Any]:
         "kind": event.kind,
         "key": key_text(event.key),
         "revision": event.revision,
-        "preview": key_text(event.value[:PREVIEW_BYTES]),
+        "preview": preview_of(event.value),
         "size": len(event.value),
     }

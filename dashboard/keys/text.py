@@ -1,24 +1,13 @@
-"""Keys as text for people and browsers, and back. Every key has one text, and no two keys have the same."""
+"""Keys from the text that a browser sends, and ranges as text. `key_text` gives the text of a key."""
 
 import re
 from typing import Final
 
 from dashboard.keys.tree import FROM_KEY, after_prefix
 from dashboard.responses import BadRequest
+from protocol.documents.usage import key_text
 
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(\\))|\\")
-
-
-def key_text(key: bytes) -> str:
-    r"""Return a key with `\xNN` for each byte that is not printable UTF-8, and `\\` for a backslash."""
-    text = key.decode("utf-8", "surrogateescape").replace("\\", "\\\\")
-    if text.isprintable():
-        return text
-    return "".join(character if character.isprintable() else _escaped(character) for character in text)
-
-
-def _escaped(character: str) -> str:
-    return "".join(f"\\x{byte:02x}" for byte in character.encode("utf-8", "surrogateescape"))
 
 
 def key_bytes(text: str) -> bytes:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from typing import Any, Final
 
-from actd import ActdError, AsyncClient
+from actd import ActdError, AsyncClient, ClientClosed
 from protocol.documents.raft import TRACE
 
 QUEUED_MAX: Final = 1000
@@ -35,9 +35,11 @@ async def reports_of_members(clients: Iterable[AsyncClient]) -> AsyncGenerator[R
 
 async def _read(client: AsyncClient, queue: "asyncio.Queue[Report | ActdError]") -> None:
     """Put the reports of one member into the queue."""
-    async with client.documents(TRACE) as trace:
-        try:
+    try:
+        async with client.documents(TRACE) as trace:
             async for report in trace:
                 await queue.put(report.model_dump())
-        except ActdError as error:
-            await queue.put(error)
+    except ClientClosed:
+        pass  # the member was removed
+    except ActdError as error:
+        await queue.put(error)

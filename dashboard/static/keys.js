@@ -36,6 +36,11 @@ function select(entry) {
   go(entry.is_folder ? { prefix: entry.key, key: "" } : { key: entry.key, prefix: "" });
 }
 
+async function selectInTree(entry) {
+  select(entry);
+  await tree.reveal(entry.key);
+}
+
 function go(changes) {
   Object.assign(shown, changes);
   const parameters = new URLSearchParams(Object.entries(shown).filter(([, value]) => value));
@@ -52,7 +57,7 @@ const showDetail = reporting(async () => {
   const place = element("div");
   replace(detail, place);
   if (!shown.key) {
-    endLive = showFolder(place, { prefix: shown.prefix, revision: shown.revision, onSelect: (key) => go({ key, prefix: "" }) });
+    endLive = showFolder(place, { prefix: shown.prefix, revision: shown.revision, onSelect: reporting(selectInTree) });
     return;
   }
   const { key } = shown;

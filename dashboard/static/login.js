@@ -25,7 +25,7 @@ document.getElementById("view").append(
     "form",
     { class: "panel", onsubmit: logIn },
     element("h1", "Log in"),
-    element("p", { class: "soft" }, "This cluster has authentication enabled. Use the name and password of one of its users."),
+    element("p", { class: "soft" }, "Use the name and password of a user of the cluster. If you have started the dashboard with a certificate or password, open the link that it has printed."),
     element("label", "User", user),
     element("label", "Password", password),
     reason,

@@ -21,8 +21,9 @@ const BUSY_TICK_MS = 3000;
 const CONNECT_TIMEOUT_MS = 5000;
 const CONNECTING = "Connecting to the members…";
 const NONE_RUNS = "No member runs. Start or continue the members in the table below.";
-const NONE_REPORTS = "No member answers at the dashboard's ZeroMQ endpoints. Start the members with --listen-zmq-urls.";
-const LEGEND = [["leader", "leader"], ["follower", "follower, with its election timer"], ["candidate", "candidate, asks for votes"], ["committed", "committed entry"], ["durable", "on disk"], ["new", "in memory"], ["sent", "moving: heartbeat or entries"], ["reply", "moving: reply"], ["down", "timeline: down or paused"]];
+const NONE_REPORTS = "No member answers at the dashboard's endpoints. Check --endpoints: they can be the client URLs.";
+const REFUSALS = { 403: "Only users with the role root can watch the members.", 501: "etcd does not report what Raft does; only actd does. The view Health shows its members." };
+const LEGEND = [["leader", "leader"], ["follower", "follower, with its election timer"], ["candidate", "candidate, asks for votes"], ["committed", "committed entry, with its term"], ["durable", "on disk"], ["new", "in memory"], ["sent", "moving: heartbeat or entries"], ["reply", "moving: reply"], ["down", "timeline: down or paused"]];
 
 let cluster = new Cluster();
 /** The recording that is shown, or null. */
@@ -31,6 +32,7 @@ let replay = null;
 let whole = null;
 let live = null;
 
+const view = document.getElementById("view");
 const sentence = element("p", { class: "sentence", "aria-live": "polite" }, CONNECTING);
 const elections = element("ol", { class: "elections" });
 const timeline = new Timeline();
@@ -81,7 +83,7 @@ function showControls({ members, cuts }) {
   dispatchEvent(new Event("memberschange"));
 }
 
-/** A member without a ZeroMQ endpoint sends no reports. The header knows whether it runs. */
+/** A member without an endpoint for the dashboard sends no reports, but it is not known to be down. */
 function markAnswering() {
   for (const member of cluster.members.values()) {
     const answers = answering.has(member.name);
@@ -120,7 +122,7 @@ function draw() {
   const key = `${cluster.elections.size} ${cluster.leader?.id} ${cluster.leader?.term} ${seconds}`;
   if (key === listed) return;
   listed = key;
-  const ago = (at) => (replay ? `at ${duration(at / 1000)}` : `${duration(Math.max(1, (performance.now() - at) / 1000))} ago`);
+  const ago = (at) => (replay ? `at ${duration(at / 1000)}` : `${duration(Math.max(1, Math.floor((performance.now() - at) / 1000)))} ago`);
   showElections(elections, cluster, ago);
   if (!replay) timeline.drawLive(cluster);
 }
@@ -154,10 +156,12 @@ function showLive() {
 function onConnection(state, error) {
   if (state === "lost") replace(source, element("span", { class: "tag bad" }, "not connected"));
   else if (state === "open") replace(source, element("span", { class: "tag good" }, "live"));
-  else if (error) replace(sentence, error.status === 403 ? "Only users with the role root can watch the members." : error.message);
+  else if (error) replace(sentence, REFUSALS[error.status] ?? error.message);
+  view.classList.toggle("refused", state === "failed");
 }
 
 function start(next) {
+  view.classList.remove("refused");
   director.clear();
   stage.clear();
   cluster = next;
@@ -192,7 +196,7 @@ const file = element("input", { type: "file", hidden: true, onchange: reporting(
 const openFile = element("button", { class: "quiet", title: "python -m tools.simulate --seed 7 --record run.trace", onclick: () => file.click() }, "Open a recording…");
 
 replace(
-  document.querySelector("main"),
+  view,
   element("section", { class: "panel stage", "aria-label": "Members and messages" }, element("div", { class: "toolbar" }, source, busy, element("span", { class: "spacer" }), file, openFile), sentence, stage.node, element("ul", { class: "legend" }, LEGEND.map(([kind, text]) => element("li", { class: kind }, text)))),
   element("section", { class: "panel history" }, element("h2", "Elections"), elections),
   element("section", { class: "panel time" }, timeline.node, player),

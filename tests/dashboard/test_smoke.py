@@ -43,7 +43,7 @@ def test_user_changes_a_key_in_the_browser(make_cluster: Callable[..., Cluster],
         assert page.evaluate("document.querySelector('img')") is None
         assert page.errors() == []
         page.call("Network.clearBrowserCache")
-        page.show("/")
+        page.show("/raft")
         page.wait_for("document.querySelector('.ring .leader')")
         assert page.received_bytes() < PAGE_BYTES_MAX
         with cluster.client() as client:

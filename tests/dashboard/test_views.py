@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 from clusters import STABLE_LEADER, START_S, Cluster, free_ports, put_until_acknowledged, running, wait_until
-from dashboard_process import OBSERVE_RAFT_VIEW, Dashboard, running_dashboard
+from dashboard_process import OBSERVE_RAFT_VIEW, Dashboard, add_users, log_in, running_dashboard
 from loads import Load
 
-from actd import Client, Put
+from actd import Client, Put, calls
 from actd.errors import ActdError
 from actd.txn import TxnParts
 from testing.browser import Page, running_browser
@@ -147,6 +147,22 @@ def test_changes_appear_while_they_happen(page: Page, cluster: Cluster) -> None:
     assert page.evaluate("document.querySelectorAll('.events li').length") < OPERATIONS_MAX
 
 
+def test_folder_has_pages_of_bounded_size_and_looks_further_back(page: Page, cluster: Cluster) -> None:
+    with cluster.client() as client:
+        for number in range(7):
+            client.put(f"/large/{number}", b"x" * 1_000_000)
+        put_in_a_row = [client.submit(calls.put("/elsewhere", "")) for _ in range(1001)]
+        for call in put_in_a_row:
+            call.result()
+    page.show("/keys?prefix=/large/")
+    page.wait_for("document.querySelectorAll('.contents tbody tr').length === 5")
+    page.click(".contents button", "Show more")
+    page.wait_for("document.querySelectorAll('.contents tbody tr').length === 7")
+    assert page.text(".events") == ""
+    page.click("button", "Look further back")
+    page.wait_for_text("/large/0", ".events")
+
+
 def test_busy_key_shows_its_last_value(page: Page, cluster: Cluster) -> None:
     """The page reads the key again after changes that it has skipped."""
     with cluster.client() as client:
@@ -231,6 +247,8 @@ def test_names_and_values_are_never_markup(page: Page, cluster: Cluster) -> None
         other.get("/evil")
         for path, place in (
             ("/keys?prefix=/evil/", ".tree"),
+            ("/overview?prefix=/evil/", ".treemap"),
+            ("/keys?prefix=/evil/", ".contents"),
             ("/clients#connections", ".content"),
             ("/clients#leases", ".content"),
             ("/clients#locks", ".content"),
@@ -339,35 +357,35 @@ def test_header_shows_a_killed_follower_before_the_next_metrics(page: Page, clus
     follower = next(name for name in cluster.names if name != cluster.await_leader())
     request = "fetch('/api/cluster/', {headers: {'Dashboard-Session': ''}}).then((one) => one.json())"
     cluster.kill_node(follower)
-    assert follower in [member["name"] for member in page.evaluate(request)["members"] if member["is_down"]]
+    assert follower in [member["name"] for member in page.evaluate(request)["members"] if member["role"] == "down"]
     page.wait_for_text(follower, ".member.down")
     cluster.launch(follower)
     cluster.await_serving(follower)
     page.wait_for("document.querySelector('.member') && !document.querySelector('.member.down')")
 
 
-def test_health_view_survives_a_killed_leader(page: Page, cluster: Cluster, tmp_path: Path) -> None:
+def test_overview_survives_a_killed_leader(page: Page, cluster: Cluster, tmp_path: Path) -> None:
     """It names the dead member under load, and is well again when the member is back."""
-    page.show("/health")
-    page.wait_for_text("Written to the log")
+    page.show("/overview")
+    page.wait_for_text("3 of 3 members answer")
     with Load(cluster).running():
         leader = cluster.await_leader()
         cluster.kill_node(leader)
-        page.wait_for_text(f"{leader} does not answer")
+        page.wait_for_text(f"{leader} is down", ".findings")
         page.wait_for("document.querySelector('.member.leader')")
-        photograph(page, "health", tmp_path)
+        photograph(page, "member-down", tmp_path)
         cluster.launch(leader)
-        page.wait_for(f"!document.body.innerText.includes('{leader} does not answer')")
+        page.wait_for_text("3 of 3 members answer")
 
 
-def test_health_view_says_what_to_do_about_an_alarm(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_overview_says_what_to_do_about_an_alarm(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     """The store has reached its quota."""
     cluster = make_cluster(nodes=1, storage={"quota_bytes": 100_000})
     cluster.start()
     with cluster.client() as client, pytest.raises(ActdError, match="space exceeded"):
         put_many(client, "/full", folders=1, keys=20_000)
     with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
-        page = browser.open(f"{dashboard.url}/health")
+        page = browser.open(dashboard.url)
         page.wait_for_text("No space: writes are refused", ".finding")
         assert "etcdctl alarm disarm" in page.text(".finding")
 
@@ -401,28 +419,13 @@ def test_user_sees_only_what_it_may_read(make_cluster: Callable[..., Cluster], t
     with cluster.client() as client:
         for key in ("/app/a", "/app/b", "/secret"):
             client.put(key, "value")
-        client.auth.user_add("root", "root")
-        client.auth.user_grant_role("root", "root")
-        client.auth.user_add("alice", "wonder")
-        client.auth.role_add("app")
-        client.auth.role_grant_prefix("app", "read", "/app/")
-        client.auth.user_grant_role("alice", "app")
-        client.auth.enable()
+        add_users(client)
     with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
         page = browser.open(f"{dashboard.url}/keys")
-
-        def log_in(user: str, password: str) -> None:
-            page.wait_for("document.activeElement?.name === 'user'")
-            page.evaluate("document.querySelectorAll('input').forEach((input) => (input.value = ''))")
-            page.type(user)
-            page.press("Tab")
-            page.type(password)
-            page.press("Enter")
-
-        log_in("alice", "wrong")
+        log_in(page, "alice", "wrong")
         page.wait_for_text("authentication failed")
         page.evaluate("document.querySelector('[name=user]').focus()")
-        log_in("alice", "wonder")
+        log_in(page, "alice", "wonder")
         page.wait_for_text("a", ".tree")
         page.click(".tree .name", "b")
         page.wait_for_text("value", ".value")
@@ -431,8 +434,11 @@ def test_user_sees_only_what_it_may_read(make_cluster: Callable[..., Cluster], t
         page.wait_for_text("you do not have permission")
         page.show("/clients")
         page.wait_for_text("you do not have permission")
+        page.show("/")
+        page.wait_for_text("1 of 1 member answers")  # the dashboard has no credentials, so it uses alice's
+        assert dashboard.request("overview/findings")[0] == dashboard.request("health/history")[0] == 401
         page.click("button", "Log out alice")
-        log_in("root", "root")
+        log_in(page, "root", "root")
         page.wait_for_text("Log out root")
         page.show("/clients#access")
         page.wait_for_text("/app/*")
@@ -501,8 +507,8 @@ def test_each_view_works_with_a_million_keys(make_cluster: Callable[..., Cluster
         assert dashboard.resident_bytes < 80_000_000
 
 
-def test_member_without_zmq_endpoint_is_shown_as_running(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
-    """It sends no reports. It has no contact only when its client port does not answer either."""
+def test_member_without_zmq_endpoint_is_not_shown_as_down(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """It sends no reports. It has no contact only when the leader does not hear it either."""
     cluster = make_cluster(raft=STABLE_LEADER)
     cluster.start_separately()
     silent = next(name for name in cluster.names if name != cluster.await_leader())
@@ -514,17 +520,16 @@ def test_member_without_zmq_endpoint_is_shown_as_running(make_cluster: Callable[
     with running_dashboard(endpoints) as dashboard, running_browser(tmp_path) as browser:
         page = browser.open(f"{dashboard.url}/raft")
         role = f"tr:has([data-member={silent}]) .role"
-        page.wait_for_text("running, no reports", role)
+        page.wait_for_text("no reports: it has no ZeroMQ endpoint", role)
         photograph(page, "no-reports", tmp_path)
         cluster.kill_node(silent)
         page.wait_for_text("no contact", role)
 
 
 def test_raft_view_says_that_no_endpoint_answers(tmp_path: Path) -> None:
-    """Members that were started without a ZeroMQ port look like this."""
     (port,) = free_ports(1)
     with running_dashboard([f"tcp://127.0.0.1:{port}"]) as dashboard, running_browser(tmp_path) as browser:
-        browser.open(f"{dashboard.url}/raft").wait_for_text("--listen-zmq-urls", ".sentence")
+        browser.open(f"{dashboard.url}/raft").wait_for_text("Check --endpoints", ".sentence")
 
 
 def test_keys_without_majority_load_and_then_say_so(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:

@@ -51,10 +51,13 @@ class ViewRequests(NamedTuple):
 
 HEADER: Final = {"cluster/": 3.0}
 VIEWS: Final = {
+    "overview": ViewRequests(
+        ".load table", "", HEADER | {"overview/findings": 3.0, "overview/load": 3.0, "overview/slow": 5.0}
+    ),
     "raft": ViewRequests(".ring .leader", "raft/events", HEADER),
     "keys": ViewRequests(".tree .name", "keys/changes", HEADER),
     "clients": ViewRequests(".content table", "", HEADER | {"clients/connections": 3.0}),
-    "health": ViewRequests(".finding", "", HEADER | {"health/history": 5.0}),
+    "health": ViewRequests("[aria-label=Members] table", "", HEADER | {"health/history": 5.0}),
 }
 OpenView = Callable[[], contextlib.AbstractAsyncContextManager[None]]
 

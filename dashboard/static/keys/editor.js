@@ -18,15 +18,25 @@ export function editor({ text, hasLease, isNew = false, onCancel, onSave }) {
     element("option", { value: "never" }, "never expires"),
     element("option", { value: "after" }, "expires after … seconds"),
   );
+  const warning = element("p", { class: "invalid", role: "alert", hidden: true });
+  const warn = (reason) => {
+    warning.hidden = !reason;
+    warning.textContent = `The stored value is valid JSON, but this one is not: ${reason}`;
+    button.textContent = reason ? "Save anyway" : label;
+  };
+  value.addEventListener("input", () => warn(""));
   const save = reporting(async () => {
+    const reason = warning.hidden && !jsonError(text) && jsonError(value.value);
+    if (reason) return warn(reason);
     button.disabled = true;
     try {
-      await onSave(value.value, { keep: null, never: 0, after: Number(seconds.value) }[expiry.value]);
+      return await onSave(value.value, { keep: null, never: 0, after: Number(seconds.value) }[expiry.value]);
     } finally {
       button.disabled = false;
     }
   });
-  const button = element("button", { class: "primary", type: "submit", title: "Ctrl+Enter" }, isNew ? "Create" : "Save");
+  const label = isNew ? "Create" : "Save";
+  const button = element("button", { class: "primary", type: "submit", title: "Ctrl+Enter" }, label);
   const onKey = (event) => {
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) form.requestSubmit();
     if (event.key === "Escape") onCancel();
@@ -39,8 +49,19 @@ export function editor({ text, hasLease, isNew = false, onCancel, onSave }) {
     "form",
     { class: "editor", onsubmit: submit, onkeydown: onKey },
     value,
+    warning,
     element("div", { class: "toolbar" }, button, element("button", { type: "button", onclick: onCancel }, "Cancel"), element("span", { class: "spacer" }), expiry, seconds),
   );
   setTimeout(() => isNew || value.focus());
   return form;
+}
+
+/** Return why a text is not JSON, or "" if it is. */
+function jsonError(text) {
+  try {
+    JSON.parse(text);
+    return "";
+  } catch (error) {
+    return error.message;
+  }
 }

@@ -73,7 +73,7 @@ export class Chart {
       svg("line", { class: "grid", x1: LEFT, x2: this.width, y1: y(share * largest), y2: y(share * largest) }),
       svg("text", { x: LEFT - 6, y: y(share * largest) + 4, "text-anchor": "end" }, this.format(share * largest)),
     ]);
-    const minutes = [1, 0.8, 0.6, 0.4, 0.2].map((share) =>
+    const minutes = (this.width < 400 ? [1, 0.6, 0.2] : [1, 0.8, 0.6, 0.4, 0.2]).map((share) =>
       svg("text", { x: x(this.end - share * this.seconds), y: HEIGHT - 4, "text-anchor": share === 1 ? "start" : "middle" }, `−${duration(share * this.seconds)}`),
     );
     const lines = this.series.map((one, number) => [

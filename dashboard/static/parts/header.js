@@ -9,7 +9,8 @@ const place = document.getElementById("cluster");
 const state = element("span", { class: "members" });
 const user = element("span");
 const theme = element("button", { class: "quiet", onclick: switchTheme });
-/** The names of the members whose client port has answered in the last update. */
+const TITLES = { down: "does not answer", unknown: "works, but the dashboard has no endpoint of it" };
+/** The names of the members that were not down in the last update. */
 export let answering = new Set();
 
 function showTheme() {
@@ -27,17 +28,17 @@ function switchTheme() {
 }
 
 function member(one) {
-  const role = one.is_down ? "down" : one.is_leader ? "leader" : one.is_learner ? "learner" : "follower";
-  return element("span", { class: `member ${role}`, title: `${one.name || one.id}: ${one.is_down ? "does not answer" : role}` }, one.name || one.id);
+  const name = one.name || one.id;
+  return element("span", { class: `member ${one.role}`, title: `${name}: ${TITLES[one.role] ?? one.role}` }, name);
 }
 
 async function update() {
   try {
     const cluster = await get("cluster/");
-    answering = new Set(cluster.members.filter((one) => one.name && !one.is_down).map((one) => one.name));
-    const revision = element("span", { class: "revision", title: "Revision of the store" }, "rev ", count(cluster.revision));
+    answering = new Set(cluster.members.filter((one) => one.name && one.role !== "down").map((one) => one.name));
+    const revision = cluster.revision > 0 && element("span", { class: "revision", title: "Revision of the store" }, "rev ", count(cluster.revision));
     replace(state, cluster.members.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })).map(member), revision);
-    replace(user, cluster.user && element("button", { class: "quiet", onclick: logOut }, `Log out ${cluster.user}`));
+    replace(user, session() && element("button", { class: "quiet", onclick: logOut }, `Log out ${cluster.user}`));
   } catch (error) {
     answering = new Set();
     replace(state, element("span", { class: "bad" }, error.status === 401 ? "" : error.message));

@@ -19,6 +19,12 @@ export function setSession(token) {
   else localStorage.removeItem("session");
 }
 
+// The link that `actd dashboard` prints has a login in its fragment, which browsers send to no server.
+if (location.hash.startsWith("#login=")) {
+  setSession(location.hash.slice("#login=".length));
+  history.replaceState(null, "", location.pathname + location.search);
+}
+
 /** Return the JSON that the server answers to a GET of `/api/PATH`. */
 export async function get(path, parameters = {}, options = {}) {
   return (await request(path, parameters, options)).json();

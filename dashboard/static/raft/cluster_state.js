@@ -3,9 +3,9 @@
 const SPANS_MAX = 5000;
 
 /** The label of each status. "stopped" includes crashes, so its label differs from the button for a clean shutdown. */
-export const STATUS_TEXT = { leader: "leader", follower: "follower", candidate: "candidate", stopped: "down", paused: "paused", silent: "no contact", running: "running" };
+export const STATUS_TEXT = { leader: "leader", follower: "follower", candidate: "candidate", stopped: "down", paused: "paused", silent: "no contact", running: "no reports" };
 
-/** Return what a member is now: leader, follower, candidate, stopped, paused, silent, or running if it runs but has sent no report. */
+/** Return what a member is now: leader, follower, candidate, stopped, paused, silent, or running if it has sent no report but is not known to be down. */
 export function statusOf(member) {
   if (member.process === "stopped" || member.process === "paused") return member.process;
   if (member.is_running === false) return "stopped";

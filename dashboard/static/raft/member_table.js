@@ -21,7 +21,7 @@ const ACTIONS = {
   stopped: [["Start", "start", "Start it again with its data"]],
 };
 const HELP = "Kill is a crash. Stop is a clean shutdown: a leader hands over first. Pause freezes a member. Click a line between two members to cut their link.";
-const NO_REPORTS = "running, no reports over ZeroMQ";
+const NO_REPORTS = "no reports: it has no ZeroMQ endpoint";
 const COLUMNS = [["Member"], ["Role"], ["Term", "term"], ["Last", "last"], ["On disk", "durable"], ["Committed", "committed"], ["Applied", "applied"]];
 
 /** The controls that the demo's launcher offers. */
@@ -89,8 +89,8 @@ export class MembersTable {
 
   #row(member, processes) {
     const role = element("td");
-    const numbers = COLUMNS.flatMap(([, field]) => (field ? [[field, element("td", { class: "number mono" })]] : []));
-    const actions = processes && element("td", element("div", { class: "toolbar" }, this.#buttons(member, processes[member.name])));
+    const numbers = COLUMNS.flatMap(([title, field]) => (field ? [[field, element("td", { class: "number mono", "data-title": title })]] : []));
+    const actions = processes && element("td", { class: "wide" }, element("div", { class: "toolbar" }, this.#buttons(member, processes[member.name])));
     return { role, numbers, node: element("tr", element("th", { scope: "row", tabindex: -1, "data-member": member.name }, member.name), role, numbers.map(([, cell]) => cell), actions) };
   }
 

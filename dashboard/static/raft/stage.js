@@ -4,8 +4,10 @@ import { replace, svg } from "../parts/element.js";
 import { STATUS_TEXT, statusOf } from "./cluster_state.js";
 
 const RADIUS = 48;
-const RING = { x: 235, y: 148 };
-const CELLS = 10;
+const RING = matchMedia("(max-width: 700px)").matches ? { x: 130, y: 140 } : { x: 235, y: 148 };
+/** `TERMS_MAX` in `actors/raft/trace.py`. */
+const CELLS = 6;
+const CELL = { width: 21, height: 17 };
 const FRAME_MS = 40;
 const calm = matchMedia("(prefers-reduced-motion: reduce)");
 
@@ -85,13 +87,13 @@ export class Stage {
     this.places = new Map(
       members.map((member, index) => {
         const angle = turn + (2 * Math.PI * index) / members.length;
-        const size = members.length > 1 ? 1 : 0;
+        const size = members.length > 1 ? Math.max(1, members.length / 5.5) : 0;
         return [member.id, { x: size * RING.x * Math.cos(angle), y: size * RING.y * Math.sin(angle) }];
       }),
     );
     const [xs, ys] = ["x", "y"].map((axis) => [...this.places.values()].map((place) => place[axis]));
     const [left, top] = [Math.min(...xs) - RADIUS - 30, Math.min(...ys) - RADIUS - 10];
-    if (members.length) this.node.setAttribute("viewBox", `${left} ${top} ${Math.max(...xs) + RADIUS + 30 - left} ${Math.max(...ys) + RADIUS + 28 - top}`);
+    if (members.length) this.node.setAttribute("viewBox", `${left} ${top} ${Math.max(...xs) + RADIUS + 30 - left} ${Math.max(...ys) + RADIUS + 34 - top}`);
     this.parts = new Map(members.map((member) => [member.id, this.#member(member, this.places.get(member.id))]));
     replace(this.nodes, [...this.parts.values()].map((part) => part.group));
     this.named = members;
@@ -102,7 +104,8 @@ export class Stage {
     const timer = svg("circle", { class: "timer", r: RADIUS + 6, pathLength: 1, transform: "rotate(-90)" });
     const role = svg("text", { class: "role", y: 15 });
     const term = svg("text", { class: "term", y: 31 });
-    const cells = Array.from({ length: CELLS }, (_, at) => svg("rect", { x: (at - CELLS / 2) * 10, y: RADIUS + 14, width: 8, height: 8, rx: 1.5 }));
+    const cell = () => [svg("rect", { x: -CELL.width / 2 + 1, width: CELL.width - 2, height: CELL.height, rx: 3 }), svg("text", { y: 12.5 })];
+    const cells = Array.from({ length: CELLS }, (_, at) => svg("g", { transform: `translate(${(at + 0.5 - CELLS / 2) * CELL.width} ${RADIUS + 13})` }, cell()));
     const title = svg("title");
     const group = svg(
       "g",
@@ -122,14 +125,14 @@ export class Stage {
   #update(member, last, now) {
     const part = this.parts.get(member.id);
     const status = statusOf(member);
-    const shown = `${status} ${member.term} ${last} ${member.last} ${member.committed} ${member.durable}`;
+    const shown = `${status} ${member.term} ${last} ${member.last} ${member.committed} ${member.durable} ${member.terms}`;
     if (shown !== part.shown) {
       part.shown = shown;
       part.group.setAttribute("class", `node ${status}`);
       part.role.textContent = STATUS_TEXT[status];
       part.term.textContent = member.term === undefined ? "" : `term ${member.term}`;
       part.title.textContent = `${member.name}: ${STATUS_TEXT[status]}. Log to ${member.last ?? 0}, committed to ${member.committed ?? 0}, applied to ${member.applied ?? 0}.`;
-      part.cells.forEach((cell, at) => cell.setAttribute("class", entryClass(member, Math.max(last, CELLS) - CELLS + 1 + at)));
+      part.cells.forEach((cell, at) => drawEntry(cell, member, Math.max(last, CELLS) - CELLS + 1 + at));
     }
     const isWaiting = status === "follower" || status === "candidate";
     const left = (member.timeout_in_ms ?? 0) - (now === null ? 0 : now - (member.stateAt ?? now));
@@ -182,6 +185,13 @@ export class Stage {
     const width = 14 + 7 * label.length;
     return svg("g", { class: `message ${kind}` }, svg("rect", { x: -width / 2, y: -11, width, height: 22, rx: 11 }), svg("text", { y: 4.5 }, label));
   }
+}
+
+function drawEntry(cell, member, index) {
+  const term = index <= member.last ? String(member.terms?.at(index - member.last - 1) ?? "") : "";
+  cell.setAttribute("class", entryClass(member, index));
+  cell.lastChild.textContent = term;
+  cell.lastChild.style.fontSize = `${Math.min(11.5, 28 / term.length)}px`;
 }
 
 function entryClass(member, index) {

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 from actd import AsyncClient, KeyValue, RangeResult
 from dashboard.keys.formats import formats_of
 from dashboard.keys.kubernetes import read_object
-from dashboard.keys.text import key_bytes, key_text
+from dashboard.keys.text import key_bytes
 from dashboard.keys.tree import Entry, read_level
 from dashboard.responses import BadRequest
+from protocol.documents.usage import key_text
 
 
 class SortedKeys:
@@ -78,7 +79,7 @@ def test_text_of_key_leads_back_to_key(key: bytes) -> None:
 def test_text_that_reorders_characters_is_escaped() -> None:
     """A key cannot look like another one."""
     assert key_text("a\u202eb".encode()) == r"a\xe2\x80\xaeb"
-    assert key_text("/ключ/é 1\\".encode()) == "/ключ/é 1\\\\"
+    assert key_text("/ключ/é 1\\".encode()) == "/ключ/é 1\\x5c"
 
 
 def test_incomplete_escape_is_refused() -> None:

@@ -6,16 +6,18 @@ from typing import Any
 
 import pytest
 
+from actd.ctl.connection import Connection
 from dashboard.application import STATIC, VIEWS, build_app
 from dashboard.listener import ListenRefused, open_listener, url_of
 from dashboard.settings import DashboardSettings
 
+OPEN = DashboardSettings(Connection("tcp://127.0.0.1:9", 5))
 OWN = {"host": "127.0.0.1:2382"}
 SESSION = OWN | {"dashboard-session": ""}
 
 
 def request(
-    path: str, headers: dict[str, str], method: str = "GET", body: bytes = b""
+    path: str, headers: dict[str, str], method: str = "GET", body: bytes = b"", settings: DashboardSettings = OPEN
 ) -> tuple[int, dict[str, str], bytes]:
     path, _, query = path.partition("?")
     scope: dict[str, Any] = {"type": "http", "method": method, "path": path, "query_string": query.encode()}
@@ -29,7 +31,7 @@ def request(
         sent.append(message)
 
     async def run() -> None:
-        app = build_app(DashboardSettings(("tcp://127.0.0.1:9",)))
+        app = build_app(settings)
         async with app.router.lifespan_context(app):
             await app(scope, receive, send)
 
@@ -66,6 +68,15 @@ def test_api_refuses_requests_that_other_sites_can_send(view: Any) -> None:
         for method in route.methods:
             status, _, body = request(f"/api/{view.name}{route.path}", OWN, method, b"{}")
             assert (status, body) == (403, b"The header dashboard-session is missing.\n")
+
+
+@pytest.mark.parametrize("view", VIEWS, ids=lambda view: view.name)
+def test_credentials_of_the_dashboard_serve_no_route_without_its_token(view: Any) -> None:
+    settings = DashboardSettings(Connection("tcp://127.0.0.1:9", 5, user="root", password="root"), "x" * 20)
+    body = b'{"key": "a", "text": "", "seen_revision": 0, "revision": 1}'
+    for route in view.routes:
+        path = f"/api/{view.name}{route.path}?text=a&key=a&user=a&action=read"
+        assert request(path, SESSION, max(route.methods - {"HEAD"}), body, settings)[0] == 401, path
 
 
 def test_unknown_login_must_log_in_again() -> None:
