@@ -1,6 +1,8 @@
 """The API of the view "Keys"."""
 
 import asyncio
+from datetime import datetime
+from itertools import islice
 from typing import Any, Final
 
 from starlette.requests import Request
@@ -8,6 +10,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from actd import KeyValue, PermissionDenied
+from actd.moments import parse_moment
+from actd.undo import Undo
 from dashboard.keys import search as keys_search
 from dashboard.keys import writes
 from dashboard.keys.formats import formats_of, preview_of
@@ -23,6 +27,7 @@ ROWS_MAX: Final = 50
 ROWS_BYTES_MAX: Final = 4 << 20
 """A page of a folder's table also ends after values of this size, because only whole values can be read."""
 ROWS_IN_FLIGHT: Final = 5
+PLAN_STEPS_MAX: Final = 100
 TTL_S_MAX: Final = 9_000_000_000
 
 
@@ -138,6 +143,15 @@ async def oldest(request: Request) -> Response:
     return answer({"revision": await oldest_revision(client_of(request))})
 
 
+async def moment(request: Request) -> Response:
+    """Return the revision that a text names, which can be a time."""
+    try:
+        found = parse_moment(request.query_params.get("text", ""))
+    except ValueError as error:
+        raise BadRequest(str(error)) from error
+    return answer({"revision": await client_of(request).revision_at(found) if isinstance(found, datetime) else found})
+
+
 async def search(request: Request) -> Response:
     """Stream the keys whose names contain a text."""
     text = _key(request, "text")
@@ -190,14 +204,31 @@ async def restore(request: Request) -> Response:
     return answer({"revision": await writes.restore(client_of(request), key, revision, seen)})
 
 
+async def undo(request: Request) -> Response:
+    """Return the plan to undo a revision. With `seen_revision`, the present of a plan that was shown, carry it out."""
+    body = await json_body(request)
+    prefix, revision = key_bytes(_field(body, "prefix", str)), _field(body, "revision", int)
+    seen = _field(body, "seen_revision", int) if "seen_revision" in body else 0
+    if not (1 < revision < 1 << 63 and 0 <= seen < 1 << 63):
+        raise BadRequest("there is no such revision")
+    overwrite, leased = _field(body, "overwrite", bool), _field(body, "leased", bool)
+    with Undo(client_of(request), prefix, overwrite, leased, revision=seen) as plan:
+        await (plan.plan_return(revision - 1) if _field(body, "with_later", bool) else plan.plan_revert(revision))
+        if seen:
+            await plan.apply()
+            return answer({"written": plan.written})
+        steps = [{"action": step.action, "key": key_text(step.key)} for step in islice(plan.steps(), PLAN_STEPS_MAX)]
+        return answer({"revision": plan.revision, "writes": plan.writes, "total": plan.counts.total(), "steps": steps})
+
+
 VIEW: Final = View(
     "keys",
     "Keys",
     (
         *(
             Route(f"/{page.__name__}", page)
-            for page in (tree, folder, count, value, history, events, oldest, search, changes)
+            for page in (tree, folder, count, value, history, events, oldest, moment, search, changes)
         ),
-        *(Route(f"/{page.__name__}", page, methods=["POST"]) for page in (put, delete, restore)),
+        *(Route(f"/{page.__name__}", page, methods=["POST"]) for page in (put, delete, restore, undo)),
     ),
 )

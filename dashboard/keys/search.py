@@ -7,7 +7,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, Final
 
-from actd import AsyncClient, WatchCompacted, WatchEvent
+from actd import ActdError, AsyncClient, WatchCompacted, WatchEvent
+from actd.calls import prefix_range
 from dashboard.keys.formats import preview_of
 from protocol.documents.usage import key_text
 
@@ -63,12 +64,30 @@ async def changes(client: AsyncClient, key: bytes, back: int, *, is_prefix: bool
             async with open_watch(key, start_revision=start) as watch:
                 yield {"events": [], **first}
                 async for events in _batches(watch, now):
+                    if is_prefix:
+                        with contextlib.suppress(ActdError):  # etcd has no times, and the events matter more
+                            await _add_authors(client, key, events)
                     yield {"events": events}
         except WatchCompacted as error:
             start, first = error.compact_revision, {"since": error.compact_revision, "is_compacted": True}
         else:
             await asyncio.sleep(GAP_S)
             start, first = 0, {"is_after_gap": True}
+
+
+async def _add_authors(client: AsyncClient, prefix: bytes, events: list[dict[str, Any]]) -> None:
+    """Add time and user to events, which are in the order of their revisions."""
+    left = list(events)
+    before: tuple[int, int] | None = (left[-1]["revision"] + 1, 0)
+    while left and before:
+        # A page begins at the next revision that is wanted, so that the rest of a large one is skipped.
+        before = min(before, (left[-1]["revision"] + 1, 0))
+        first = left[0]["revision"]
+        page = await client.changes(*prefix_range(prefix), first_revision=first, before=before, limit=len(left))
+        for change in page.changes:
+            while left and left[-1]["revision"] >= change.revision:
+                left.pop().update(unix_ms=change.unix_ms, user=change.user, is_expiry=change.kind == "expire")
+        before = page.following
 
 
 async def _batches(watch: AsyncIterator[WatchEvent], now: int) -> AsyncIterator[list[dict[str, Any]]]:

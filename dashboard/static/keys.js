@@ -18,14 +18,14 @@ const detail = element("section", { class: "detail", "aria-label": "Selected key
 const results = element("ol", { class: "results", hidden: true });
 const tree = new Tree(() => shown.revision, select);
 const search = element("input", { type: "search", placeholder: "Search keys", "aria-label": "Search keys", title: "Press / to search", onkeydown: onSearchKey, oninput: () => search.value || closeSearch() });
-const revision = element("input", { type: "number", min: 1, placeholder: "now", "aria-label": "Revision to show", onchange: reporting(chooseRevision) });
+const revision = element("input", { placeholder: "now, 42 or 10 minutes ago", "aria-label": "Revision or time to show", onchange: reporting(chooseRevision) });
 const past = element("div", { class: "past", role: "status", hidden: true });
 
 view.append(
   element(
     "aside",
     element("div", { class: "toolbar" }, search, element("button", { onclick: create }, "New key")),
-    element("label", { class: "toolbar soft" }, "At revision", revision),
+    element("label", { class: "toolbar soft" }, "At", revision),
     results,
     tree.node,
   ),
@@ -57,7 +57,7 @@ const showDetail = reporting(async () => {
   const place = element("div");
   replace(detail, place);
   if (!shown.key) {
-    endLive = showFolder(place, { prefix: shown.prefix, revision: shown.revision, onSelect: reporting(selectInTree) });
+    endLive = showFolder(place, { prefix: shown.prefix, revision: shown.revision, onSelect: reporting(selectInTree), onWritten: readAddress });
     return;
   }
   const { key } = shown;
@@ -80,8 +80,17 @@ const showDetail = reporting(async () => {
   endLive = listen("keys/changes", { key }, reporting(showChange));
 });
 
+/** Return a time with the zone of this browser, because the dashboard's can be another. */
+function withZone(text) {
+  const isTimeOfDay = /^\d\d?:[\d:.]+$/.test(text);
+  if (!isTimeOfDay && !/^\d{4}-[\d-]+([T ][\d:.]+)?$/.test(text)) return text;
+  const full = isTimeOfDay || text.length > 10 ? text : `${text} 00:00`;
+  return full + (/GMT([+-]\d{4})/.exec(isTimeOfDay ? new Date() : new Date(full.replace(" ", "T")))?.[1] ?? "");
+}
+
 async function chooseRevision() {
   if (revision.value) {
+    revision.value = (await get("keys/moment", { text: withZone(revision.value.trim()) })).revision;
     const oldest = (await get("keys/oldest")).revision;
     if (Number(revision.value) < oldest) {
       notice(`Revisions before ${count(oldest)} are compacted.`, "bad");

@@ -219,6 +219,28 @@ def test_store_is_shown_as_it_was(page: Page, cluster: Cluster) -> None:
     page.wait_for("document.querySelector('.past').hidden")
 
 
+def test_deletion_in_a_folder_is_seen_at_its_time_and_undone(page: Page, cluster: Cluster, tmp_path: Path) -> None:
+    with cluster.client() as client:
+        for name in ("a", "b", "c"):
+            revision = client.put(f"/undone/{name}", "old").revision
+        (change,) = client.changes("/undone/c").changes
+        page.show("/keys?prefix=/undone/")
+        page.wait_for_text("3 keys at revision")
+        client.delete_prefix("/undone/")
+        client.put("/undone/b", "new")
+        page.wait_for("[...document.querySelectorAll('.author')].filter((one) => one.innerText).length === 7")
+        page.click(".events .delete button", "Undo")
+        page.wait_for_text("stays: changed meanwhile", ".undo")
+        photograph(page, "undo", tmp_path)
+        page.click(".undo button", "Change 2 keys")
+        page.wait_for_text("Changed 2 keys")
+        assert [pair.text for pair in client.get_prefix("/undone/")] == ["old", "new", "old"]
+    page.click("aside label input")
+    page.type(change.time.astimezone().strftime("%H:%M:%S.%f"))
+    page.press("Enter")
+    page.wait_for_text(f"as it was at revision {revision:,}.")
+
+
 def test_change_of_a_changed_key_is_refused(page: Page, cluster: Cluster) -> None:
     with cluster.client() as client:
         client.put("/edited", "one")

@@ -4,6 +4,7 @@ import { element, replace } from "../parts/element.js";
 import { bytes, count } from "../parts/format.js";
 import { get, listen } from "../parts/server.js";
 import { table } from "../parts/table.js";
+import { askToUndo } from "./undo.js";
 
 const SHOWN_MAX = 200;
 /** How many revisions of the whole store are searched for past changes: at first, and at most. */
@@ -12,8 +13,9 @@ const [BACK_MIN, BACK_MAX] = [1000, 1_000_000];
 /**
  * Show a folder in `place`; "" is the whole store. Return a function that ends the live view.
  * @param {(entry: {key: string, is_folder?: boolean}) => void} onSelect called with a key or folder that the user chooses
+ * @param {() => void} onWritten called after an undo
  */
-export function showFolder(place, { prefix, revision, onSelect }) {
+export function showFolder(place, { prefix, revision, onSelect, onWritten }) {
   const size = element("span", { class: "soft" }, "Loading…");
   const contents = element("div", { class: "contents" });
   const changes = element("section");
@@ -38,7 +40,7 @@ export function showFolder(place, { prefix, revision, onSelect }) {
   let stop = () => {};
   const follow = (back) => {
     stop();
-    stop = showChanges(changes, { prefix, back, link, onFurther: back < BACK_MAX && (() => follow(10 * back)) });
+    stop = showChanges(changes, { prefix, back, link, onWritten, onFurther: back < BACK_MAX && (() => follow(10 * back)) });
   };
   if (!revision) follow(BACK_MIN);
   read("")
@@ -55,13 +57,23 @@ export function showFolder(place, { prefix, revision, onSelect }) {
   return () => stop();
 }
 
-function showChanges(place, { prefix, back, link, onFurther }) {
+const timeText = (time) => (time.toDateString() === new Date().toDateString() ? time.toLocaleTimeString() : time.toLocaleString());
+
+function showChanges(place, { prefix, back, link, onWritten, onFurther }) {
   const events = element("ol", { class: "events" });
   const state = element("p", { class: "faint" }, "Connecting…");
   const past = element("p", { class: "faint" });
   replace(place, element("h2", "Changes"), state, events, past);
   const row = (event) =>
-    element("li", { class: event.kind }, element("span", { class: "mono faint" }, count(event.revision)), link(event, event.key), element("span", { class: "mono soft preview" }, event.kind === "delete" ? "deleted" : event.preview));
+    element(
+      "li",
+      { class: event.kind },
+      element("span", { class: "mono faint" }, count(event.revision)),
+      link(event, event.key),
+      element("span", { class: "mono soft preview" }, event.is_expiry ? "expired" : event.kind === "delete" ? "deleted" : event.preview),
+      element("span", { class: "faint author" }, [event.user, event.unix_ms && timeText(new Date(event.unix_ms))].filter(Boolean).join(", ")),
+      element("button", { class: "link", "aria-label": `Undo revision ${event.revision}`, onclick: () => askToUndo({ prefix, revision: event.revision, onDone: onWritten }) }, "Undo"),
+    );
   const onMessage = (message) => {
     if (message.since) {
       events.replaceChildren();
