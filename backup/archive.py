@@ -34,6 +34,8 @@ PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10
 """The end of a table file of RocksDB has its properties, with the random id of the session that has written it."""
 ZSTD_LEVEL: Final = 1
+DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
+"""Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
 
 
 class FileDamaged(ArchiveError):
@@ -206,17 +208,19 @@ class Archive:
                 yield _log_file(f"{log.name.rpartition('/')[0]}/{name}"), zipped.read(name)
 
     def entries(self, part: LogFile, data: bytes) -> list[Entry]:
-        return [Entry(*fields) for fields in msgpack.unpackb(self.decode(part.name, data))]
+        return [Entry(*fields) for fields in msgpack.unpackb(b"".join(self.decode(part.name, data)))]
 
-    def decode(self, name: str, data: bytes) -> bytes:
-        """Return the content of a piece or a log file, or raise `ArchiveError` if no identity decrypts it."""
+    def decode(self, name: str, data: bytes) -> Iterator[bytes]:
+        """Yield the content of a piece or a log file, or raise `ArchiveError` if no identity decrypts it."""
         if name.endswith(names.ENCRYPTED):
             try:
                 data = pyrage.decrypt(data, self._identities)
             except pyrage.DecryptError:
                 whom = "for another key" if self._identities else "with age"
                 raise ArchiveError(f"{name}: is encrypted {whom}; give its private key with --identity FILE") from None
-        return zstd.decompress(data)
+        decompressor = zstd.ZstdDecompressor()
+        for at in range(0, len(data), DECOMPRESSED_AT_ONCE_BYTES):
+            yield decompressor.decompress(data[at : at + DECOMPRESSED_AT_ONCE_BYTES])
 
 
 def _log_file(name: str) -> LogFile:

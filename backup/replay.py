@@ -129,7 +129,8 @@ class Replay:
                     data = self._archive.get(piece.name)
                 except FileDamaged as error:
                     return error
-                file.write_at(file.size(), self._archive.decode(piece.name, data))
+                for part in self._archive.decode(piece.name, data):
+                    file.write_at(file.size(), part)
                 self.on_progress(piece.size)
             file.sync()
         return None

@@ -5,6 +5,7 @@ Both end with their files on disk. It needs three times the store's size in TMPD
 
 import os
 import random
+import resource
 import shutil
 import subprocess
 import sys
@@ -49,14 +50,14 @@ def fill(directory: Path, size_bytes: int) -> Point:
     return Point.of(driver.store.state())
 
 
-def seconds_of(directory: Path, *command: str) -> float:
-    """Run a command that writes the folder `result`, and delete that."""
+def seconds_of(directory: Path, *command: str) -> tuple[float, float]:
+    """Run a command that writes the folder `result`, and delete that. Return its time, and its time on CPUs."""
     os.sync()
-    began = time.monotonic()
+    began, before = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL)
-    took_s = time.monotonic() - began
+    took_s, after = time.monotonic() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
     shutil.rmtree(directory / "result")
-    return took_s
+    return took_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
 @app.command()
@@ -73,13 +74,13 @@ def main(gigabytes: Annotated[float, typer.Option(help="size of the store's file
             list(
                 archive.write_copy(archive.catalog(), Generation(CLUSTER, 1), PosixDisk(directory), "copy", point, 0, 1)
             )
-            copy_s = seconds_of(directory, "sh", "-c", "cp -r --reflink=never copy result && sync result/*")
+            copy_s, copy_cpu_s = seconds_of(directory, "sh", "-c", "cp -r --reflink=never copy result && sync result/*")
             restore = (sys.executable, "-m", "tools.restore", url, "--identity=key", "--data-dir=result")
-            restore_s = seconds_of(directory, *restore)
+            restore_s, restore_cpu_s = seconds_of(directory, *restore)
             shutil.rmtree(directory / "bucket")
             typer.echo(
                 f"{size / 1e9:.2f} GB, {label}: cp {copy_s:.1f} s, restore {restore_s:.1f} s, "
-                f"which is {copy_s / restore_s:.2f} of its speed"
+                f"which is {copy_s / restore_s:.2f} of its speed; on CPUs {copy_cpu_s:.1f} s and {restore_cpu_s:.1f} s"
             )
 
 
