@@ -60,7 +60,9 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
     except passes:
         raise
     except Exception as error:  # obstore's errors have no common base, and a dump after their first paragraph
-        reason = " ".join(str(error).partition("\n\n")[0].split())[:REASON_CHARACTERS_MAX]
+        reason = " ".join(str(error).partition("\n\n")[0].split())
+        reason = re.sub(r"(?<=\S)\?\S+", "", reason)[:REASON_CHARACTERS_MAX]  # a query can have Azure's signature
+        reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
         raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from error
 
 

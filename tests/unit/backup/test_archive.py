@@ -1,6 +1,9 @@
 """The archive restores the moment that is asked for, or names what is wrong; merging and thinning lose no moment."""
 
+import os
 import random
+import subprocess
+import sys
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -271,6 +274,19 @@ def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tm
     with closing(store.engine):
         assert hash_of(store) == history.manifests[history.copies[-1]].hash
     assert not [path for path in (tmp_path / "bucket").rglob("*") if path.stat().st_mode & 0o077]
+
+
+@pytest.mark.parametrize("allows_http", ["true", "false"])
+def test_an_error_of_an_object_store_is_one_line_without_its_signature(allows_http: str) -> None:
+    """It runs in a process of its own, because obstore's threads would break later forks."""
+    variables = {"AZURE_STORAGE_ACCOUNT_NAME": "a", "AZURE_STORAGE_SAS_KEY": "sv=1&sig=secret"}
+    variables |= {"AZURE_STORAGE_ENDPOINT": "http://127.0.0.1:1", "AZURE_ALLOW_HTTP": allows_http}
+    command = [sys.executable, "-m", "tools.backup", "list", "az://container/prefix"]
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+    (line,) = done.stderr.splitlines()
+    assert line.startswith("backup: az://container/prefix: ")
+    assert "secret" not in line
+    assert ("ALLOW_HTTP" in line) == (allows_http == "false")
 
 
 def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
