@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -184,6 +184,46 @@ def test_objects_that_were_deleted_from_the_store_come_back_by_undo(tmp_path: Pa
         assert after.pop("later")
         assert after == before
         machine.run("kubectl -n shop label configmap made-0 still=writable")
+
+
+def test_cluster_is_restored_to_the_second_before_a_deletion(tmp_path: Path) -> None:
+    """Runs the commands of the page. The API server finds its objects, and a watch from before must list anew."""
+    with control_plane(tmp_path, 1, IMAGE, on_actd=True) as (machine,):
+        url, manifest = "file:///var/lib/bucket", machine.kubernetes / "manifests" / "etcd.yaml"
+        pod = yaml.safe_load(manifest.read_text())
+        pod["spec"]["containers"][0]["command"].append(f"--backup-url={url}")
+        (tmp_path / "pod").write_text(yaml.safe_dump(pod))
+        shutil.move(tmp_path / "pod", manifest)
+
+        def await_backup(revision: int) -> None:
+            def has_it() -> bool:
+                listed = machine.run(f"actd backup list {url} || true")
+                return any(int(each) >= revision for each in re.findall(r" to revision (\d+)", listed))
+
+            wait_until(has_it, START_S, machine.logs)
+
+        def objects() -> dict[str, Any]:
+            items = json.loads(machine.run("kubectl -n shop get configmaps -o json"))["items"]
+            return {item["metadata"]["name"]: item for item in items}
+
+        await_backup(1)
+        machine.await_health()
+        machine.run("kubectl create namespace shop")
+        for number in range(5):
+            machine.run(f"kubectl -n shop create configmap made-{number} --from-literal=number={number}")
+        before, time = objects(), datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1)
+        wait_until(lambda: datetime.now(UTC) > time, START_S, "the next second has begun")
+        machine.run(f"{ETCDCTL} del --prefix /registry/configmaps/shop/")
+        seen = int(machine.run("kubectl -n shop create configmap later -o jsonpath={.metadata.resourceVersion}"))
+        await_backup(seen)
+
+        for script in documented("Restore to a time"):
+            machine.run(f"URL={url} TIME={time.isoformat()}\n{script}")
+        machine.await_health()
+        assert objects() == before
+        assert int(machine.run("kubectl -n shop create configmap new -o jsonpath={.metadata.resourceVersion}")) > seen
+        watch = f"/api/v1/namespaces/shop/configmaps?watch=true&resourceVersion={seen}&timeoutSeconds=30"
+        assert '"code":410' in machine.run(f"kubectl get --raw '{watch}'")
 
 
 def test_api_server_starts_with_lists_and_deletes_15000_large_objects(tmp_path: Path) -> None:

@@ -1,9 +1,14 @@
 """`actd restore URL` and `actd backup`: with an archive that a test has written, and with that of a real cluster."""
 
 import contextlib
+import itertools
 import shutil
 import subprocess
 import sys
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -11,15 +16,16 @@ from typing import NamedTuple
 import pyrage
 import pytest
 from archives import GENERATION, START_MS, Recorder
-from clusters import START_S, Cluster, accessible_to_others, free_ports, running, wait_until
+from built_programs import conda_program, program
+from clusters import STABLE_LEADER, START_S, Cluster, accessible_to_others, free_ports, running, wait_until
 from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
 from flag_nodes import ACTD, single_node
 from mounts import SmallDisk
 from typer.testing import CliRunner
 
 from actd import Client, errors
-from backup.archive import Archive
-from backup.bucket import open_bucket
+from backup.archive import Archive, zstd
+from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError
 from backup.reading import read_range
 from config.cluster import StorageConfig
@@ -219,3 +225,101 @@ def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -
     assert (revision, [pair.key for pair in pairs]) == (7, [b"/k/5", b"/k/6", b"/leased"])
     with pytest.raises(ArchiveError, match="ends before that"):
         read_range(*source, BEFORE_THE_DELETION.replace(year=2100), b"", None)
+
+
+# --- the backup of a real cluster ------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def s3_bucket(directory: Path, patches: pytest.MonkeyPatch) -> Iterator[str]:
+    """Run SeaweedFS; return a context with the URL of a bucket, whose credentials are in the environment."""
+    directory.mkdir()
+    names = ("master.port", "volume.port", "filer.port", "s3.port")
+    ports = dict(zip([*names, *(f"{name}.grpc" for name in names)], free_ports(8), strict=True))
+    endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+    variables = {"ENDPOINT_URL": endpoint, "ALLOW_HTTP": "true", "ACCESS_KEY_ID": "id", "SECRET_ACCESS_KEY": "secret"}
+    for name, value in variables.items():
+        patches.setenv(f"AWS_{name}", value)
+    options = [f"-{name}={port}" for name, port in ports.items()]
+    options += ["-s3", "-s3.port.iceberg=0", "-ip=127.0.0.1", "-volume.max=0", "-master.volumeSizeLimitMB=64"]
+    server = Process([conda_program("weed"), "server", f"-dir={directory}", *options], directory / "log")
+
+    def takes_files() -> bool:
+        with contextlib.suppress(OSError, BucketFailed):
+            folder = f"http://127.0.0.1:{ports['filer.port']}/buckets/backups/"
+            with contextlib.suppress(urllib.error.HTTPError):  # it exists
+                urllib.request.urlopen(urllib.request.Request(folder, method="POST")).close()
+            open_bucket("s3://backups").put("ready", b"x" * 10_000)
+            return True
+        return False
+
+    try:
+        wait_until(takes_files, 2 * START_S, lambda: server.log[-3000:])
+        yield "s3://backups/actd"
+    finally:
+        server.kill_tree()
+
+
+def write_until_destroyed(cluster: Cluster, url: str, load_s: float) -> list[tuple[int, float]]:
+    """Put keys until `load_s` after the first copy, then destroy all members. Return revision and time of each put."""
+    puts: list[tuple[int, float]] = []
+    numbers, destroyed = itertools.count(), threading.Event()
+
+    def write() -> None:
+        with cluster.client(timeout_s=3) as client:
+            while not destroyed.is_set():
+                with contextlib.suppress(errors.Unavailable):
+                    puts.append((client.put(f"/load/{next(numbers)}", "x" * 200).revision, time.monotonic()))
+
+    writers = [threading.Thread(target=write) for _ in range(16)]
+    for writer in writers:
+        writer.start()
+    try:
+        archive = Archive(open_bucket(url))
+        wait_until(lambda: any(each.spans for each in archive.catalog().histories.values()), START_S, "a copy")
+        began = time.monotonic()
+        wait_until(lambda: puts and puts[-1][1] > began + load_s, START_S, "the load has run")
+    finally:
+        cluster.kill_everything()
+        destroyed.set()
+        for writer in writers:
+            writer.join()
+    shutil.rmtree(cluster.data)
+    return puts
+
+
+@pytest.mark.parametrize(
+    "place", ["directory", *(pytest.param(place, marks=pytest.mark.long) for place in ("timed directory", "s3"))]
+)
+def test_cluster_that_is_destroyed_under_load_is_restored(
+    place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new cluster has the id and the URL of the old one. Only a run of the `long` tests checks the 2 s."""
+    key, is_timed = tmp_path / "key.txt", place != "directory"
+    with contextlib.ExitStack() as stack:
+        url = stack.enter_context(s3_bucket(tmp_path / "s3", monkeypatch)) if place == "s3" else f"file://{tmp_path}/b"
+        settings = {"url": url, "recipients": [write_key(key)]}
+        cluster = stack.enter_context(running(Cluster(tmp_path / "cluster", raft=STABLE_LEADER, backup=settings)))
+        cluster.start()
+        puts = write_until_destroyed(cluster, url, 5 if is_timed else 2)
+        bucket = open_bucket(url)
+        ancestor = bucket.list("")
+        assert "verified" in run(backup.app, "verify", url, f"--identity={key}")
+        printed = run(restore.app, url, cluster.file, f"--data-dir={cluster.data}", f"--identity={key}")
+        restored = int(printed.partition("Restored revision ")[2].split()[0].rstrip("."))
+        cluster.start("n1")
+        with cluster.client("n1") as client:
+            revisions = {pair.mod_revision for pair in client.get_prefix("/load/", keys_only=True).pairs}
+            assert revisions == set(range(2, restored + 1))
+            assert client.put("new", "x").revision > BILLION
+        lost = [at for revision, at in puts if revision > restored]
+        lost_s = max(lost, default=0) - min(lost, default=0)
+        print(f"{len(lost)} of {len(puts)} puts are lost, those of the last {lost_s:.2f} s")
+        wait_until(lambda: run(backup.app, "list", url).count("restorable from") == 2, START_S, "a new generation")
+        folder = min(ancestor).rsplit("/", 2)[0]
+        assert bucket.list(folder) == ancestor
+        if is_timed:
+            assert lost_s <= 2
+            name = max(name for name in ancestor if "/log/" in name and name.endswith(".age"))
+            decrypted = subprocess.check_output([program("age"), "-d", "-i", key], input=bucket.get(name))
+            assert b"/load/" in zstd.decompress(decrypted)
