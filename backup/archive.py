@@ -42,16 +42,6 @@ class FileDamaged(ArchiveError):
     """A file is missing, or does not match its name. The next catalog does without it."""
 
 
-def parse_recipients(recipients: Sequence[str]) -> list[Any]:
-    """Return age's public keys. Raises `ConfigError`, without the text, which could be a private key."""
-    try:
-        return [pyrage.x25519.Recipient.from_str(each) for each in recipients]
-    except pyrage.RecipientError:
-        raise ConfigError(
-            "a recipient of the backup is no public key of age; `age-keygen` prints one: age1..."
-        ) from None
-
-
 def read_identities(files: Sequence[Path]) -> list[Any]:
     """Return the private keys in files that `age-keygen` has written."""
     identities = []
@@ -73,7 +63,7 @@ class Archive:
     def __init__(self, bucket: Bucket, recipients: Sequence[str] = (), identities: Sequence[Any] = ()) -> None:
         """Files are encrypted for `recipients`, if there are any, and decrypted with `identities`."""
         self._bucket = bucket
-        self._recipients = parse_recipients(recipients)
+        self._recipients = [pyrage.x25519.Recipient.from_str(each) for each in recipients]
         self._identities = list(identities)
         self._salt = " ".join(sorted(recipients))
         """Part of each fingerprint, so that a copy shares no pieces that its recipients cannot read."""

@@ -1,6 +1,7 @@
 """Where an archive is kept: an object store, or a directory. All calls block, and none is conditional."""
 
 import os
+import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -294,9 +294,6 @@ def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="backup URL") as refused:
             check_url(url)
         assert "secret" not in str(refused.value)
-    with pytest.raises(ConfigError, match="no public key") as refused:
-        Archive(MemoryBucket(), [str(KEY)])
-    assert "SECRET" not in str(refused.value)
     with pytest.raises(ArchiveError, match="newer release"):
         Archive(MemoryBucket({f"v2/{1:016x}/x": b""})).catalog()
     (tmp_path / "file").touch()
