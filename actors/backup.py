@@ -377,7 +377,7 @@ class BackupActor:
         replay = Replay(self._archive, self._disk, self._open_engine)
         replay.on_progress = self._space_check()
         try:
-            last: Point = yield partial(replay.verify, self._generation, path=path)
+            last: Point = yield partial(replay.verify, self._generation, path=path, minds_gaps=False)
         except (ArchiveError, Corruption) as error:
             if not self._is_whole:
                 return False

@@ -13,24 +13,6 @@ START_MS = 1_800_000_000_000
 GENERATION = Generation(CLUSTER, START_MS)
 
 
-class MemoryBucket(dict[str, bytes]):
-    """A bucket in a dict."""
-
-    def list(self, prefix: str) -> dict[str, int]:
-        return {name: len(data) for name, data in self.items() if name.startswith(prefix)}
-
-    def get(self, name: str) -> bytes:
-        if name not in self:
-            raise FileNotFoundError(name)
-        return self[name]
-
-    def put(self, name: str, data: bytes) -> None:
-        self[name] = data
-
-    def delete(self, name: str) -> None:
-        self.pop(name, None)
-
-
 class Recorder(StoreDriver):
     """Archives its entries on request."""
 

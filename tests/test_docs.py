@@ -128,7 +128,10 @@ def test_every_message_is_documented() -> None:
 
 
 def test_every_configuration_key_has_a_description() -> None:
-    shipped = tomllib.loads((ROOT / "cluster.toml").read_text())
+    text = (ROOT / "cluster.toml").read_text()
+    # The backup has no useful default, so its section is a comment.
+    backup = text[text.index("# [backup]") :].partition("\n\n")[0]
+    shipped = tomllib.loads(text + re.sub("(?m)^# ", "", backup))
     for section, field in ClusterConfig.model_fields.items():
         assert section in shipped, section
         model = docs.section_of(field)

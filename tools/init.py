@@ -10,9 +10,13 @@ import shutil
 from typing import Annotated, Final
 
 import typer
+from pydantic import ValidationError
 
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
+from config.backup import BackupConfig
 from config.flags.translation import plan
+from config.flags.values import split
+from config.loader import describe
 from protocol.entries import LogMark
 from protocol.errors import ConfigError
 from raft.configuration import founding_configuration
@@ -54,6 +58,17 @@ def write_first_data(node: NodeDirectory, source: Source | None) -> None:
     fresh.rename(node.data)
 
 
+def backup_flags(url: str, recipients: str) -> dict[str, str]:
+    """Return the lines for the node's configuration, or raise `ConfigError` before a wrong one is written."""
+    try:
+        if url or recipients:
+            BackupConfig(url=url, recipients=tuple(split(recipients)))
+    except ValidationError as error:
+        problem = error.errors()[0]
+        raise ConfigError(f"--backup-{problem['loc'][0]}: {describe(problem)}") from None
+    return {flag: value for flag, value in (("backup-url", url), ("backup-recipients", recipients)) if value}
+
+
 @app.command()
 def main(
     host: Annotated[str, typer.Option(help="IP address or name by which clients and members reach this machine")],
@@ -63,6 +78,8 @@ def main(
         str, typer.Option(help="of the certificates, which are renewed after two thirds of it")
     ] = "365d",
     systemd: console.Systemd = False,
+    backup_url: Annotated[str, typer.Option(help="place of the continuous backup, also for the nodes that join")] = "",
+    backup_recipients: Annotated[str, typer.Option(help="public keys of age for it, separated by commas")] = "",
     restore: Annotated[str, typer.Option(help="URL of a continuous backup to begin with")] = "",
     to: To = "",
     identity: Identities = None,
@@ -76,6 +93,9 @@ def main(
         raise ConfigError("--to, --identity and --generation need --restore URL")
     if restore and node.config.exists() and not founding.exists():
         raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")
+    shared = backup_flags(backup_url, backup_recipients)
+    if shared and node.config.exists() and not shared.items() <= node.shared_flags().items():
+        raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
     source = Source(restore, to, identity, generation) if restore else None
     if not node.config.exists():
         if node.data.exists():
@@ -84,7 +104,8 @@ def main(
         node.path.mkdir(parents=True, exist_ok=True)
         founding.touch()
     if founding.exists():
-        node.create(own, [own], node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s))
+        authorities = node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s)
+        node.create(own, [own], authorities, shared)
         if not node.has_data or (node.data / RESTORING_DIR).exists():
             write_first_data(node, source)
         founding.unlink()

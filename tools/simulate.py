@@ -34,6 +34,7 @@ from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
 from testing.simulator.raft_core.run import run_core_seed
 from testing.simulator.runs.auth import run_auth_seed
+from testing.simulator.runs.backup import run_backup_seed
 from testing.simulator.runs.bursts import run_burst_seed
 from testing.simulator.runs.dashboard_recording import Recording
 from testing.simulator.runs.leases import run_lease_seed
@@ -62,6 +63,7 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "upgrades": run_upgrade_seed,
     "spares": run_spare_seed,
     "repair": run_repair_seed,
+    "backup": run_backup_seed,
 }
 """Workloads for whole nodes other than keys, by option name."""
 _FAULTS_HELP: Final = f"Kinds: {', '.join(FAULT_KINDS)}."
@@ -93,6 +95,7 @@ def main(
     upgrades: Annotated[bool, typer.Option(help="Members change to a planted next release, and back.")] = False,
     spares: Annotated[bool, typer.Option(help="Spares replace voters that are cut off.")] = False,
     repair: Annotated[bool, typer.Option(help="Files are damaged, and members repair themselves.")] = False,
+    backup: Annotated[bool, typer.Option(help="The leader writes a backup, and every moment is restored.")] = False,
     _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
     minimize: Annotated[bool, typer.Option(help="Reduce the first failing run to a smaller one.")] = False,
     status: Annotated[bool, typer.Option(help="Print one line per event (only with --seed).")] = False,
@@ -118,6 +121,7 @@ def main(
         upgrades=upgrades,
         spares=spares,
         repair=repair,
+        backup=backup,
         nodes=nodes,
         clients=clients,
         ticks=ticks,
@@ -131,15 +135,18 @@ def main(
     _check_mode(options, minimize=minimize)
     console, began = Console(stderr=True), time.perf_counter()
     if seed is not None:
-        reports = [
-            _timed(seed, options, print if status else None) if record is None else _record(seed, options, record)
-        ]
-        _print_settings(console, reports[0])
+        reports = [_run_one(console, seed, options, print if status else None, record)]
     else:
         until = math.inf if seconds is None else time.monotonic() + seconds
         reports = _run_range(console, _parse_range(seeds or ""), options, jobs, until)
     _print_summary(console, reports, time.perf_counter() - began)
     _exit_if_failed(console, reports, options, minimize=minimize)
+
+
+def _run_one(console: Console, seed: int, options: Options, show: Show | None, record: Path | None) -> Report:
+    report = _timed(seed, options, show) if record is None else _record(seed, options, record)
+    _print_settings(console, report)
+    return report
 
 
 def _exit_if_failed(console: Console, reports: list[Report], options: Options, *, minimize: bool) -> None:

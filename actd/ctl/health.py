@@ -15,6 +15,7 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit
 from actd.ctl.output import Json, note, print_json, print_line, print_table, progress
 from actd.doctor import ROOT_ONLY_KINDS, Doctor, Finding, MemberReading, Reading
+from actd.doctor.backup import backup_state
 from actd.doctor.findings import tolerance_text
 from actd.units import size_text
 from protocol.release import describe
@@ -99,6 +100,7 @@ def _summary(reading: Reading) -> dict[str, Any]:
         "is_version_held": version.get("held") == "true",
         "alarms": reading.alarms,
         "repairs": _repairs(reading),
+        "backup": state._asdict() if (state := backup_state(reading)) else None,
     }
 
 
@@ -123,6 +125,7 @@ def status(connection: Connection, as_json: Json = False) -> None:
         lines.append(
             f"Revision {summary['revision']}, cluster version {version}, alarms: {', '.join(reading.alarms) or 'none'}."
         )
+        lines += [state.text] if (state := backup_state(reading)) else []
         lines += [f"{each.name}: {each.error}" for each in reading.members if each.error]
         for line in (*lines, *map(_story, summary["repairs"])):
             print_line(line)

@@ -1,14 +1,17 @@
 """The rules by which readings become findings. docs/doctor.md lists them with their thresholds.
 
-Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause.
+Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause. Only a gap
+in the backup is named for a day.
 """
 
+import shlex
 import statistics
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from itertools import permutations
 from typing import Final, Literal, NamedTuple
 
+from actd.doctor.backup import backup_state, time_text
 from actd.doctor.reading import SILENT_S, MemberReading, Reading
 from actd.units import duration_text, size_text
 from protocol.documents.usage import OTHERS, Load, key_text
@@ -58,7 +61,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         return [Finding("unreachable", "bad", "No member answers", "; ".join(reasons), remedy)]
     earlier = {finding.title for finding in _passing(before)} if before is not now else set()
     found = [*_absent(now), *(finding for finding in _passing(now) if finding.title in earlier)]
-    found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now)]
+    found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
@@ -343,6 +346,38 @@ def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
             remedy, steps = "Replace the file; the member loads it without a restart:", ("actd keygen --help",)
         title = f"A certificate of {member.name} expires"
         yield Finding("certificate", "bad" if end - now < 7 * DAY_S else "warn", title, evidence, remedy, steps)
+
+
+# --- the backup ----------------------------------------------------------------------------------------
+
+
+def _backup(reading: Reading) -> Iterator[Finding]:
+    state = backup_state(reading)
+    if state is None:
+        return
+    others = [each for each in reading.answering if {"url": state.url} not in each.labels("actd_backup_info")]
+    if others := [each for each in others if each in reading.voters]:
+        evidence = f"Only the leader writes it, and {state.url} is not in the settings of {_names(others)}."
+        remedy = "Give every member the same --backup-url, and restart them one by one."
+        severity: Literal["bad", "warn"] = "bad" if state.lag_s is None and reading.leader else "warn"
+        yield Finding("backup_differs", severity, "The members differ in their backup", evidence, remedy)
+    url, in_log = shlex.quote(state.url), "The leader's log has the reason, as"
+    if "version" in state.failing:
+        evidence, remedy = "It needs cluster version 0.3.", "Upgrade all members, and let the version rise:"
+        yield Finding("backup_late", "bad", "The backup has not begun", evidence, remedy, ("actdctl upgrade resume",))
+    elif state.is_late and (state.failing or state.to_revision is not None):  # the first copy can take long
+        remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."
+        yield Finding("backup_late", "bad", "The backup is late", state.text, remedy)
+    elif set(state.failing) - {"log"}:
+        yield Finding("backup_failing", "warn", "A task of the backup fails", state.text, f"{in_log} backup_failed.")
+    if state.gap_time is not None and reading.time - (state.from_time or 0) < DAY_S:
+        evidence = f"No moment between {time_text(state.gap_time)} and {time_text(state.from_time or 0)} is restorable."
+        remedy = "It is closed, and all later moments are safe. To see what there is:"
+        yield Finding("backup_gap", "warn", "The backup has a gap", evidence, remedy, (f"actd backup list {url}",))
+    if state.has_failed_verification:
+        remedy = f"{in_log} backup_verification_failed. A new copy follows by itself. To check again:"
+        steps = (f"actd backup verify {url}",)
+        yield Finding("backup_damaged", "bad", "The backup has failed its verification", state.text, remedy, steps)
 
 
 # --- clients -------------------------------------------------------------------------------------------

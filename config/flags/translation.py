@@ -448,7 +448,7 @@ def usage_table(settings: Settings) -> dict[str, Any]:
 
 
 def backup_table(settings: Settings) -> dict[str, Any] | None:
-    given = {key: flag for key, flag in BACKUP_FLAGS.items() if settings.given.get(flag)}
+    given = {key: flag for key, flag in BACKUP_FLAGS.items() if settings.text(flag) not in ("", FLAGS[flag].default)}
     if given and "url" not in given:
         raise ConfigError(f"{settings.source(min(given.values()))}: there is no backup; set --backup-url too")
     table = {key: (settings.parts if key == "recipients" else settings.text)(flag) for key, flag in given.items()}

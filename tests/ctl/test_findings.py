@@ -41,6 +41,39 @@ def kinds(*members: MemberReading) -> list[str]:
     return [each.kind for each in diagnose(Reading(NOW - 3, members), Reading(NOW, members), lambda _name: None)]
 
 
+BACKUP = 'actd_backup_info{url="s3://b"} 1'
+RESTORABLE = (
+    'actd_backup_restorable_revision{{end="from"}} 2;actd_backup_restorable_revision{{end="to"}} 9;'
+    'actd_backup_restorable_timestamp_seconds{{end="from"}} {0};'
+    'actd_backup_restorable_timestamp_seconds{{end="to"}} {0}'
+).format
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        (f"{RESTORABLE(NOW)};actd_backup_lag_seconds 10", ""),
+        (f"{RESTORABLE(NOW)};actd_backup_lag_seconds 11", "backup_late"),
+        ("actd_backup_lag_seconds 600", ""),  # the first copy
+        ('actd_backup_lag_seconds 11;actd_backup_failing{task="log"} 1', "backup_late"),
+        ('actd_backup_lag_seconds 0;actd_backup_failing{task="version"} 1', "backup_late"),
+        ('actd_backup_lag_seconds 0;actd_backup_failing{task="tidy"} 1', "backup_failing"),
+        (f"{RESTORABLE(NOW - 60)};actd_backup_gap_timestamp_seconds 5", "backup_gap"),
+        (f"{RESTORABLE(NOW - 2 * DAY_S)};actd_backup_gap_timestamp_seconds 5", ""),
+        ("actd_backup_verification_failed 1", "backup_damaged"),
+        ('actd_backup_info{url="s3://other"} 1', "backup_differs"),
+    ],
+)
+def test_the_leaders_metrics_of_the_backup(lines: str, expected: str) -> None:
+    leader = member(1, lines if "backup_info" in lines else f"{BACKUP};{lines}")
+    assert kinds(leader, member(2, BACKUP), member(3, BACKUP)) == expected.split()
+
+
+def test_a_leader_without_the_backup_of_the_others_is_bad() -> None:
+    reading = Reading(NOW, (member(1), member(2, BACKUP), member(3, BACKUP)))
+    assert [each[:2] for each in diagnose(reading, reading, lambda _name: None)] == [("backup_differs", "bad")]
+
+
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [

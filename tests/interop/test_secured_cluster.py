@@ -83,10 +83,10 @@ class Machines:
 @contextmanager
 def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
     """Two machines join at the same time, with the line that `init` prints."""
-    machines = Machines(directory)
+    machines, backup = Machines(directory), f"--backup-url={(directory / 'bucket').as_uri()}"
     with cluster_slot():
         try:
-            first = machines.run(0, "init", *machines.address(0), f"--lifetime={lifetime}")
+            first = machines.run(0, "init", *machines.address(0), f"--lifetime={lifetime}", backup)
             wait_until(lambda: "users/root/env" in first.log, WAIT_S, lambda: first.log)
             line = next(shlex.split(line) for line in first.log.splitlines() if line.startswith("    actd join"))
             machines.token = line[-1]
@@ -103,6 +103,12 @@ def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     with founded(tmp_path_factory.mktemp("machines"), "365d") as cluster:
         yield cluster
+
+
+def test_nodes_that_join_take_over_the_backup(machines: Machines) -> None:
+    first, *others = (node.settings().text("backup-url") for node in machines.nodes)
+    assert first.startswith("file:///")
+    assert others == [first, first]
 
 
 def command(app: Command, *arguments: str, status: int = 0) -> str:

@@ -36,6 +36,7 @@ from tools.pki.authorities import Authorities, Side
 
 CLIENT_PORT: Final = 2379
 RENEWAL_LIFE_LEFT: Final = 1 / 3
+SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-recipients")
 CONFIG: Final = """\
 # One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help`.
 name: {name}
@@ -192,8 +193,15 @@ class NodeDirectory:
     def has_data(self) -> bool:
         return (self.data / IDENTITY_FILE).exists()
 
-    def create(self, own: Member, members: Sequence[Member], authorities: Authorities) -> None:
-        """Write the files that are missing or out of date, except the data."""
+    def shared_flags(self) -> dict[str, str]:
+        """Return the settings that a node which joins takes over."""
+        given = self.settings().given
+        return {flag: given[flag] for flag in SHARED_FLAGS if given.get(flag)}
+
+    def create(
+        self, own: Member, members: Sequence[Member], authorities: Authorities, shared: dict[str, str] | None = None
+    ) -> None:
+        """Write the files that are missing or out of date, except the data. `shared` is as `shared_flags`."""
         self.path.mkdir(parents=True, exist_ok=True)
         for path in (self.pki, self.root.path.parent, self.root.path):
             path.mkdir(exist_ok=True, mode=0o700)
@@ -207,7 +215,8 @@ class NodeDirectory:
         }  # fmt: skip
         if not self.config.exists():
             quoted = {key: json.dumps(str(value), ensure_ascii=False) for key, value in values.items()}
-            write_file(self.config, CONFIG.format_map(quoted).encode(), 0o644)
+            more = [f"{flag}: {json.dumps(value)}\n" for flag, value in (shared or {}).items() if flag in SHARED_FLAGS]
+            write_file(self.config, "".join([CONFIG.format_map(quoted), *more]).encode(), 0o644)
         self.merge(authorities)
         self.remember(members)
 

@@ -196,7 +196,7 @@ class Keeper:
         # Read after the change: a rotation that these authorities lack finds the new member in the list.
         authorities = self._node.authorities()
         authorities.check_token(request.token)
-        return port.Reply(authorities=authorities, members=list(members))
+        return port.Reply(authorities=authorities, members=list(members), shared_flags=self._node.shared_flags())
 
     def _renew_user(self, user: str, request: port.Renew) -> port.Reply:
         authorities = self._node.authorities()

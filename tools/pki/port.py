@@ -68,6 +68,7 @@ class Reply(BaseModel):
     """To `Hello`: of the members' authorities. To `Merge`: of both signers. To `Renew`: the CAs, and the new chain."""
     authorities: Authorities | None = None
     members: list[Member] = []
+    shared_flags: dict[str, str] = {}
 
 
 def keeper_address(url: str, above: int = ABOVE_PEER_PORT) -> Address:

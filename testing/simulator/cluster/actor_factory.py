@@ -101,6 +101,8 @@ class ProductionActorFactory:
         """Return a snapshot sender, receiver or exporter."""
         if request.helper == "snapshot_sender":
             return SnapshotSender(identity, node.faulty_disk, request.arguments)
+        if request.helper == "backup" and node.world.make_backup is not None:
+            return node.world.make_backup(node, request.arguments)
         if request.helper == "snapshot_exporter":
             disk = node.faulty_disk
             return SnapshotExporter(disk, lambda path: SimEngine(disk, path), request.arguments)

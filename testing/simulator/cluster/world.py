@@ -10,7 +10,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 
-from actors.runtime.actor import Source
+from actors.runtime.actor import Actor, Source
 from actors.runtime.effects import Log
 from config.cluster import ClusterConfig
 from protocol.entries import EntryKind
@@ -87,6 +87,8 @@ class World:
         self.has_wall_clocks = seed % 10 == 7
         """Whether members ping each other and put times into the log. This changes a run, so the other seeds, which
         tests have chosen for what happens in them, stay without. A mode can set it before the nodes start."""
+        self.make_backup: Callable[[SimNode, dict[str, object]], Actor] | None = None
+        """Makes the backup actor from its arguments, in a mode that has a bucket."""
         self.has_wrong_clock = len(self.initial_members) >= 3 and self.rng("wrong clock").random() < 0.7
         """Whether the wall clock of the first machine is wrong by years."""
         self.network = PeerNetwork(self.rng("network"), fault_plan.network)

@@ -1,6 +1,8 @@
 """The options of a simulated run: its mode, its length, and what is fixed instead of drawn from the seed."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from config.cluster import ClusterConfig
 from testing.simulator.faults.plan import FaultPlan
@@ -34,6 +36,10 @@ class Options:
     """Spares replace voters (`testing.simulator.runs.spares`). `nodes` counts only voters."""
     repair: bool = False
     """Files are damaged, and members repair themselves (`testing.simulator.runs.repair`)."""
+    backup: bool = False
+    """The leader writes a backup into a bucket with faults (`testing.simulator.runs.backup`)."""
+    on_world: Callable[[Any], None] | None = None
+    """Gets the world before its nodes start, so that one mode can add to another."""
     nodes: int | None = None
     ticks: int = 100
     """Length of the fault phase; a tick is a tenth of an election timeout."""

@@ -53,6 +53,8 @@ class Report:
 
 
 def new_report(world: World, options: Options) -> Report:
+    if options.on_world is not None:
+        options.on_world(world)
     return Report(
         world.seed,
         nodes=len(world.config.nodes),

@@ -47,6 +47,10 @@ class FaultyDisk:
         self._operations_left = None
         self._fail_sync = False
 
+    def wait(self, duration_us: int) -> None:
+        """Let the current turn or background job take longer."""
+        self._waited_us += duration_us
+
     def take_waited_us(self) -> int:
         """Return the duration of all syncs since the last call."""
         waited, self._waited_us = self._waited_us, 0

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pyrage
 import pytest
-from archives import GENERATION, START_MS, MemoryBucket, Recorder
+from archives import GENERATION, START_MS, Recorder
 
 from backup import plans
 from backup.archive import Archive
@@ -26,6 +26,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import KV, KV_END
 from storage.mvcc.store import MvccStore
+from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 

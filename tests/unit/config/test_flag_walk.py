@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import pyrage
 import pytest
 from node_plans import LISTEN, planned, settings_of, warned
 
@@ -88,6 +89,14 @@ REQUIRED_FLAGS |= {
 SAMPLES["log-rotation-config-json"] = '{"maxsize": 7}'
 SAMPLES["cipher-suites"] = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
 SAMPLES["initial-cluster"] = "n7=http://127.0.0.1:7,n8=http://127.0.0.1:8"
+SAMPLES |= {
+    "backup-url": "s3://bucket",
+    "backup-keep": "7d",
+    "backup-recipients": str(pyrage.x25519.Identity.generate().to_public()),
+    "backup-verify-every": "1d",
+    "backup-identity-file": __file__,
+}
+REQUIRED_FLAGS |= {name: ("--backup-url=s3://b",) for name in FLAGS if re.match("backup-(?!url)", name)}
 COUNTERPARTS = {
     **dict.fromkeys(("cert-file", "key-file"), (*HTTPS, "--cert-file=/c", "--key-file=/k")),
     "peer-cert-file": ("--peer-key-file=/k",),

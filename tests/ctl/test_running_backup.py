@@ -1,0 +1,114 @@
+"""The backup of a real node outlasts crashes, outages and damage, says so, and never continues a forked history."""
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+from clusters import wait_until
+from command_line import ctl
+from flag_nodes import FlagNode, single_node
+
+from actd import ActdError, Client
+from backup.archive import Archive
+from backup.bucket import open_bucket
+
+pytestmark = pytest.mark.processes
+
+
+class Backed:
+    """A node with a backup in a directory."""
+
+    def __init__(self, node: FlagNode, bucket: Path) -> None:
+        self.node, self.bucket = node, bucket
+        self.url = next(each for each in node.arguments if each.startswith("--listen-client")).partition("=")[2]
+        self.client = Client(node.zmq, timeout_s=60)
+
+    def start(self, *flags: str) -> None:
+        self.node.arguments += flags
+        self.node.start()
+        self.node.await_ready()
+
+    def await_metric(self, name: str, least: float = 1, **labels: str) -> None:
+        def has() -> bool:
+            with contextlib.suppress(ActdError):
+                return (self.client.metrics().value(name, **labels) or 0) >= least
+            return False
+
+        wait_until(has, 60, lambda: f"{name} {labels} is {least}; the log:\n{self.node.log[-3000:]}")
+
+    def put_and_await(self) -> int:
+        revision = self.client.put("key", "value").revision
+        self.await_metric("actd_backup_restorable_revision", revision, end="to")
+        return revision
+
+    def files(self) -> set[Path]:
+        return {path for path in self.bucket.rglob("*") if path.is_file()}
+
+    def last_revisions(self) -> list[int]:
+        """Of each generation."""
+        return [each.end.revision for each in Archive(open_bucket(self.bucket.as_uri())).catalog().histories.values()]
+
+
+@pytest.fixture
+def backed(tmp_path: Path) -> Iterator[Backed]:
+    backed = Backed(single_node(tmp_path), tmp_path / "bucket")
+    backed.node.arguments.append(f"--backup-url={backed.bucket.as_uri()}")
+    with contextlib.closing(backed.node), backed.client:
+        yield backed
+
+
+def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(backed: Backed) -> None:
+    backed.start("--corrupt-check-time=100ms", "--backup-verify-every=1s")
+    revision = backed.put_and_await()
+    files, applied = backed.files(), backed.client.status().raft_index
+    backed.await_metric("etcd_server_proposals_applied_total", applied + 40)
+    assert backed.files() == files
+    (line,) = [each for each in ctl("status", "--endpoints", backed.url).lines if each.startswith("Backup")]
+    assert "restorable from" in line
+    assert f"UTC (revision {revision})." in line
+
+    children = psutil.Process(backed.node.pid).children(recursive=True)
+    next(child for child in children if child.cmdline()[0].endswith(" backup")).kill()
+    backed.put_and_await()
+
+    shutil.move(backed.bucket, backed.bucket.with_name("lost"))
+    backed.bucket.touch()
+    backed.client.put("key", "while the bucket is absent")
+    backed.await_metric("actd_backup_failing", task="log")
+    backed.await_metric("actd_backup_lag_seconds")
+    backed.bucket.unlink()  # it returns empty
+    wait_until(lambda: any("copies" in path.parts for path in backed.files()), 60, "a new copy is made")
+    backed.put_and_await()
+
+    piece = max((path for path in backed.files() if "pieces" in path.parts), key=lambda path: path.stat().st_size)
+    piece.write_bytes(bytes(piece.stat().st_size))
+    wait_until(lambda: f"{piece.name}: does not match" in backed.node.log, 60, "the verification names the file")
+    wait_until(lambda: "backup_verified" in backed.node.log.rpartition(piece.name)[2], 60, "a new copy is verified")
+    assert backed.node.log.count("raft_started") == 1
+
+
+def test_only_a_fork_of_the_history_begins_a_generation_and_a_stop_loses_nothing(backed: Backed) -> None:
+    data, old = backed.node.directory / "s1", backed.node.directory / "old"
+
+    def write_and_stop(*flags: str) -> int:
+        backed.start(*flags)
+        backed.put_and_await()
+        revision = backed.client.put("key", "just before the stop").revision
+        assert backed.node.stop() == 0
+        return revision
+
+    write_and_stop()
+    shutil.copytree(data, old, ignore=shutil.ignore_patterns("run"))
+    first = write_and_stop()
+    assert backed.last_revisions() == [first]
+
+    shutil.rmtree(data)
+    old.rename(data)
+    rolled_back = write_and_stop()
+    assert backed.last_revisions() == [first, rolled_back]
+
+    forced = write_and_stop("--force-new-cluster")
+    assert backed.last_revisions() == [first, rolled_back, forced]

@@ -1,0 +1,48 @@
+"""Wrong settings of the backup end the start with one line that repeats no secret."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pyrage
+import pytest
+from node_plans import planned
+
+from config.backup import BackupConfig
+from protocol.errors import ConfigError
+from tools.init import backup_flags
+
+KEY = pyrage.x25519.Identity.generate()
+URL = "--backup-url=s3://bucket"
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        (["--backup-url=s3://id:SECRET@bucket"], "--backup-url: a backup URL has no credentials"),
+        (["--backup-url=s3://id:SECRET/x@bucket"], "--backup-url: a backup URL has no credentials"),
+        (["--backup-url=az://bucket?sig=SECRET"], "--backup-url: a backup URL has no credentials"),
+        (["--backup-url=/var/backup"], "--backup-url: is no backup URL"),
+        (["--backup-keep=7d"], "--backup-keep: there is no backup"),
+        ([URL, "--backup-keep=0d"], "--backup-keep: must be a time"),
+        ([URL, "--backup-verify-every=daily"], "--backup-verify-every: must be a time"),
+        ([URL, f"--backup-recipients={KEY}"], "--backup-recipients: number 1 is no public key"),
+        ([URL, "--backup-identity-file=/absent"], "--backup-identity-file: cannot be read"),
+        ([URL, f"--backup-recipients={KEY.to_public()}", "--backup-verify-every=1d"], "needs --backup-identity-file"),
+    ],
+)
+def test_a_wrong_flag_is_named(flags: list[str], text: str) -> None:
+    with pytest.raises(ConfigError, match=text) as refused:
+        planned(*flags)
+    assert "SECRET" not in str(refused.value)
+
+
+def test_init_refuses_a_wrong_url_before_it_writes_it() -> None:
+    with pytest.raises(ConfigError, match=r"^--backup-url: a backup URL has no credentials"):
+        backup_flags("s3://id:SECRET@bucket", "")
+
+
+def test_the_section_of_the_page_is_valid() -> None:
+    page = (Path(__file__).parents[3] / "docs/backup.md").read_text()
+    config = BackupConfig(**tomllib.loads(re.findall(r"(?s)```toml\n(.*?)```", page)[0])["backup"])
+    assert (config.keep_ms, config.verify_every_ms) == (30 * 86_400_000, 86_400_000)
