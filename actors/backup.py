@@ -372,14 +372,14 @@ class BackupActor:
         return check
 
     def _verify(self) -> Task[bool]:
-        """Restore the backup and compare hashes; return False if a new gap has got in the way."""
+        """Restore the backup and compare hashes; return False if a new gap or a later leader has got in the way."""
         path = snapshot_path(self._checkpoint + VERIFIED_SUFFIX)
         replay = Replay(self._archive, self._disk, self._open_engine)
         replay.on_progress = self._space_check()
         try:
             last: Point = yield partial(replay.verify, self._generation, path=path, minds_gaps=False)
         except (ArchiveError, Corruption) as error:
-            if not self._is_whole:
+            if not self._is_whole or self._history((yield self._list)).end.term > self._end.term:
                 return False
             self._verified["actd_backup_verification_failed"] = 1
             self._log("error", "backup_verification_failed", reason=str(error))

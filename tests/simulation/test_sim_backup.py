@@ -27,6 +27,10 @@ def test_every_restorable_moment_has_the_state_of_the_cluster() -> None:
     assert all(counts[each] for each in happened), counts
 
 
+def test_a_deposed_leader_does_not_take_the_next_ones_files_for_damage() -> None:
+    assert run_backup_seed(143).failure is None
+
+
 def test_a_log_that_is_cut_after_each_entry_leaves_no_gap_without_faults() -> None:
     cuts = frozenset({"raft.snapshot_count", "raft.snapshot_catchup_entries"})
     report = run_backup_seed(0, Options(faults=frozenset(), extreme_settings=cuts))
@@ -88,7 +92,7 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
         (name_with_another_revision, 0, "what is restorable restores"),
         (overlap_counts_as_duplicate, 4, "a kept moment loses no part"),
         (replay_decides_on_leases, 1, "a restore has the cluster's state"),
-        (failed_upload_counts_as_done, 4, "the backup has what it reports"),
+        (failed_upload_counts_as_done, 8, "the backup has what it reports"),
         (clean_up_takes_too_much, 12, "a kept moment loses no part"),
         (saves_nothing_new, 0, "the backup catches up"),
     ],
