@@ -132,6 +132,11 @@ class Endpoints:
         self._unreachable.add(self.current)
         self._failures += 1
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether `failed` was called for the endpoint in use since the client has connected to it."""
+        return self.current in self._failed
+
     def take_failed(self) -> set[str]:
         """Return the endpoints that have failed since the last call."""
         failed, self._failed = self._failed, set()

@@ -5,7 +5,7 @@
 | the first `ClientHello` | MemberList, which names the cluster and its endpoints. An error is an answer too. |
 | later ones | a health check |
 | `UseToken` | metadata of later calls |
-| `OpenStream`, `StreamTaken` | a call whose thread reads only while the user keeps up |
+| `OpenStream`, `StreamTaken` | a call whose thread reads only while the user keeps up; watches share one |
 
 It uses grpcio's blocking API for both clients, because `grpc.aio` does not work reliably with several event loops in
 one process. Callbacks run on grpcio's threads, and only append to the inbox.
@@ -23,6 +23,7 @@ from typing import Any, Final
 import grpc
 
 from actd import protobuf
+from actd._grpc_watches import SHARED_REQUEST_BYTES_MAX, WINDOW_BYTES, SharedWatches
 from actd._methods import GRPC_PATHS, needs_leader
 from actd._session import AUTHENTICATE_METHOD, Session
 from actd._tls import TlsFiles
@@ -48,8 +49,6 @@ from protocol.messages.client import (
 
 OPEN_CALLS_MAX: Final = 500
 """More calls wait in the session. Beyond the server's limit of streams they would delay the hello."""
-STREAM_WINDOW_BYTES: Final = 1024 * 1024
-"""A stream is read while its user has less than this to consume. HTTP/2 holds as much again, and one message."""
 MESSAGE_BYTES_MAX: Final = 2**31 - 1
 """The limit of protobuf. The server has its own for requests."""
 DEADLINE_MARGIN_S: Final = 0.1
@@ -64,7 +63,7 @@ _OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.service_config_disable_resolution", 1),  # a DNS record could make grpcio repeat writes
     ("grpc.http2.bdp_probe", 0),  # it would enlarge the window without a limit
-    ("grpc.http2.lookahead_bytes", STREAM_WINDOW_BYTES),
+    ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
 )
 _CODES_OF_STATUS: Final = {
     grpc.StatusCode.UNIMPLEMENTED: ErrorCode.UNIMPLEMENTED,
@@ -123,7 +122,7 @@ class _Stream:
 
     def wait_for_room(self, received: int) -> None:
         with self.changed:
-            self.changed.wait_for(lambda: received - self.taken < STREAM_WINDOW_BYTES or self.call.done())
+            self.changed.wait_for(lambda: received - self.taken < WINDOW_BYTES or self.call.done())
 
 
 class _Connection:
@@ -137,6 +136,8 @@ class _Connection:
         """The expected one, or 0."""
         self._hello: ClientHelloReply | None = None
         self._streams: dict[int, _Stream] = {}
+        self._watch_calls: dict[tuple[str, bool, int], tuple[Any, SharedWatches]] = {}
+        """By what a call keeps from its start: the token, and whether it needs a leader. 0, or its only watch."""
         self._calls: set[Any] = set()
         """grpcio cancels a call that nobody refers to."""
 
@@ -148,7 +149,7 @@ class _Connection:
                 metadata = _metadata(token, needs_leader(method, body))
                 timeout_s = timeout_ms / 1000 + DEADLINE_MARGIN_S
                 if method == _KEEP_ALIVE_METHOD:
-                    _start_thread(self._read_first, call_id, *self._two_way_call(method, body, metadata, timeout_s))
+                    self._keep_alive(call_id, body, metadata, timeout_s)
                 else:
                     self._call(_path(method), body, metadata, partial(self._on_reply, call_id, method), timeout_s)
         elif isinstance(message, ClientHello):
@@ -163,9 +164,19 @@ class _Connection:
         elif isinstance(message, StreamTaken):
             if stream := self._streams.get(message.call_id):
                 stream.report_taken(message.bytes_taken)
+            elif any(each.report_taken(message.call_id, message.bytes_taken) for _, each in self._watch_calls.values()):
+                self._cancel(message.call_id)
         elif isinstance(message, CancelCalls):
-            for stream in filter(None, map(self._streams.get, message.call_ids)):
-                stream.call.cancel()
+            for call_id in message.call_ids:
+                self._cancel(call_id)
+
+    def _cancel(self, call_id: int) -> None:
+        if stream := self._streams.get(call_id):
+            stream.call.cancel()
+        for name, (call, watches) in list(self._watch_calls.items()):
+            if watches.remove(call_id):
+                del self._watch_calls[name]
+                call.cancel()
 
     def _call(
         self, path: str, body: bytes, metadata: Any, on_done: Callable[[Any], None], timeout_s: float | None = None
@@ -178,26 +189,30 @@ class _Connection:
     def _open_stream(self, message: OpenStream) -> None:
         (request,) = message.messages
         metadata = _metadata(self._token, message.require_leader)
-        if message.method == WATCH_METHOD:
-            call, _ = self._two_way_call(message.method, request, metadata, None)
-        else:
+        if message.method != WATCH_METHOD:
             call = self.channel.unary_stream(_path(message.method))(request, metadata=metadata)
-        stream = self._streams[message.call_id] = _Stream(call)
-        _start_thread(self._read, message.call_id, stream)
+            stream = self._streams[message.call_id] = _Stream(call)
+            _start_thread(self._read, message.call_id, stream)
+            return
+        name = (self._token, message.require_leader, message.call_id if len(request) > SHARED_REQUEST_BYTES_MAX else 0)
+        if name not in self._watch_calls or not self._watch_calls[name][1].add(message.call_id, request):
+            watches = SharedWatches(self._receive)
+            watches.add(message.call_id, request)
+            call = self.channel.stream_stream(_path(WATCH_METHOD))(watches.requests(), metadata=metadata)
+            self._watch_calls[name] = call, watches
+            _start_thread(self._read_watches, call, watches)
 
-    def _two_way_call(
-        self, method: int, request: bytes, metadata: Any, timeout_s: float | None
-    ) -> tuple[Any, threading.Event]:
-        """Return a call whose requests end with the event. etcd's proxy answers no more once they have ended."""
+    def _keep_alive(self, call_id: int, request: bytes, metadata: Any, timeout_s: float) -> None:
+        """The requests end after the response, because etcd's proxy answers no more once they have ended."""
         ended = threading.Event()
 
         def requests() -> Iterator[bytes]:
             yield request
             ended.wait()
 
-        call = self.channel.stream_stream(_path(method))(requests(), timeout=timeout_s, metadata=metadata)
+        call = self.channel.stream_stream(_path(_KEEP_ALIVE_METHOD))(requests(), timeout=timeout_s, metadata=metadata)
         call.add_done_callback(lambda _call: ended.set())
-        return call, ended
+        _start_thread(self._read_first, call_id, call, ended)
 
     # --- on other threads --------------------------------------------------------------------------
 
@@ -237,7 +252,7 @@ class _Connection:
                 endpoints=[url for each in others if not each.get("is_learner") for url in each.get("client_urls", ())],
                 max_open_calls=OPEN_CALLS_MAX,
                 max_request_bytes=MESSAGE_BYTES_MAX,
-                max_unread_bytes=STREAM_WINDOW_BYTES,
+                max_unread_bytes=WINDOW_BYTES,
             )
         self._receive(self._hello)
 
@@ -268,11 +283,22 @@ class _Connection:
                 stream.wait_for_room(received)
         stream.call.cancel()
         del self._streams[call_id]
-        code = _code_of(stream.call)
+        self._on_stream_end(call_id, stream.call)
+
+    def _read_watches(self, call: Any, watches: SharedWatches) -> None:
+        with suppress(grpc.RpcError, ValueError):
+            for body in call:
+                watches.on_response(body)
+        call.cancel()
+        for call_id in watches.end():
+            self._on_stream_end(call_id, call)
+
+    def _on_stream_end(self, call_id: int, call: Any) -> None:
+        code = _code_of(call)
         if code is None:
-            self._on_broken(call_id, stream.call)
+            self._on_broken(call_id, call)
         else:
-            self._receive(StreamEnded.make(call_id=call_id, code=code, text=stream.call.details() or ""))
+            self._receive(StreamEnded.make(call_id=call_id, code=code, text=call.details() or ""))
 
 
 def _decoded(spec: protobuf.Spec, call: Any) -> dict[str, Any]:

@@ -452,12 +452,18 @@ class StreamingCalls:
             stream.reported = stream.taken
             self._send(StreamTaken(call_id=stream.call_id, bytes_taken=stream.taken))
 
+    def _waiting(self) -> list[_Stream]:
+        """Return the streams that are not open. Each call asks, so thousands of open ones must cost nothing."""
+        if len(self._open) == len(self._streams):
+            return []
+        return [stream for stream in self._streams.values() if not stream.call_id]
+
     def open_waiting(self, endpoint_is_ready: bool, now: float, next_id: Callable[[], int]) -> None:
         """Open the streams that are due, if the endpoint accepts calls."""
         if not endpoint_is_ready:
             return
-        for stream in self._streams.values():
-            if stream.call_id or stream.open_at > now:
+        for stream in self._waiting():
+            if stream.open_at > now:
                 continue
             stream.call_id = next_id()
             stream.epoch += 1
@@ -475,7 +481,7 @@ class StreamingCalls:
 
     def due(self) -> float:
         """Return when the next stream is due to be opened, or infinity."""
-        return min((stream.open_at for stream in self._streams.values() if not stream.call_id), default=float("inf"))
+        return min((stream.open_at for stream in self._waiting()), default=float("inf"))
 
     def on_messages(self, call_id: int, messages: Sequence[bytes]) -> None:
         """Pass messages to the handler of the stream."""
@@ -666,7 +672,8 @@ class Session:
         is_open = not call_id or call_id in self.calls.sent or self.streams.method_of(call_id)
         if self.state is ConnectionState.DISCONNECTED or not is_open:
             return
-        self.endpoints.failed(f"the connection failed ({reason})")
+        if self.state is not ConnectionState.DRAINING or not self.endpoints.has_failed:  # once, not for each stream
+            self.endpoints.failed(f"the connection failed ({reason})")
         self.streams.lost((call_id,))
         (self.calls.retry_unanswered if is_started else self.calls.retry_unstarted)((call_id,))
         self._reconnect_at = now + self.endpoints.pause_s

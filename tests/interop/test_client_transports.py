@@ -5,6 +5,7 @@ import itertools
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -119,6 +120,23 @@ def test_large_responses_arrive_and_slow_readers_hold_little(client: Client) -> 
     with client.watch_prefix("large/", prev_kv=True) as deletions:
         client.delete_prefix("large/")
         assert tuple(next(deletions).previous for _ in pairs) == pairs
+
+
+def test_thousand_watches_need_few_threads_and_fail_one_by_one(servers: Servers, client: Client) -> None:
+    compacted = client.put("many").revision
+    client.compact(client.put("many").revision)
+    threads = threading.active_count()
+    watches = [client.watch(f"many/{number}") for number in range(1000)]
+    assert threading.active_count() <= threads + 5
+    for key, revision in (("many", compacted), (bytes(5 * MB), 0))[: 1 if servers.kind == ZMQ else 2]:
+        with pytest.raises(actd.RequestRefused), client.watch(key, start_revision=revision) as failing:
+            failing.next(TIMEOUT_S)
+    for watch in watches[1::2]:
+        watch.close()
+    for first in range(0, 1000, 100):
+        client.txn().then(*(Put(f"many/{number}") for number in range(first, first + 100))).commit()
+    assert [watch.next(TIMEOUT_S).key for watch in watches[::2]] == [b"many/%d" % each for each in range(0, 1000, 2)]
+    wait_until(lambda: client.metrics().value("etcd_debugging_mvcc_watcher_total") <= 500, TIMEOUT_S)
 
 
 def test_snapshot_is_saved(client: Client, tmp_path: Path) -> None:
