@@ -11,6 +11,8 @@ from protocol.documents.usage import OTHERS, Child, DiskUsage, DiskUsageRequest,
 
 NAME_BYTES_MAX: Final = 256
 """Children whose names agree in this many bytes after the prefix count as one."""
+PREFIXES_CHARACTERS_MAX: Final = 1 << 20
+"""Each listed child repeats the prefix, so fewer are listed for a long one."""
 Sizes = tuple[int, int, int]
 """Keys, live bytes and bytes of history."""
 
@@ -35,7 +37,8 @@ class Children:
     def __init__(self, request: DiskUsageRequest, *, has_history: bool = True) -> None:
         self.prefix = key_bytes(request.prefix)
         self.separator = key_bytes(request.separator)
-        self._limit = request.limit
+        self._prefix_text = key_text(self.prefix)
+        self._limit = min(request.limit, 1 + PREFIXES_CHARACTERS_MAX // (1 + len(self._prefix_text)))
         self._has_history = has_history
         self._last: tuple[bytes, Sizes] | None = None
         """The child to which the next keys may belong."""
@@ -63,8 +66,8 @@ class Children:
         rows = sorted(rows, key=lambda row: (-row[1][1] - row[1][2], row[0]))[: self._limit]
         keys, live, history = (total - sum(sizes[at] for _, sizes in rows) for at, total in enumerate(self._total))
         return DiskUsage(
-            prefix=key_text(self.prefix),
-            total=self._child(key_text(self.prefix), self._total),
+            prefix=self._prefix_text,
+            total=self._child(self._prefix_text, self._total),
             children=tuple(self._listed(name, sizes) for name, sizes in rows),
             others=self._child(OTHERS, (keys, live, history)),
             other_children=self._count - len(rows),
@@ -75,7 +78,7 @@ class Children:
 
     def _listed(self, name: bytes, sizes: Sizes) -> Child:
         is_prefix = name[1:].endswith(self.separator) or len(name) == NAME_BYTES_MAX
-        return self._child(key_text(self.prefix + name), sizes, is_prefix=is_prefix)
+        return self._child(self._prefix_text + key_text(name), sizes, is_prefix=is_prefix)
 
     def _child(self, name: str, sizes: Sizes, *, is_prefix: bool = True) -> Child:
         history = sizes[2] if self._has_history else None

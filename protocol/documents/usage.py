@@ -21,6 +21,7 @@ TOP_TABLES: Final = ("users", "addresses", "connections", "methods", "prefixes")
 CHILDREN_MAX: Final = 1000
 BYTES_PER_REQUEST: Final = 1024
 """In comparisons of loads, this many bytes weigh as much as a request, an event or a millisecond."""
+_CONTROLS: Final = {code: rf"\x{code:02x}" for code in (*range(32), 127)}
 _ESCAPE: Final = re.compile(rb"\\x([0-9a-f]{2})")
 
 
@@ -30,10 +31,12 @@ def key_text(key: bytes) -> str:
     >>> print(key_text(b"caf\xc3\xa9/\x00\xff"))
     café/\x00\xff
     """
-    text = key.replace(b"\\", rb"\x5c").decode(errors="backslashreplace")
-    if text.isprintable():
-        return text
-    return "".join(each if each.isprintable() else "".join(map(r"\x{:02x}".format, each.encode())) for each in text)
+    key = key.replace(b"\\", rb"\x5c")
+    text = key.decode(errors="backslashreplace")
+    if not text.isprintable():
+        text = text.translate(_CONTROLS)
+    # A loop over the characters would cost the gateway a second for each megabyte.
+    return text if text.isprintable() else key.decode("ascii", "backslashreplace").translate(_CONTROLS)
 
 
 def key_bytes(text: str) -> bytes:

@@ -4,16 +4,20 @@ import json
 from random import Random
 from typing import Any
 
+import msgpack
 import pytest
 from core_parts import get, lead, make_core, method, put, served, tell
 
 from actors.gateway.core.credentials import Credentials
+from actors.gateway.core.meter import Activity
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Stream, StreamHead
 from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.table import METHODS, STREAM_METHODS_BY_NUMBER
 from actors.gateway.services.usage import audit, top
 from actors.gateway.services.usage.slow_log import LINES_PER_INTERVAL_MAX
+from actors.gateway.services.usage.subject import keys_of
+from actors.gateway.services.usage.viewer import Viewer
 from actors.runtime.effects import Log, Send
 from protocol.documents.cluster import MARK_SPARE, Spare
 from protocol.documents.rpc import D, Document, Rpc, decode, encode
@@ -269,6 +273,45 @@ def test_du_whose_client_is_gone_asks_for_no_further_page() -> None:
     assert node.batches() == []
 
 
+def test_du_of_long_prefix_lists_fewer_children() -> None:
+    node, prefix = Node(), b"\x01" * 10_000
+    for number in range(100):
+        node.submit("Put", put(prefix + b"%d" % number))
+        node.turn()
+    usage = node.du(prefix, limit=1000)
+    assert len(encode(usage)) < 2_000_000
+    assert (usage.total.keys, len(usage.children) + usage.other_children) == (100, 100)
+
+
+def reading(*keys: bytes) -> list[rpc.RequestOp]:
+    return [rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in keys]
+
+
+@pytest.mark.parametrize(
+    ("txn", "is_seen"),
+    [
+        (
+            rpc.TxnRequest(compare=[rpc.Compare(key=b"app/c")], success=reading(b"app/a"), failure=reading(b"app/b")),
+            True,
+        ),
+        (rpc.TxnRequest(success=reading(b"app/a", b"secret")), False),
+        (rpc.TxnRequest(success=reading(b"app/a"), failure=reading(b"a")), False),
+        (rpc.TxnRequest(compare=[rpc.Compare(key=b"app/", range_end=b"\0")], success=reading(b"app/a")), False),
+        (
+            rpc.TxnRequest(success=[*reading(b"app/a"), rpc.RequestOp(request_txn={"success": reading(b"secret")})]),
+            False,
+        ),
+        (rpc.TxnRequest(success=reading(*[b"app/a"] * 5000, b"secret")), False),
+    ],
+)
+def test_txn_and_its_sizes_are_shown_to_others_only_if_they_may_read_all_its_keys(txn: Any, is_seen: bool) -> None:
+    activity = Activity(Holder("host"), "owner", "etcdserverpb.KV", "Txn", "OK")
+    activity.request = txn.SerializeToString()
+    other, owner = (Viewer(msgpack.packb((user, [(b"app/", b"app0")]))) for user in ("other", "owner"))
+    assert other.may_see("owner", keys_of(activity)) == is_seen
+    assert owner.may_see("owner", keys_of(activity))
+
+
 @pytest.mark.parametrize("key", [b"", b"a\\x41", b"\\", b"\x1b[2J\n", "ü\u200b".encode(), b"\xc3", bytes(range(256))])
 def test_key_text_is_printable_and_reversible(key: bytes) -> None:
     assert key_text(key).isprintable()
@@ -394,6 +437,22 @@ def test_audit_line_of_huge_request_is_bounded() -> None:
         node.turn(1)
     assert sorted(line["result"] for line in lines) == ["OK", "TOO_MANY_OPERATIONS"]
     assert all(len(json.dumps(line)) < 30_000 and "..." in json.dumps(line) for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("operations", "result", "bytes_max"), [(128, "OK", 700_000), (1000, "TOO_MANY_OPERATIONS", 16_000)]
+)
+def test_audit_line_of_long_binary_keys_cannot_displace_many_others(
+    operations: int, result: str, bytes_max: int
+) -> None:
+    node = Node()
+    lines = audited(node)
+    keys = [b"%d" % number + bytes(1024) for number in range(operations)]
+    deletes = [rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key, range_end=key[:400])) for key in keys]
+    node.submit("Txn", rpc.TxnRequest(success=deletes, failure=deletes[:50]).SerializeToString())
+    for _ in range(20):
+        node.turn(1)
+    assert (lines[0]["result"], len(json.dumps(lines[0])) < bytes_max) == (result, True)
 
 
 def test_audit_has_the_request_of_an_rpc_that_only_actd_has() -> None:

@@ -25,6 +25,10 @@ from storage.v2.records import INDEXES_PER_REVISION
 
 FIELDS_MAX: Final = 2000
 """Fields of a request in one line: enough for the largest txn without nested ones, at the default `max_txn_ops`."""
+REFUSED_FIELDS_MAX: Final = 32
+"""Anybody can cause refusals, and long lines would displace those of others."""
+BYTES_PER_FIELD: Final = 64
+"""A longer text counts as several fields."""
 FIELD_BYTES_MAX: Final = 1024
 _SECRETS: Final = frozenset({"value", "password", "hashedPassword"})
 _READS: Final = frozenset(
@@ -65,7 +69,7 @@ def register(core: Core, write: Callable[[bytes], None]) -> None:
             "user": user_of(activity),
             "address": activity.holder.peer,
             "method": name,
-            "request": _request(activity),
+            "request": _request(activity, FIELDS_MAX if result == "OK" or is_unknown else REFUSED_FIELDS_MAX),
             "result": result,
         }
         if is_unknown:
@@ -78,7 +82,7 @@ def register(core: Core, write: Callable[[bytes], None]) -> None:
     core.meter.observers.append(observe)
 
 
-def _request(activity: Activity) -> dict[str, Any]:
+def _request(activity: Activity, fields_max: int) -> dict[str, Any]:
     if activity.document is not None:
         fields = activity.document.model_dump(mode="json").items()
         return {name: _shown(content) if isinstance(content, str) else content for name, content in fields}
@@ -87,9 +91,9 @@ def _request(activity: Activity) -> dict[str, Any]:
         return {"action": command.action.name, "key": _shown(command.path), "recursive": command.recursive}
     request = request_of(activity)
     if request is not None:
-        return _fields(request, iter(range(FIELDS_MAX, 0, -1)))
+        return _fields(request, iter(range(fields_max, 0, -1)))
     keys = keys_of(activity)
-    return {} if keys is None else {"key": key_text(keys[0])}
+    return {} if keys is None else {"key": key_text(keys.key)}
 
 
 def _fields(message: Message, budget: Iterator[int]) -> dict[str, Any]:
@@ -106,8 +110,12 @@ def _fields(message: Message, budget: Iterator[int]) -> dict[str, Any]:
                 shown.append(_fields(item, budget))
             elif field.enum_type is not None and item in field.enum_type.values_by_number:
                 shown.append(field.enum_type.values_by_number[item].name)
+            elif isinstance(item, int):
+                shown.append(item)
             else:
-                shown.append(item if isinstance(item, int) else _shown(item))
+                shown.append(_shown(item))
+                for _ in range(min(len(item), FIELD_BYTES_MAX) // BYTES_PER_FIELD):
+                    next(budget, 0)
         if shown:
             fields[field.name] = shown if is_list else shown[0]
     return fields

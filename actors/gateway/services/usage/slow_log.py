@@ -79,7 +79,7 @@ class SlowLog:
         groups, self._groups = self._groups, {}
         for group in sorted(groups.values(), key=lambda group: group.unix_ns):
             activity, keys = group.heaviest, keys_of(group.heaviest)
-            key, range_end = keys or (b"", b"")
+            key, range_end = keys[:2] if keys else (b"", b"")
             request = SlowRequest(
                 time=datetime.fromtimestamp(group.unix_ns / 1e9, UTC),
                 member=self._core.identity.name,

@@ -77,7 +77,7 @@ class _Window:
         self._parents: dict[str, str] = {}
 
     def add(self, activity: Activity, keys: Keys | None, counts: Counts) -> None:
-        key = b"" if keys is None else keys[0]
+        key = b"" if keys is None else keys.key
         if not key.startswith(self._prefix) or not self._viewer.may_see(activity.user, keys):
             return
         parent, prefix = map(key_text, prefixes_of(key, self._prefix))

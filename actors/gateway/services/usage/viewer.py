@@ -33,7 +33,10 @@ class Viewer:
 
     def may_see(self, user: str, keys: Keys | None) -> bool:
         """Return whether the viewer may know of a request by `user`."""
-        return self.may_name(user) if keys is None else self.readable.cover(*request_bounds(*keys))
+        if keys is None:
+            return self.may_name(user)
+        # The sizes of a txn tell about all its keys.
+        return self.readable.cover(*(request_bounds(keys.key, keys.range_end) if self.may_name(user) else keys.bounds))
 
     def may_name(self, user: str) -> bool:
         """Return whether the viewer may know the name and addresses of `user`."""
