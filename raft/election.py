@@ -9,7 +9,7 @@ import random
 
 from protocol.entries import EntryKind
 from protocol.messages.peer import ConfirmMembership, RequestVote, RequestVoteReply, TimeoutNow
-from protocol.types import NO_MEMBER, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, Term
 from raft.lease_requests import LeaseRequestQueue
 from raft.membership import MembershipChangeQueue, sync_followers
 from raft.proposals import ProposalQueue
@@ -123,10 +123,12 @@ class Elections:
         state = self._state
         tables = [configuration.members for _, configuration in state.configurations.entries]
         own = next((table[state.member] for table in reversed(tables) if state.member in table), None)
-        request = ConfirmMembership(term=state.term, peer_urls=own.peer_urls if own is not None else ())
+        peer_urls = own.peer_urls if own is not None else ()
         for voter in state.configuration.all_voters():
             if voter != state.member:
-                state.send(voter, request)
+                record = state.configuration.members.get(voter)
+                store = record.store if record is not None else NO_STORE
+                state.send(voter, ConfirmMembership(term=state.term, peer_urls=peer_urls, store=store))
 
     def _can_campaign(self) -> bool:
         """Whether this member is a voter, or was one before a change that is not committed yet.

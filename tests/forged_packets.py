@@ -39,6 +39,10 @@ def forged(term: Term, last: LogPosition, member: MemberId, members: tuple[Membe
     )
     return {
         "removed": peer.PeerRefused(reason="bye", removed=True),
+        "may return": peer.PeerRefused(reason="bye", removed=True, may_return=True),
+        # Every packet to this address would show the id of the member's data directory, and so all that it protects.
+        "address for the reply": peer.ConfirmMembership(term=term, peer_urls=("http://evil:1",)),
+        "recovery": peer.ContinueAlone(number=1, last=last),
         "vote": peer.RequestVote(term=later, last=LogPosition(later, Index(FAR)), pre_vote=False, transfer=True),
         "timeout": peer.TimeoutNow(term=term),
         "next term": peer.HeartbeatReply(term=later, round=0),

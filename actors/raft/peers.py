@@ -15,6 +15,8 @@ directory: 62 random bits, which only the log and packets between members contai
 * A member that is not bound to a directory yet has only its id, which every member list shows. So its requests are
   dropped, and as a leader it must introduce itself like an unknown one. The leader binds it when it replies.
 * A removed member gets `PeerRefused` when its removal is committed, and its messages are dropped.
+* Every packet shows the id of its sender's data directory. So nothing goes to an address that a stranger has named: a
+  removed member, whose id is no secret, must show that it knows this member's directory.
 
 A forwarded batch becomes an entry that every member applies, and every member connects to the URLs in the member table.
 So malformed requests are refused here; `raft/` decides whether a well-formed one is granted.
@@ -157,9 +159,10 @@ class PeerAddresses:
         config = core.config
         pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
         self.announce_at = Millis(now + pause_ms)
-        announcement = peer.ConfirmMembership(term=core.term, peer_urls=self._actor.identity.peer_urls)
-        for member in sorted(core.configuration.members):
+        own_urls = self._actor.identity.peer_urls
+        for member, record in sorted(core.configuration.members.items()):
             if member != core.member:
+                announcement = peer.ConfirmMembership(term=core.term, peer_urls=own_urls, store=record.store)
                 self._actor.send_peer(member, announcement)
 
     def on_announced(self, core: Raft, sender: MemberId, peer_urls: tuple[str, ...]) -> None:
@@ -308,7 +311,9 @@ class PeerAdmission:
 
     def _tell_removed(self, core: Raft, member: MemberId, message: Message, now: Millis) -> None:
         # `ConfirmMembership` has an interval of its own, because it contains the address for the reply.
-        peer_urls = message.peer_urls if isinstance(message, peer.ConfirmMembership) else ()
+        peer_urls: tuple[str, ...] = ()
+        if isinstance(message, peer.ConfirmMembership) and message.store == self._actor.identity.store:
+            peer_urls = message.peer_urls
         # One that can return asks only for an election timeout, and then votes.
         may_return = member in core.configuration.returning
         interval_ms = core.config.heartbeat_interval_ms // 2 if may_return else REMOVAL_INTERVAL_MS

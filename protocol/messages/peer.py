@@ -195,9 +195,11 @@ class ConfirmMembership(PeerMessage):
     A member sends it at its start, and when it has no leader and cannot campaign or has campaigned without success: it
     may have missed the notice of its removal. It also sends it while it is not where the member table says.
     `peer_urls` are the sender's, and the receiver tries them too.
+    `store` is the receiver's data directory, if the sender's log has it. It shows that the sender was a member.
     """
 
     peer_urls: tuple[str, ...] = ()
+    store: StoreId = NO_STORE
 
 
 class PeerRefused(Message):

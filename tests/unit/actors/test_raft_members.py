@@ -225,7 +225,8 @@ def test_confirm_membership_is_answered_at_the_address_in_the_request() -> None:
     """After a restart, raft does not know the addresses of former members. Those of members do not change."""
     driver = opened_with(configuration_of(1, 2, removed=(9,)))
     driver.forget()
-    driver.turn(peer.ConfirmMembership(term=Term(9), peer_urls=("http://m9:1",)), sender=MemberId(9))
+    question = peer.ConfirmMembership(term=Term(9), peer_urls=("http://m9:1",), store=driver.actor.identity.store)
+    driver.turn(question, sender=MemberId(9))
     (known,) = [effect for effect in driver.effects if isinstance(effect, UpdatePeers)]
     assert known == UpdatePeers(
         {MemberId(1): ("http://m1:1",), MemberId(2): ("http://m2:1",), MemberId(9): ("http://m9:1",)}
