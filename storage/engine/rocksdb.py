@@ -259,14 +259,12 @@ def _backward(
 
 
 def _check(iterator: Any, bounds: ReadOptions) -> None:
-    """Raise `Corruption` if the iterator ended at an unreadable block. `bounds` is a parameter to keep it alive until
-    here.
-    """
+    """Raise if the iterator ended at an unreadable block. `bounds` is a parameter to keep it alive until here."""
     assert bounds is not None, "the bounds exist as long as the iterator"
     try:
         iterator.status()
     except Exception as error:
-        raise Corruption(f"store cannot be read: {error}") from error
+        raise _failure("store cannot be read", error) from error
 
 
 def _failure(what: str, error: Exception) -> Corruption | DiskFailed:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from config.cluster import StorageConfig
-from protocol.errors import Corruption, DiskFailed
+from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import PROGRESS_ROWS, Engine
 from storage.engine.rocksdb import RocksEngine
@@ -209,7 +209,7 @@ def test_error_of_failed_open_contains_path(tmp_path: Path) -> None:
         RocksEngine(tmp_path, "store", StorageConfig())
 
 
-def test_read_of_damaged_block_raises_corruption(tmp_path: Path) -> None:
+def test_every_read_of_a_damaged_block_calls_for_a_repair(tmp_path: Path) -> None:
     store = RocksEngine(tmp_path, "store", StorageConfig())
     keys = [b"%04d" % number for number in range(400)]
     store.write([(key, random.Random(key).randbytes(200)) for key in keys])
@@ -225,14 +225,18 @@ def test_read_of_damaged_block_raises_corruption(tmp_path: Path) -> None:
             assert store.get(key) == random.Random(key).randbytes(200)
         except Exception as error:  # noqa: BLE001 - which it is, is the question
             classify_error = store.classify_error(error)
-            assert isinstance(classify_error, Corruption), classify_error
+            assert isinstance(classify_error, StoreDamaged), classify_error
             assert table.name in str(classify_error)
             damaged += 1
     assert 2 <= damaged < 100
-    with pytest.raises(Corruption, match=table.name):
-        list(store.scan(b"", b"\xff"))
-    with pytest.raises(Corruption, match=table.name):
-        list(store.scan(b"", b"\xff", reverse=True))
+    for read in (
+        lambda: list(store.scan(b"", b"\xff")),
+        lambda: list(store.scan(b"", b"\xff", reverse=True)),
+        lambda: list(store.scan_keys(b"", b"\xff")),
+        lambda: list(map(store.seeker(b"\xff"), keys)),
+    ):
+        with pytest.raises(StoreDamaged, match=table.name):
+            read()
     ours = ValueError("not RocksDB's")
     assert store.classify_error(ours) is ours
     store.close()
