@@ -89,12 +89,14 @@ class Elections:
         self.due = max(self.due, Millis(now + self._state.config.election_timeout_ms // 2))
 
     def on_timeout(self) -> None:
-        """Start a pre-vote, unless this member must not campaign now."""
+        """Forget the silent leader. Start a pre-vote, unless this member must not campaign now."""
         state = self._state
         self.attempts += 1
         can_campaign = self._can_campaign()
         if not can_campaign or state.disk_stuck or state.lacks_store or self.abstains:
             self._reset_timeout()
+            if state.configuration.is_voter(state.member) or state.member in state.configuration.learners:
+                self._lose_leader()  # a removed member still believes its leader's notice
             if not can_campaign:
                 self.ask_whether_removed()
             return
@@ -107,12 +109,16 @@ class Elections:
             # This member may have been removed without its knowledge: the others then ignore its vote requests.
             self.ask_whether_removed()
         self._change_role(Cause.ELECTION_TIMED_OUT)
+        self._lose_leader()
+        self._request_votes(Term(state.term + 1), pre_vote=True, transfer=False)
+        self._record_vote(state.member, granted=True)
+
+    def _lose_leader(self) -> None:
+        state = self._state
         if state.leader != NO_MEMBER and self.last_leader_message_at is not None:
             silent_ms = state.now - self.last_leader_message_at
             state.log_event("leader_lost", {"term": state.term, "leader": f"{state.leader:x}", "silent_ms": silent_ms})
         self._set_leader(NO_MEMBER)
-        self._request_votes(Term(state.term + 1), pre_vote=True, transfer=False)
-        self._record_vote(state.member, granted=True)
 
     def ask_whether_removed(self) -> None:
         """Ask all voters whether this member was removed: a leader sends nothing to a removed member.

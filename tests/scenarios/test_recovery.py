@@ -7,10 +7,11 @@ import pytest
 from scenario_node import Node
 from scenario_world import World
 from verbs_clients import propose
+from verbs_cluster import join
 
 from protocol.entries import EntryKind
-from protocol.messages import peer, recovery
-from protocol.messages.membership import MemberView
+from protocol.messages import gateway_raft, peer, recovery
+from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.types import MemberId, Term
 from raft.recovery import RecoveryRefused, Restart, make_plan
 
@@ -100,6 +101,31 @@ def without_quorum() -> tuple[World, Node]:
     world.node("n3").crash()
     world.pass_time(ELECTION_MS)
     return world, world.node("n1")
+
+
+def change(world: World, kind: ChangeKind, member: int, *peer_urls: str, is_learner: bool = False) -> None:
+    """Ask the leader for a change of members."""
+    leader = next(node for node in world.nodes.values() if node.up and node.core.leading is not None)
+    world.batch_number += 1
+    wanted = MemberChange(kind, MemberId(member), peer_urls, is_learner)
+    leader.deliver(gateway_raft.ChangeMembers(batch_number=world.batch_number, change=wanted), "gateway")
+
+
+@pytest.mark.parametrize("left", [("n4",), ("n1", "n4")])
+def test_learner_forgets_a_lost_leader_and_does_not_prevent_the_recovery(left: tuple[str, ...]) -> None:
+    world = started(3)
+    change(world, ChangeKind.ADD, 4, "http://n4:2380", is_learner=True)
+    join(world, ["n4"])
+    world.pass_time(ELECTION_MS)
+    write(world)
+    for node in world.nodes.values():
+        if node.name not in left:
+            node.crash()
+    world.pass_time(ELECTION_MS)
+    plan = plan_at(world.node("n4"))
+    apply(world.node("n4"), plan)
+    world.pass_time(ELECTION_MS)
+    assert world.nodes[plan.survivor].core.leading is not None
 
 
 def test_cluster_with_a_quorum_is_refused() -> None:
