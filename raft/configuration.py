@@ -152,6 +152,14 @@ class Configuration:
         """Return a copy with `record` for `member`; roles do not change."""
         return replace(self, members={**self.members, member: record})
 
+    def awaited(self) -> dict[MemberId, MemberRecord]:
+        """Return the removed members whose machines can still take their place."""
+        return {member: record for member, record in self.returning.items() if record.peer_urls}
+
+    def with_awaited_at(self, member: MemberId, peer_urls: tuple[str, ...]) -> "Configuration":
+        """Return a copy in which an awaited member has these URLs. Without any, it stays out."""
+        return replace(self, returning={**self.returning, member: self.returning[member]._replace(peer_urls=peer_urls)})
+
     def with_returning(self, before: "Configuration", lost: Collection[MemberId]) -> "Configuration":
         """Return a copy in which the members `lost` of the configuration `before` are removed, and can return."""
         returning = dict(self.returning)

@@ -108,6 +108,9 @@ def propose_change(state: MemberState, change: MemberChange) -> ErrorCode:
     if change.kind in (ChangeKind.HOLD_VERSION, ChangeKind.RESUME_VERSION):
         _propose(state, replace(configuration, is_held=change.kind == ChangeKind.HOLD_VERSION))
         return ErrorCode.OK
+    if _is_about_awaited(state, change):
+        _propose(state, configuration.with_awaited_at(member, change.peer_urls))
+        return ErrorCode.OK
     if change.kind == ChangeKind.ADD:
         table[member] = MemberRecord("", change.peer_urls, (), NO_STORE, auto_promote=not change.is_learner)
         learners = (*learners, member)
@@ -247,7 +250,14 @@ def refusal(state: MemberState, change: MemberChange) -> ErrorCode:
     """Return why `change` is refused, or OK."""
     if _is_too_new(state, change):
         return ErrorCode.CLUSTER_VERSION_TOO_OLD
+    if _is_about_awaited(state, change):
+        return ErrorCode.PEER_URL_EXISTS if _urls_taken(state.configuration, change) else ErrorCode.OK
     return _RULES[ChangeKind(change.kind)](state, change)
+
+
+def _is_about_awaited(state: MemberState, change: MemberChange) -> bool:
+    """Whether the change moves or gives up a member that `actd recover` has removed. No quorum depends on it."""
+    return change.kind in (ChangeKind.REMOVE, ChangeKind.UPDATE) and change.member in state.configuration.awaited()
 
 
 def _is_too_new(state: MemberState, change: MemberChange) -> bool:

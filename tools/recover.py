@@ -173,7 +173,7 @@ def recover(
     else:
         typer.echo(
             f"{states[plan.survivor].name} serves again. Restart programs that remember revisions, such as "
-            "kube-apiserver. `actdctl status` shows the other members as they return."
+            "kube-apiserver. `actdctl doctor` names the members that have not returned yet."
         )
 
 

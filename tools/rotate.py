@@ -19,6 +19,7 @@ from tools.pki.directory import NodeDirectory
 from tools.pki.port import Merge, ask, keeper_address, tls_context
 
 CALL_S_MAX: Final = 15.0
+REMEDY: Final = "start it, or run `etcdctl member remove {}`, and then this command again"
 
 app = Command("rotate", __doc__)
 
@@ -30,7 +31,12 @@ def distribute(node: NodeDirectory, authorities: Authorities) -> None:
     done: set[int] = set()
     while True:
         with node.client(CALL_S_MAX) as client:
+            awaited = client.metrics().get("actd_repair_awaited_info", ())
             members = [member for member in client.members() if member.id not in done]
+        for each in awaited:
+            # It could never learn of its removal. With others like it, it would go on as a second cluster.
+            remedy = REMEDY.format(each.labels["member"])
+            raise ConfigError(f"{each.labels['name']} has not returned since `actd recover`; {remedy}")
         if not members:
             return
         for member in members:
@@ -38,7 +44,7 @@ def distribute(node: NodeDirectory, authorities: Authorities) -> None:
             try:
                 reply = ask(keeper_address(member.peer_urls[0]), context, Merge(authorities=authorities))
             except ConnectionError as error:
-                remedy = f"start it, or run `etcdctl member remove {member.id:x}`, and then this command again"
+                remedy = REMEDY.format(f"{member.id:x}")
                 raise ConfigError(f"all members must be up, but {error}; {remedy}") from error
             if reply.certificates != signers:
                 raise ConfigError(f"another rotation has begun at {member.name}; run `actd rotate` there")

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import time
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Final, Self
@@ -53,15 +54,21 @@ class Doctor:
     async def read(self, *, with_clients: bool = True) -> Reading:
         """Return what the members report now; with `with_clients` that takes a second. It raises no `ActdError`."""
         error = await self._list_members()
+        strangers: list[MemberReading] = []
         if self._members:
-            found = await self._read_members(self._members, with_clients)
+            known = {url for member in self._members for url in member.client_urls}
+            others = [url for url in self._client.endpoints if url.startswith("http") and url not in known]
+            found, strangers = await asyncio.gather(
+                self._read_members(self._members, with_clients), self._read_endpoints(others)
+            )
+            strangers = [each for each in strangers if each.answers and each.id not in [own.id for own in found]]
             if answering := [each.member for each in found if each.answers and not all(m.answers for m in found)]:
                 # The wait for the others has made these readings old: they may still show a dead member as active.
                 again = {each.id: each for each in await self._read_members(tuple(answering), with_clients)}
                 found = [again.get(each.id, each) for each in found]
         else:
-            found = await self._read_endpoints()
-        reading = Reading(time.time(), tuple(sorted(found, key=lambda each: each.name)), error)
+            found = await self._read_endpoints(self._client.endpoints)
+        reading = Reading(time.time(), tuple(sorted(found, key=lambda each: each.name)), error, tuple(strangers))
         self._readings.append(reading)
         self._sizes.append((time.monotonic(), {each.name: each.size_bytes for each in reading.answering}))
         return reading
@@ -119,8 +126,8 @@ class Doctor:
             return replace(found, error=str(error))
         return found
 
-    async def _read_endpoints(self) -> list[MemberReading]:
-        """Return the members that the metrics of the client's endpoints name, without their names.
+    async def _read_endpoints(self, endpoints: Sequence[str]) -> list[MemberReading]:
+        """Return the members that the metrics of these endpoints name, without their names.
 
         This is all that is left if the member list needs a login, which needs a quorum.
         """
@@ -138,5 +145,5 @@ class Doctor:
                     member = Member(id=int(own.labels["server_id"], 16), client_urls=(endpoint,), is_learner=is_learner)
                     found[member.id] = MemberReading(member, metrics)
 
-        await asyncio.gather(*map(read, self._client.endpoints))
+        await asyncio.gather(*map(read, endpoints))
         return list(found.values())

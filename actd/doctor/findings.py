@@ -57,7 +57,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         remedy = "Check the endpoints and the network, and start the members that do not run."
         return [Finding("unreachable", "bad", "No member answers", "; ".join(reasons), remedy)]
     earlier = {finding.title for finding in _passing(before)} if before is not now else set()
-    found = [*_absent(now), *(finding for finding in _passing(now) if finding.title in earlier)]
+    found = [*_absent(now), *_awaited(now), *(finding for finding in _passing(now) if finding.title in earlier)]
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
@@ -72,6 +72,7 @@ def _passing(reading: Reading) -> Iterator[Finding]:
     """Yield the problems that a healthy cluster has for a moment. Their titles have no measured numbers."""
     yield from _leadership(reading)
     yield from _links(reading)
+    yield from _second_cluster(reading)
     if reading.leader is not None:  # without one, the requests of every client pile up
         for member in reading.answering:
             yield from _flood(member)
@@ -126,6 +127,22 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             evidence = f"{_sentence(each.error)} The other members hear it."
             remedy = "Check its firewall and its --advertise-client-urls. Nothing else is known of it from here."
             yield Finding("unreachable", "warn", f"{each.name} does not answer clients", evidence, remedy)
+
+
+def _awaited(reading: Reading) -> Iterator[Finding]:
+    for each in reading.info("actd_repair_awaited_info"):
+        evidence = f"`actd recover` has removed it. {tolerance_text(reading)}"
+        remedy = "Start it with its usual command, and it joins again. Only if its machine is gone for good:"
+        steps = (f"etcdctl member remove {each['member']}",)
+        yield Finding("not_returned", "warn", f"{each['name']} has not returned", evidence, remedy, steps)
+
+
+def _second_cluster(reading: Reading) -> Iterator[Finding]:
+    for each in reading.strangers:
+        if each.has_leader:
+            evidence = f"It is member {each.id}, which has a leader and is not in the member list of the others."
+            remedy = "Clients see two stores. Correct their endpoints, or see docs/operations.md: Two clusters."
+            yield Finding("two_clusters", "bad", f"{each.member.client_urls[0]} is another cluster", evidence, remedy)
 
 
 def _leadership(reading: Reading) -> Iterator[Finding]:

@@ -92,6 +92,8 @@ class Reading:
     time: float
     members: tuple[MemberReading, ...]
     error: ActdError | None = None
+    strangers: tuple[MemberReading, ...] = ()
+    """What answers at endpoints of the client, and is not in the member list."""
 
     @property
     def answering(self) -> list[MemberReading]:

@@ -81,4 +81,6 @@ class Recovery:
         others = [member for member in old.all_members() if member != core.member]
         fields = {"asked_by": f"{asker:x}", "last": core.log.last.index, "removed": [f"{each:x}" for each in others]}
         self._actor.emit(Log("warning", "continuing_alone", fields))
-        core.continue_alone(alone.with_returning(old, others), now)
+        # A change that is half done counts: whom an operator was removing stays out, and a spare has swapped roles.
+        final = old.leave_joint() if old.joint else old
+        core.continue_alone(alone.with_returning(final, [each for each in others if each in final.members]), now)

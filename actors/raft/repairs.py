@@ -4,7 +4,8 @@ A damaged node asks again and again (`actors.supervisor.repair`), and each answe
 nothing here must survive a restart or an election.
 
 Anyone can send a request, but answers go to the member's address. The leader acts only on a request with the ticket of
-an earlier answer, which shows that the node, and so no running member, is at this address.
+an earlier answer, which shows that the node, and so no running member, is at this address. A member that
+`actd recover` has removed can return at another address, if it knows the id of its old data directory.
 
 Invariants: the leader replaces a member only if that is silent, the others have a quorum, and no other new member is
 still catching up; the old identity leaves in the same change in which the new one enters, as a learner.
@@ -17,13 +18,16 @@ from actors.raft.effects import ActorEffects
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
 from protocol.damage import Damage
+from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
 from protocol.node import member_id_of
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
+from protocol.urls import parse_peer_urls
 from protocol.versions import too_old_reason
 from raft import membership
 from raft.configuration import Configuration
 from raft.core import Raft
+from raft.recovery import moved_urls
 from raft.settings import REPAIR_WINDOW_S
 
 SILENT_ELECTION_TIMEOUTS: Final = 2
@@ -86,6 +90,11 @@ class Repairs:
             return "refused", f"member {member:x} was removed from the cluster. Add it again (`etcdctl member add`)"
         if committed.version > request.newest_version:
             return "refused", too_old_reason(committed.version, request.newest_version)
+        if member in committed.returning and request.old_store == record.store != NO_STORE:
+            peer_urls = moved_urls(record, parse_peer_urls(request.peer_urls) or ())
+            if peer_urls != record.peer_urls:
+                core.changes.ask_without_answer(MemberChange(ChangeKind.UPDATE, member, peer_urls))
+                return "wait", "the change of its address"
         self._replaced = [each for each in self._replaced if core.now - each[0] < REPAIR_WINDOW_S * 1000]
         waits_for = _obstacle(core, member) if has_ticket else "the leader's check of its address"
         if waits_for:
@@ -104,7 +113,7 @@ class Repairs:
         return "wait", "the change of members"
 
     def measure(self, core: Raft) -> None:
-        """Update the gauges of waiting nodes and of this node's last repair; log the end of that repair."""
+        """Update the gauges of waiting and awaited nodes, and of this node's last repair; log the end of that."""
         gauges = self._actor.metrics.gauges
         for key in [key for key in gauges if key.startswith("actd_repair_")]:
             del gauges[key]
@@ -113,6 +122,8 @@ class Repairs:
             if waiting.waits_for:
                 labels = _labels(member=f"{member:x}", cause=waiting.damage, waits_for=waiting.waits_for)
                 gauges[f"actd_repair_waiting_info{labels}"] = 1
+        for member, record in membership.committed_configuration(core).awaited().items():
+            gauges[f"actd_repair_awaited_info{_labels(member=f'{member:x}', name=record.name or f'{member:x}')}"] = 1
         story = self._actor.identity.repair
         if story is None:
             return

@@ -13,6 +13,7 @@ from typing import Final
 
 from actors.supervisor.data_dir import LOCK_FILE
 from actors.supervisor.link import Progress, SupervisorGone, SupervisorLink
+from actors.supervisor.ports import is_locked
 from protocol.errors import ActdError, PeerFault
 from protocol.message import Message
 from protocol.messages import recovery
@@ -43,6 +44,11 @@ def connect(data_dir: Path) -> SupervisorLink:
         if _is_owner(connection, data_dir):
             return SupervisorLink(connection, Progress())
     connection.close()
+    if is_locked(data_dir):
+        raise ActdError(
+            f"{data_dir}: its node waits for a repair, or runs in another container; run this beside a member with "
+            "whole data. If there is none, see docs/operations.md: No member has whole data"
+        )
     raise ActdError(f"{data_dir}: no node runs on this directory; start it as usual, and leave it running")
 
 

@@ -93,6 +93,7 @@ class Repair:
             damage=self.damaged.damage.value,
             store=self.store,
             ticket=self._ticket,
+            old_store=self._old_store,
         )
         return codec.encode(request)
 

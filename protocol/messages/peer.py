@@ -260,7 +260,8 @@ class RepairRequest(Message):
     """A damaged node asks for its repair; its packet header has zeros for cluster and member.
 
     `member` is its old id, or 0 if it knows none; `damage` is a `protocol.damage.Damage`; `store` is the id that its
-    data directory will have with a new identity; `ticket` is from the leader's last answer.
+    data directory will have with a new identity; `ticket` is from the leader's last answer. `old_store` is the id that
+    the directory has had, if the node knows it.
     """
 
     peer_urls: tuple[str, ...]
@@ -269,6 +270,7 @@ class RepairRequest(Message):
     store: StoreId
     ticket: bytes
     newest_version: Version = NEWEST
+    old_store: StoreId = NO_STORE
 
 
 RepairVerdict = Literal["wait", "keep", "replaced", "refused"]

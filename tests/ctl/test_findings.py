@@ -55,6 +55,7 @@ def kinds(*members: MemberReading) -> list[str]:
         (CERTIFICATE("true", NOW + 60), ""),
         (CERTIFICATE("true", NOW + 99 * DAY_S) + ";actd_tls_certificate_renewal_overdue 1", "certificate"),
         (CERTIFICATE("true", NOW - 1), "certificate"),
+        ('actd_repair_awaited_info{member="9",name="n9"} 1', "not_returned"),
         (EXPOSED("client", "mutual") + ";actd_auth_enabled 0", ""),
         (EXPOSED("client", "encrypted") + ";actd_auth_enabled 1", ""),
         (EXPOSED("zmq", "none") + ";actd_auth_enabled 0", "no_users no_tls"),

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pty
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -122,6 +123,29 @@ def test_cluster_moves_to_new_addresses_with_all_members_and_data(settings: str,
         assert client.get("k") is not None
         found = {member.name: (member.id, member.peer_urls) for member in client.members()}
         assert found == {name: (ids[name], (new.peer_url(name),)) for name in new.names}
+
+
+@pytest.mark.long
+def test_doctor_names_the_two_clusters_of_two_recoveries_and_who_is_missing(tmp_path: Path) -> None:
+    with started(tmp_path, 3) as cluster:
+        cluster.kill_everything()
+        for name in ("n1", "n2"):
+            cluster.launch(name)
+            await_plan(cluster.data / name, "--wait-s=1", shows="continues alone")
+            assert recover(cluster.data / name, "--wait-s=1", "--yes")[0] == 0
+            with cluster.client(name, timeout_s=60) as client:
+                put_until_acknowledged(client, "owner", name)
+            cluster.kill_node(name)
+        for name in ("n1", "n2"):
+            cluster.launch(name)
+        endpoints = ",".join(f"http://{cluster.client_address(name)}" for name in ("n1", "n2"))
+
+        def kinds() -> list[str]:
+            command = [ACTD.with_name("actdctl"), "doctor", "--json", "--endpoints", endpoints]
+            output = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False).stdout
+            return sorted(re.findall(r'"kind": "(\w+)"', output))
+
+        wait_until(lambda: kinds() == ["not_returned", "not_returned", "two_clusters"], 120, lambda: str(kinds()))
 
 
 @pytest.mark.long

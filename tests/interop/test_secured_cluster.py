@@ -351,6 +351,28 @@ def test_member_that_has_missed_a_rotation_returns_with_a_new_token(machines: Ma
 
 
 @pytest.mark.long
+def test_after_a_recovery_one_returns_at_a_new_address_and_rotation_waits_for_the_other(tmp_path: Path) -> None:
+    with founded(tmp_path, "365d") as machines:
+        survivor, moved, _ = machines.nodes
+        gone = next(member for member in machines.members() if machines.hosts[2] in member.name)
+        for number in (1, 2):
+            machines.processes.pop(number).kill_tree()
+        recovery = [ACTD, "recover", survivor.path, "--yes", "--wait-s=1"]
+        wait_until(lambda: subprocess.run(recovery, check=False).returncode == 0, WAIT_S)
+        old, new = (f"//{machines.hosts[number]}:" for number in (1, 3))
+        moved.config.write_text(moved.config.read_text().replace(old, new))
+        machines.run(1, "start")
+        machines.wait_until_ready()
+        wait_until(lambda: any(new in url for member in machines.members() for url in member.client_urls), WAIT_S)
+        assert f"member remove {gone.id:x}" in command(rotate.app, f"--dir={survivor.path}", status=2)
+        with survivor.client(WAIT_S) as client:
+            client.member_remove(gone.id)
+            wait_until(lambda: not client.metrics().get("actd_repair_awaited_info"), WAIT_S)
+        command(rotate.app, f"--dir={survivor.path}")
+        assert moved.authorities() == survivor.authorities()
+
+
+@pytest.mark.long
 def test_certificates_of_a_minute_are_renewed_five_times_and_both_authorities_rotated(tmp_path: Path) -> None:
     with founded(tmp_path, "60s") as machines:
         copy, node = machines.copy_of_user("load", tmp_path / "copy"), machines.nodes[0]

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from unittest import mock
 
 import pytest
 from scenario_node import Node
@@ -126,6 +127,67 @@ def test_learner_forgets_a_lost_leader_and_does_not_prevent_the_recovery(left: t
     apply(world.node("n4"), plan)
     world.pass_time(ELECTION_MS)
     assert world.nodes[plan.survivor].core.leading is not None
+
+
+def recovered() -> tuple[World, Node]:
+    world, node = without_quorum()
+    apply(node, plan_at(node))
+    world.pass_time(ELECTION_MS)
+    return world, node
+
+
+def awaited(node: Node) -> dict[MemberId, tuple[str, ...]]:
+    return {member: record.peer_urls for member, record in node.core.configuration.awaited().items()}
+
+
+def test_lost_members_that_were_given_up_form_no_cluster_and_are_not_repaired() -> None:
+    world, node = recovered()
+    for member in (2, 3):
+        change(world, ChangeKind.REMOVE, member)
+        world.settle()
+    assert not awaited(node)
+    for name in ("n2", "n3"):
+        world.node(name).start()
+    world.pass_time(ELECTION_MS)
+    assert [each for each in world.nodes.values() if each.up] == [node]
+    assert ask_for_repair(node, "http://n2:2380", world.data_directory_of(MemberId(2))).verdict == "refused"
+
+
+def ask_for_repair(leader: Node, peer_url: str, old_store: int) -> peer.RepairReply:
+    """Ask as n2 a few times, and return the last answer. A ticket arrives only at the member's address."""
+    world, ticket = leader.world, b""
+    for _ in range(4):
+        request = peer.RepairRequest(
+            peer_urls=(peer_url,), member=2, damage="removed", store=77, ticket=ticket, old_store=old_store
+        )
+        with mock.patch.object(world, "send", wraps=world.send) as send:
+            leader.deliver(request, "raft")
+        (reply,) = [call.args[2] for call in send.call_args_list if isinstance(call.args[2], peer.RepairReply)]
+        world.pass_time(200)
+        ticket = reply.ticket if peer_url in awaited(leader).get(MemberId(2), ()) else b""
+    return reply
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["the member", "a stranger"])
+def test_lost_member_returns_at_another_address_if_it_knows_its_old_directory(returns: bool) -> None:
+    world, node = recovered()
+    reply = ask_for_repair(node, "http://new:2380", world.data_directory_of(MemberId(2)) if returns else 5)
+    assert (reply.verdict == "replaced") is returns
+    assert awaited(node).get(MemberId(2)) == (None if returns else ("http://n2:2380",))
+    assert [view.peer_urls for view in reply.members if view.name == "n2"] == [("http://new:2380",)] * returns
+
+
+def test_member_whose_removal_was_half_done_stays_out() -> None:
+    world = started(3)
+    node = next(each for each in world.nodes.values() if each.core.leading is not None)
+    removed, other = [each for each in world.nodes.values() if each is not node]
+    change(world, ChangeKind.REMOVE, removed.member)
+    removed.crash()
+    other.crash()
+    world.pass_time(ELECTION_MS)
+    assert node.core.configuration.joint
+    apply(node, plan_at(node))
+    assert list(awaited(node)) == [other.member]
 
 
 def test_cluster_with_a_quorum_is_refused() -> None:

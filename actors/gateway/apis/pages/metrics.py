@@ -123,6 +123,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
         "Unix time of this member's last repair; the labels have its cause, its state and the kept data.",
         from_start=False,
     ),
+    "actd_repair_awaited_info": Description(
+        _G, "1 for each member that `actd recover` has removed, until it returns or is given up.", from_start=False
+    ),
     "actd_repair_waiting_info": Description(
         _G, "1 for each damaged member that has asked this one for a repair, with what it waits for.", from_start=False
     ),
