@@ -138,7 +138,7 @@ class Login:
         body = protobuf.blob(1, self.user.encode()) + protobuf.blob(2, self._password.encode())
         return Call(AUTHENTICATE_METHOD, body, _read_token, False)
 
-    def discard_token(self, token: str) -> None:
+    def discard_token(self, token: str | None) -> None:
         """Forget `token` after a call was refused because of it, unless there is a newer token."""
         if token == self.token:
             self.token = ""
@@ -397,7 +397,7 @@ class StreamHandler(Protocol):
 class _Stream:
     """The state of one handler's stream."""
 
-    __slots__ = ("call_id", "epoch", "handler", "open_at", "refusals", "reported", "taken")
+    __slots__ = ("call_id", "epoch", "handler", "open_at", "refusals", "reported", "taken", "token")
 
     def __init__(self, handler: StreamHandler) -> None:
         self.handler = handler
@@ -409,6 +409,8 @@ class _Stream:
         """How often it was opened."""
         self.refusals = 0
         """How often it was refused because of the token since the last message."""
+        self.token = ""
+        """The one with which it was opened."""
         self.taken = 0
         self.reported = 0
 
@@ -458,14 +460,12 @@ class StreamingCalls:
             return []
         return [stream for stream in self._streams.values() if not stream.call_id]
 
-    def open_waiting(self, endpoint_is_ready: bool, now: float, next_id: Callable[[], int]) -> None:
-        """Open the streams that are due, if the endpoint accepts calls."""
-        if not endpoint_is_ready:
-            return
+    def open_waiting(self, token: str, now: float, next_id: Callable[[], int]) -> None:
+        """Open the streams that are due."""
         for stream in self._waiting():
             if stream.open_at > now:
                 continue
-            stream.call_id = next_id()
+            stream.call_id, stream.token = next_id(), token
             stream.epoch += 1
             stream.taken = stream.reported = 0
             self._open[stream.call_id] = stream
@@ -512,6 +512,11 @@ class StreamingCalls:
         """Return the method of an open stream, or 0."""
         stream = self._open.get(call_id)
         return stream.handler.method if stream is not None else 0
+
+    def token_of(self, call_id: int) -> str | None:
+        """Return the token of an open stream."""
+        stream = self._open.get(call_id)
+        return stream.token if stream is not None else None
 
     def reopen_later(self, call_id: int, reopen_at: float) -> None:
         """Close a stream without telling its handler, and reopen it at `reopen_at`."""
@@ -715,10 +720,10 @@ class Session:
         """Return the messages to send now."""
         if self.login.can_log_in and self.state is ConnectionState.READY:
             self._continue_login(now)
-        takes = self.state is ConnectionState.READY and self.login.ready
-        if takes and self.calls.queued:
-            self._send_calls(now)
-        self.streams.open_waiting(takes, now, self.calls.new_id)
+        if self.state is ConnectionState.READY and self.login.ready:
+            if self.calls.queued:
+                self._send_calls(now)
+            self.streams.open_waiting(self.login.token, now, self.calls.new_id)
         messages, self._outbox = self._outbox, []
         return messages
 
@@ -787,7 +792,7 @@ class Session:
         elif isinstance(message, StreamMessages):
             self.endpoints.served_at = now
             if self.login.can_log_in and self._is_refused_for_token(message):
-                self.login.discard_token(self.login.token)
+                self.login.discard_token(self.streams.token_of(message.call_id))
                 self.streams.reopen_later(message.call_id, now + RETRY_DELAY_S)
             self.streams.on_messages(message.call_id, message.messages)
             self._count_bytes_taken(frame_bytes)
@@ -804,7 +809,7 @@ class Session:
         self._count_bytes_taken(frame_bytes)
         error = error_of(message.code, message.text) if message.code else None
         if error is not None and message.code in TOKEN_ERRORS and self.login.can_log_in:
-            self.login.discard_token(self.login.token)
+            self.login.discard_token(self.streams.token_of(message.call_id))
             if self.streams.count_refusal(message.call_id) <= LOGINS_PER_CALL_MAX:
                 error = Unavailable(message.text, code=message.code, retryable=True)
         self.streams.on_end(message.call_id, error, now + RETRY_DELAY_S)

@@ -1,5 +1,6 @@
 """The client over gRPC with TLS and users, and what it says about a wrong CA, certificate, key, host or port."""
 
+import asyncio
 import socket
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from client_servers import ETCD, ETCD_37, GRPC, TIMEOUT_S, Servers, kinds, runni
 from clusters import free_ports
 from test_client_transports import reason
 
-from actd import AuthenticationFailed, CallTimedOut, Client, CurveKeys, PermissionDenied
+from actd import AsyncClient, AuthenticationFailed, CallTimedOut, Client, CurveKeys, PermissionDenied, Put
 from actd._diagnosis import diagnose
 from actd._tls import TlsFiles
 from actors.tls.x509 import issue
@@ -95,6 +96,20 @@ def test_token_is_renewed_for_calls_and_watches(secured: Secured) -> None:
         root.auth.user_change_password("app", "secret")
         with app.watch("app/renewed", start_revision=revision) as watch:
             assert next(watch).revision == revision
+
+
+def test_watches_that_start_together_each_get_their_own_answer(secured: Secured) -> None:
+    async def main() -> None:
+        options = tls_of(secured.files, "root") | {"user": "app", "password": "secret", "timeout_s": TIMEOUT_S}
+        async with AsyncClient(secured.servers.endpoint, **options) as app:
+            keys = [f"{'app' if number % 3 else 'other'}/together/{number}" for number in range(30)]
+            revision = (await app.txn().then(*(Put(key) for key in keys if key[0] == "a")).commit()).revision
+            watches = [app.watch(key, start_revision=revision) for key in keys]
+            events = await asyncio.gather(*map(anext, watches), return_exceptions=True)
+            for key, event in zip(keys, events, strict=True):
+                assert event.key == key.encode() if key[0] == "a" else isinstance(event, PermissionDenied)
+
+    asyncio.run(asyncio.wait_for(main(), 2 * TIMEOUT_S))
 
 
 def test_variables_of_etcdctl_are_enough(secured: Secured, monkeypatch: pytest.MonkeyPatch) -> None:

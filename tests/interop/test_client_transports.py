@@ -255,6 +255,10 @@ def test_watch_and_keep_alive_pass_the_proxy_of_etcd(tmp_path: Path) -> None:
                 assert client.lease_keep_alive(client.lease_grant(60)).ttl_s == 60
                 assert client.put("k").revision == watch.next(TIMEOUT_S).revision
                 assert watch._queue.epoch == 1
+                others = [client.watch(key) for key in ("k", "l", "m")]  # the proxy chooses their ids
+                watch.close()
+                client.txn().then(Put("m"), Put("l"), Put("k")).commit()
+                assert [other.next(TIMEOUT_S).key for other in others] == [b"k", b"l", b"m"]
         finally:
             proxy.kill_tree()
 

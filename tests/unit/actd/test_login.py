@@ -203,6 +203,18 @@ def test_watch_with_expired_token_is_resumed_after_login() -> None:
     assert watcher.received == [denied]
 
 
+def test_late_refusal_of_a_stream_does_not_discard_the_newer_token() -> None:
+    harness = LoginHarness()
+    for _ in range(2):
+        harness.session.streams.add(Watcher())
+    first, second = (message.call_id for message in harness.log_in() if isinstance(message, OpenStream))
+    expired = refusal(ErrorCode.INVALID_AUTH_TOKEN)
+    harness.receive(StreamMessages(call_id=first, messages=(expired,)))
+    harness.log_in("t.2")
+    harness.receive(StreamMessages(call_id=second, messages=(expired,)))
+    assert harness.session.login.token == "t.2"
+
+
 def test_streamed_range_continues_with_new_token() -> None:
     """It continues after the last received key. After `LOGINS_PER_CALL_MAX` logins the reader gets the error."""
     harness = LoginHarness()
