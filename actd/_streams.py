@@ -78,12 +78,16 @@ class ReceiveQueue(ABC, Generic[T]):
         """Decode one message. `protobuf.MalformedMessage` ends the stream."""
 
     def _add(self, items: Sequence[T], size: int) -> None:
-        """Queue the items of a message of `size` bytes. The last item accounts for all of them."""
-        if not items:
+        """Queue the items of a message of `size` bytes. The last item in the queue accounts for all of them.
+
+        So it does for the fragments of a revision, which would otherwise arrive without a limit while nobody reads.
+        """
+        self.items.extend((item, 0, self.epoch) for item in items)
+        if self.items and self.items[-1][2] == self.epoch:
+            item, earlier, epoch = self.items[-1]
+            self.items[-1] = item, earlier + size, epoch
+        else:
             self.empty_bytes += size
-            return
-        self.items.extend((item, 0, self.epoch) for item in items[:-1])
-        self.items.append((items[-1], size, self.epoch))
 
 
 class Reader(Resource, Generic[T]):

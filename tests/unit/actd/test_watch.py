@@ -10,6 +10,7 @@ from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 
 from actd import AsyncClient, Client, ClientClosed, RequestRefused, WatchCompacted, WatchEvent, calls
 from actd.calls import WATCH_METHOD
+from actd.watch import WatchQueue
 from actors.gateway.core.streams import HIGH_WATER_BYTES
 from protocol.errors import ErrorCode
 from protocol.messages.client import (
@@ -48,6 +49,20 @@ def created(key: bytes = b"k", **fields: int) -> bytes:
 
 
 # --- watches -----------------------------------------------------------------------------------
+
+
+def test_fragments_behind_an_unread_event_do_not_count_as_consumed() -> None:
+    queue = WatchQueue("k")
+    large, small, *later = (
+        rpc.WatchResponse(
+            fragment=bool(size), events=[{"kv": {"mod_revision": revision, "value": bytes(size)}}]
+        ).SerializeToString()
+        for revision in (2, 3)
+        for size in (1000, 0)
+    )
+    queue.on_messages([large, small, *later])
+    assert queue.take_empty_bytes() == len(large)
+    assert sum(size for _, size, _ in queue.items) == sum(map(len, [small, *later]))
 
 
 def test_watch_of_prefix_returns_its_events(client: Client) -> None:
