@@ -121,6 +121,8 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             ValueError: an endpoint has another form, or a file cannot be used.
             ImportError: an endpoint speaks gRPC, and the extra `actd[grpc]` is not installed.
         """
+        if calls.as_timeout(timeout_s) <= 0:
+            raise ValueError(f"timeout_s must be positive, not {timeout_s}; math.inf is no limit")
         first = self._endpoints = initial_endpoints(endpoints, has_tls=bool(ca or cert))
         if any(endpoint.startswith("https") for endpoint in first):
             ca = ca or etcdctl_variable("CACERT")

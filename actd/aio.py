@@ -96,8 +96,7 @@ class _LoopDriver:
 
     def submit(self, call: Call[R]) -> asyncio.Future[R]:
         future: asyncio.Future[R] = self._own_loop().create_future()
-        until = time.monotonic() + (self.timeout_s if call.timeout_s is None else call.timeout_s)
-        self.session.add(call, until, _future_callback(future))
+        self.session.add(call, call.deadline(time.monotonic(), self.timeout_s), _future_callback(future))
         self._schedule_run()
         return future
 

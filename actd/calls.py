@@ -1,5 +1,6 @@
 """One function per RPC, which returns a `Call`: the encoded request with the decoder of its response. No IO."""
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
 
@@ -49,6 +50,10 @@ class Call(NamedTuple, Generic[R]):
     """Its time limit; None is that of the client."""
     then: "Callable[[bytes], Call[Any]] | None" = None
     """Makes a second call from the response. The result is then that of the second call, within the same time limit."""
+
+    def deadline(self, now: float, default_s: float) -> float:
+        """Return when it times out."""
+        return now + (default_s if self.timeout_s is None else as_timeout(self.timeout_s))
 
 
 class LeaseHandle:
@@ -113,6 +118,15 @@ def as_ttl(seconds: int, name: str) -> int:
     """Return the time to live of a lease."""
     if as_int(seconds, name) < 1:
         raise ValueError(f"{name} must be at least 1 second, not {seconds}")
+    return seconds
+
+
+def as_timeout(seconds: float) -> float:
+    """Return a time limit. A wrong one would fail on the thread that all calls share."""
+    if not isinstance(seconds, int | float):
+        raise TypeError(f"timeout_s must be a number of seconds, not {type(seconds).__name__}")
+    if math.isnan(seconds):
+        raise ValueError("timeout_s must be a number of seconds, not nan")
     return seconds
 
 

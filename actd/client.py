@@ -210,8 +210,7 @@ class _ThreadDriver:
             worker.run_soon(task)
 
     def submit(self, call: Call[R]) -> Future[R]:
-        timeout_s = self.timeout_s if call.timeout_s is None else call.timeout_s
-        return self._current_worker().submit(call, time.monotonic() + timeout_s)
+        return self._current_worker().submit(call, call.deadline(time.monotonic(), self.timeout_s))
 
     async def call(self, call: Call[R]) -> R:
         return self.submit(call).result()

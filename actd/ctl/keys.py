@@ -20,7 +20,7 @@ PLAN_KEYS: Final = 5
 
 def _number(text: str | int) -> int:
     if not 0 <= int(text) < 1 << 63:
-        raise ValueError(text)
+        raise ValueError("it must be a whole number from 0 to 2**63 - 1")
     return int(text)
 
 
