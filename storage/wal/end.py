@@ -5,8 +5,9 @@ Consensus-Based Storage" (Alagappan and others, FAST 2018). The note is written 
 the acknowledgement, and is never synced itself, so it costs no time on the disk.
 
 Invariant: the note is never ahead of the durable log. After a power failure it can be behind, or unreadable.
+Even then its size shows a file that was cut, because a segment has its full size before its first frame.
 
-    store u64 | segment number u64 | offset u64 | crc u32
+    store u64 | segment number u64 | offset u64 | size of the segment u64 | crc u32
 """
 
 import struct
@@ -19,19 +20,20 @@ from storage.wal.format import FRAME_HEAD_BYTES, frame_head
 END_FILE: Final = "wal.end"
 SECTOR_BYTES: Final = 512
 """The smallest unit that a disk writes completely or not at all."""
-_END: Final = struct.Struct(">QQQ")
+_END: Final = struct.Struct(">QQQQ")
 END_BYTES: Final = _END.size + 4
 
 
-def pack_end(store: int, segment_number: int, offset: int) -> bytes:
-    body = _END.pack(store, segment_number, offset)
+def pack_end(store: int, segment_number: int, offset: int, size_bytes: int) -> bytes:
+    body = _END.pack(store, segment_number, offset, size_bytes)
     return body + int(google_crc32c.value(body)).to_bytes(4, "big")
 
 
-def unpack_end(data: bytes, store: int) -> tuple[int, int]:
-    """Return segment number and offset; zeros if the note is unreadable, or belongs to another data directory."""
-    _, segment_number, offset = _END.unpack_from(data.ljust(_END.size, b"\0"))
-    return (segment_number, offset) if data == pack_end(store, segment_number, offset) else (0, 0)
+def unpack_end(data: bytes, store: int) -> tuple[int, int, int]:
+    """Return segment number, offset and size; zeros if the note is unreadable, or of another data directory."""
+    _, segment_number, offset, size_bytes = _END.unpack_from(data.ljust(_END.size, b"\0"))
+    is_valid = data == pack_end(store, segment_number, offset, size_bytes)
+    return (segment_number, offset, size_bytes) if is_valid else (0, 0, 0)
 
 
 def is_torn(data: bytes, offset: int, stray_bytes: int, head_crc: int) -> bool:

@@ -62,6 +62,7 @@ class Wal:
         self._file: DiskFile | None = None
         self._end_file: DiskFile | None = None
         self._offset = 0
+        self._allocated_bytes = 0
         self._zeros_to = 0
         """Offset up to which the current segment's blocks are written, possibly with zeros."""
         self._chain = 0
@@ -172,7 +173,8 @@ class Wal:
 
     def _note_end(self) -> None:
         assert self._end_file is not None, "the log is open"
-        self._end_file.write_at(0, pack_end(self._owner.store, self._segments[-1].segment_number, self._offset))
+        segment_number = self._segments[-1].segment_number
+        self._end_file.write_at(0, pack_end(self._owner.store, segment_number, self._offset, self._allocated_bytes))
 
     def _next_segment(self) -> None:
         """Start a new segment, then seal the old one.
@@ -201,6 +203,7 @@ class Wal:
         file.write_at(0, head + first)
         file.sync()
         self._file = file
+        self._allocated_bytes = self._segment_bytes
         self._offset = self._zeros_to = HEAD_BYTES + len(first)
         self._segments.append(Segment(segment_number, f"{WAL_DIR}/{name}", Index(0)))
 
@@ -243,10 +246,14 @@ class Wal:
     def _check_end(self, newest: SegmentScan) -> None:
         """Raise `Corruption` if the log has lost its end, or may have. An operator who accepts it removes the note."""
         assert newest.head is not None, "only segments with a head are kept"
-        segment_number, offset = unpack_end(self._content(END_FILE)[:END_BYTES], self._owner.store)
+        segment_number, offset, size_bytes = unpack_end(self._content(END_FILE)[:END_BYTES], self._owner.store)
         if (newest.head.segment_number, newest.end) < (segment_number, offset):
             durable = f"{END_FILE} says that it was durable up to offset {offset} of segment {segment_number}"
             raise Corruption(f"{newest.path}: offset {newest.end}: the log ends here, but {durable}")
+        if newest.head.segment_number == segment_number and newest.bytes_allocated < size_bytes:
+            raise Corruption(
+                f"{newest.path}: offset {newest.bytes_allocated}: the file is cut; it had {size_bytes} bytes"
+            )
         if not newest.is_torn:
             raise Corruption(f"{newest.path}: offset {newest.end}: the last frame is complete, but damaged")
 
@@ -282,6 +289,7 @@ class Wal:
             self.torn_bytes = newest.stray_bytes
             self.torn_at = f"{newest.path}: offset {newest.end}"
         self._file = file
+        self._allocated_bytes = newest.bytes_allocated
         self._offset = self._zeros_to = newest.end
         self._chain = newest.chain
         self._head_crc = newest.head_crc

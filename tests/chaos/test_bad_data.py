@@ -82,7 +82,7 @@ def take_another_clusters_data(node: Path) -> str:
     """Replace the cluster id; the node must not use data of another cluster."""
     path = node / "identity.json"
     identity = json.loads(path.read_text())
-    path.write_text(json.dumps(identity | {"cluster": "c0ffee"}))
+    path.write_text(json.dumps(identity | {"cluster": "c0ffee", "made_for": None}))
     return rf"{node}: holds the data of member \w+ of cluster c0ffee; .* another data_dir"
 
 

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from testing.simulator.cluster.world import World
 
 OF_FILES: Final = ("flip", "flip", "flip", "zero_end", "truncate", "remove", "old_file")
-KINDS: Final = (*OF_FILES, "wipe", "wipe", "no_log", "no_store", "no_identity", "rollback", "rollback")
-PAUSES_TIMEOUTS: Final = (1.0, 2.5, 5.0)
+KINDS: Final = (*OF_FILES, "wipe", "wipe", "no_log", "no_store", "no_store", "no_identity", "rollback", "rollback")
+PAUSES_TIMEOUTS: Final = (1.5, 3.0, 6.0)
 """A seed chooses the mean time between two faults from these."""
 
 Files = dict[str, bytes | None]
@@ -126,8 +126,12 @@ class DamageInjector:
         backup = self._backups.get(node.name)
         if not self._can_hit(node, kind, backup):
             return
-        if kind != "flip" and node.disk.exists(END_FILE):
-            node.disk.open(END_FILE).sync()  # a power cut that takes the note and the log's end looks like a torn write
+        if kind in ("zero_end", "truncate", "old_file"):
+            # A power cut that takes both the log's end and the note of it looks like a torn write.
+            if "wal" in node.processes and node.disk.exists(END_FILE):
+                node.disk.open(END_FILE).sync()
+            else:
+                kind = "flip"
         if node.powered:
             node.lose_power("damage")
         files, path = node.disk.files(), ""

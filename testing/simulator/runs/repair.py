@@ -20,6 +20,7 @@ from testing.simulator.clients.watches import WatchClient
 from testing.simulator.cluster.settings import draw_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import DamageInjector
+from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.membership import FIRST_NUMBER, MemberActorFactory, finish_changes
 from testing.simulator.runs.options import Options
@@ -53,8 +54,11 @@ def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | N
     rng = random.Random(f"{seed}/repair")
     story, founders = rng.choice(STORIES), rng.choice(FOUNDERS)
     config = options.config or draw_config(seed, options.nodes or founders, options.extreme_settings)
-    config = config.model_copy(update={"raft": config.raft.model_copy(update={"max_repairs": 100})})
-    fault_plan = choose_faults(seed, config, options, EXCLUDED_FAULTS)
+    settings = {"max_repairs": 100, "snapshot_count": rng.choice((2, 2, config.raft.snapshot_count))}
+    config = config.model_copy(update={"raft": config.raft.model_copy(update=settings)})
+    # With all of its faults a cluster seldom has a leader for long enough, and repairs would begin only after them.
+    spared = rng.sample(FAULT_KINDS, rng.choice((0, len(FAULT_KINDS) // 2, len(FAULT_KINDS) * 3 // 4)))
+    fault_plan = choose_faults(seed, config, options, (*EXCLUDED_FAULTS, *(spared if options.faults is None else ())))
     actor_factory = MemberActorFactory(config, StreamClients(WatchClient, 0))
     world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients or 3, show=show)
     world.think_us *= 2

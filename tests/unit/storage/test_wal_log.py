@@ -147,6 +147,17 @@ def test_last_frame_that_no_torn_write_explains_is_damage_also_if_a_power_cut_to
     assert reopen(disk).recovered == ()
 
 
+def test_file_that_was_cut_is_damage_also_if_a_power_cut_left_an_old_note() -> None:
+    disk = fresh()
+    wal = reopen(disk)
+    note, before = content(disk, END_FILE), content(disk, last(disk))
+    wal.append(None, (entry(1, data=b"y" * 500),))
+    replace(disk, END_FILE, note)
+    disk.open(last(disk)).truncate(len(before.rstrip(b"\0")) + 100)
+    with pytest.raises(Corruption, match="the file is cut"):
+        reopen(disk)
+
+
 def content(disk: SimDisk, path: str) -> bytes:
     file = disk.open(path)
     return file.read_at(0, file.size())

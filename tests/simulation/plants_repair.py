@@ -1,0 +1,69 @@
+"""Planted bugs in the repair of damaged members."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from plants import planted
+
+from actors.raft import repairs
+from actors.raft.repairs import Repairs
+from protocol.messages.peer import RepairRequest
+from storage.wal.writer import Wal
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.repair import run_repair_seed
+from testing.simulator.runs.report import Report
+
+DECIDE = Repairs._decide
+OBSTACLE = repairs._obstacle
+
+
+@dataclass(frozen=True)
+class Damaged:
+    """Whole nodes whose files are damaged."""
+
+    name: str = "nodes with damaged files"
+    size: int = 3
+    faults: frozenset[str] = frozenset()
+
+    def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
+        assert actor_factory is None, "runs with repairs have their own actor factory"
+        options = Options(nodes=self.size, clients=1, faults=self.faults, extreme_settings=frozenset())
+        return run_repair_seed(seed, options)
+
+
+DAMAGED = Damaged()
+FORGETS = {"persisted is recovered", "full tolerance returns"}
+
+
+@planted("a log that has lost its end passes for a torn write", DAMAGED, "persisted is recovered", 30)
+def ignores_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Wal, "_check_end", lambda *_arguments: None)
+
+
+@planted("a member whose log is damaged keeps its identity", DAMAGED, FORGETS, 30)
+def keeps_identity_without_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    def decide(self: Repairs, core: Any, committed: Any, member: Any, request: RepairRequest, **ticket: bool) -> Any:
+        return DECIDE(self, core, committed, member, request.model_copy(update={"damage": "store"}), **ticket)
+
+    monkeypatch.setattr(Repairs, "_decide", decide)
+
+
+@planted(
+    "the leader replaces a member for a node that is not at its address",
+    Damaged("nodes with damaged files, and partitions", faults=frozenset({"partition"})),
+    {"only damage is repaired", "full tolerance returns"},
+    30,
+)
+def needs_no_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Repairs, "_decide", lambda *arguments, **_ticket: DECIDE(*arguments, has_ticket=True))
+
+
+@planted("two voters are replaced at once", Damaged("five nodes with damaged files", 5), "one repair at a time", 30)
+def does_not_wait_for_the_other_repair(monkeypatch: pytest.MonkeyPatch) -> None:
+    def obstacle(*arguments: Any) -> str:
+        found = OBSTACLE(*arguments)
+        return "" if "catching up" in found else found
+
+    monkeypatch.setattr(repairs, "_obstacle", obstacle)

@@ -1,0 +1,124 @@
+"""Repairs in the simulator: a few seeds of the mode, and the cases that random runs do not reach."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from actors.links.zmtp import pack_packet
+from actors.runtime.bootstrap import ANONYMOUS_HEADER
+from actors.supervisor.repair import Repair, move_aside
+from protocol.damage import Damage, Damaged
+from protocol.types import StoreId
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.repairing_node import SelfRepair
+from testing.simulator.cluster.settings import plain_config
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import NO_FAULTS
+from testing.simulator.runs.repair import run_repair_seed
+from testing.simulator.storage.power_cut_disk import SimDisk
+
+SECOND_US = 1_000_000
+
+
+def started(seed: int = 1, **raft: int) -> World:
+    """Return three members without clients, which repair themselves for any reason."""
+    config = plain_config(3)
+    config = config.model_copy(update={"raft": config.raft.model_copy(update=raft)})
+    world = World(seed, config, NO_FAULTS, ProductionActorFactory(config))
+    world.faults_active = False
+    world.faults.on_node_down = lambda _node: None  # type: ignore[method-assign]
+    members = {node.member for node in world.nodes}
+    for node in world.nodes:
+        node.self_repair = SelfRepair(node, members)
+        node.boot()
+    run(world, 3)
+    return world
+
+
+def run(world: World, seconds: int) -> None:
+    world.run_until(world.now_us + seconds * SECOND_US)
+
+
+def test_seeds_pass_and_repair() -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(6):
+        report = run_repair_seed(seed)
+        assert report.failure is None, f"seed {seed}: {report.failure}"
+        counts.update(report.counts)
+    assert counts["repair_new_identity"] >= 3
+
+
+def test_member_that_answers_is_not_replaced_even_with_the_ticket() -> None:
+    """Its answers come from elsewhere, while a damaged node has its address."""
+    world = started()
+    leader = world.leader()
+    assert leader is not None
+    alive = next(node for node in world.nodes if node is not leader)
+    repair = Repair(Damaged(Damage.LOG, ""), (alive.member, alive.store), StoreId(7), alive.peer_urls, ())
+    deliver = world.peers.receive
+
+    def receive(node: SimNode, head: bytes, body: bytes) -> None:
+        if node is alive:
+            repair.receive(pack_packet(head, [body]))
+        deliver(node, head, body)
+
+    world.peers.receive = receive  # type: ignore[method-assign, assignment]
+    for _ in range(8):
+        deliver(leader, ANONYMOUS_HEADER, repair.request)
+        run(world, 1)
+    assert "may be alive elsewhere" in repair.waits_for
+    assert world.counts["log_member_replaced"] == 0
+
+
+def test_member_that_has_lost_only_its_store_keeps_its_id_and_its_log() -> None:
+    world = started(snapshot_count=1, snapshot_catchup_entries=0)
+    node = next(each for each in world.nodes if each is not world.leader())
+    member = node.member
+    node.lose_power("damage")
+    node.disk.remove_tree("store")
+    node.boot()
+    run(world, 6)
+    assert (node.member, world.counts["repair_kept_identity"], world.counts["log_log_restarted"]) == (member, 1, 0)
+    dumps = [world.actor_factory.dump(each.processes["applier"].actor) for each in world.nodes]
+    assert world.counts["log_snapshot_install_started"] == 1
+    assert dumps[0] == dumps[1] == dumps[2]
+
+
+def test_leader_refuses_a_member_that_is_emptied_again_and_again() -> None:
+    world = started(max_repairs=2)
+    node = next(each for each in world.nodes if each is not world.leader())
+    assert node.self_repair is not None
+    for _ in range(3):
+        node.lose_power("wiped")
+        node.disk.replace_files({})
+        node.self_repair.has_identity = False
+        node.boot()
+        run(world, 6)
+    assert world.counts["repair_new_identity"] == 2
+    assert not node.powered
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_restarted_members_wait_an_election_timeout_for_the_missing_one(seed: int) -> None:
+    """It may be the survivor of `actd recover`, which would tell them that they were removed."""
+    world = started(seed)
+    for node in world.nodes:
+        node.lose_power("all")
+    elections = world.counts["log_election_started"]
+    for node in world.nodes[1:]:
+        node.boot()
+    world.run_until(world.now_us + SECOND_US * 9 // 10)
+    assert world.counts["log_election_started"] == elections
+    run(world, 4)
+    assert world.leader() is not None
+
+
+def test_older_copy_is_deleted_only_for_a_newer_one_with_all_its_parts() -> None:
+    disk = SimDisk(random.Random(0))
+    for names, left in ((("wal", "store"), [1]), (("store",), [1, 2]), ((), [1, 2]), (("wal", "store"), [3])):
+        for name in names:
+            disk.make_dir(name)
+        move_aside(disk, ("wal", "store"))
+        assert disk.list("") == [f"damaged.{number}" for number in left]
