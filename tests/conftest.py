@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,6 +16,8 @@ import pytest
 # modules again, which takes longer than most tests.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+# A shell starts a background job with SIGINT ignored. Commands would inherit that, and not end at a test's Ctrl-C.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 from tools.compile import import_compiled
 

@@ -227,9 +227,7 @@ class Launcher:
         console.print(table)
         first = self._nodes[0]
         console.print("\nTry:", highlight=False)
-        console.print(
-            f"  ETCDCTL_API=3 etcdctl --endpoints {first.client} put greeting hello", highlight=False, soft_wrap=True
-        )
+        console.print(f"  etcdctl --endpoints {first.client} put greeting hello", highlight=False, soft_wrap=True)
         if first.zmq:
             python = "python" if shutil.which("python") == sys.executable else sys.executable
             console.print(

@@ -83,7 +83,7 @@ def test_change_answered_before_commit_is_detected(monkeypatch: pytest.MonkeyPat
 
 def test_missing_automatic_promotion_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A learner must be promoted automatically, also after a change of leader."""
-    monkeypatch.setattr(MembershipChangeQueue, "tick", lambda changes: changes.process_waiting_changes())
+    monkeypatch.setattr(MembershipChangeQueue, "tick", lambda changes, _leading: changes.process_waiting_changes())
     assert _first_seed_that_fails(1, 10) is not None
 
 

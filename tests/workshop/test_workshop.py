@@ -159,7 +159,7 @@ def test_decimal_lease_id_equals_the_granted_one() -> None:
 def test_list_of_packages_fits_with_and_without_compiled_modules(compiled: str) -> None:
     """A reader's checkout has compiled modules if the machine has a C compiler. The copy for the tests has none."""
     (step,) = [step for step in steps_of(text_of("04")) if isinstance(step, Step) and step.command == "ls dist"]
-    output = f"actd-0.2.0-py3-none-any.whl\n{compiled}actd_server-0.1.0-py3-none-any.whl\n"
+    output = f"actd-0.2.0-py3-none-any.whl\n{compiled}actd_server-0.2.0-py3-none-any.whl\n"
     assert ReadersValues().matched(step.output, output) is not None
 
 

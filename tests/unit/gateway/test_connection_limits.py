@@ -30,7 +30,7 @@ Connect = Callable[..., socket.socket]
 @pytest.fixture(name="gateway")
 def small_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoGateway]:
     """A gateway with `CONNECTIONS_MAX` places, whose connections all count as opened in the same second."""
-    monkeypatch.setattr(listener_port, "Holder", lambda address, _at_ms, name: Holder(address, 0, name))
+    monkeypatch.setattr(listener_port, "Holder", lambda address, _at_ms, *names: Holder(address, 0, *names))
     with echo_gateway(LimitsConfig(max_connections=CONNECTIONS_MAX)) as gateway:
         yield gateway
 

@@ -12,8 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-import structlog
-
+from actors.runtime.logs import get_logger
 from protocol.errors import ConfigError
 
 WAITING_BYTES_MAX: Final = 16 << 20
@@ -88,7 +87,7 @@ class AuditFile:
                     written += file.write(data[written:])
         except OSError as error:
             if not notice:  # so only at the first of a series of failures
-                structlog.get_logger().error("audit_log_failed", actor="gateway", file=self._path, reason=str(error))
+                get_logger().error("audit_log_failed", actor="gateway", file=self._path, reason=str(error))
         if written:
             self._is_line_cut = data[written - 1] != ord("\n")
         if written >= len(notice):
