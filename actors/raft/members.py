@@ -72,12 +72,19 @@ class MembershipRequests:
             refusal, lost_store = empty_directory(member), record.store
         else:
             refusal = self._refusal(core, member, request.founds)
+        if not refusal and request.founds is not None and self._has_joined() and not _is_bound(core):
+            return  # the cluster has started, and this log does not tell yet whether the node has run before
         if refusal and core.now >= self._log_refusal_at.get(member, core.now):
             self._log_refusal_at[member] = Millis(core.now + PEER_WARNING_INTERVAL_MS)
             self._actor.emit(Log("warning", "peer_refused", {"peer": f"{member:x}", "reason": refusal}))
         described = peer.ClusterDescription(members=configuration.views(), refusal=refusal, store=lost_store)
         self._actor.emit(DialPeer(member))
         self._actor.send_peer(member, described, peer.JOINER)
+
+    def _has_joined(self) -> bool:
+        """Whether this member got its id from a running cluster: it was added, or repaired."""
+        identity = self._actor.identity
+        return any(each.is_learner for each in identity.initial_members if each.member == identity.member)
 
     def _refusal(self, core: Raft, member: MemberId, founds: ClusterId | None) -> str:
         """Return why a node without data must not start as `member`, which has never run; "" if it can."""

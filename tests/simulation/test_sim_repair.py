@@ -22,7 +22,7 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 SECOND_US = 1_000_000
 
 
-def started(seed: int = 1, **raft: int) -> World:
+def started(seed: int = 1, *, seconds: int = 3, **raft: int) -> World:
     """Return three members without clients, which repair themselves for any reason."""
     config = plain_config(3)
     config = config.model_copy(update={"raft": config.raft.model_copy(update=raft)})
@@ -33,12 +33,20 @@ def started(seed: int = 1, **raft: int) -> World:
     for node in world.nodes:
         node.self_repair = SelfRepair(node, members)
         node.boot()
-    run(world, 3)
+    run(world, seconds)
     return world
 
 
 def run(world: World, seconds: int) -> None:
     world.run_until(world.now_us + seconds * SECOND_US)
+
+
+def wipe(node: SimNode) -> None:
+    """Empty the directory of a machine, and leave it off."""
+    assert node.self_repair is not None
+    node.lose_power("wiped")
+    node.disk.replace_files({})
+    node.self_repair.has_identity = False
 
 
 def test_seeds_pass_and_repair() -> None:
@@ -89,15 +97,28 @@ def test_member_that_has_lost_only_its_store_keeps_its_id_and_its_log() -> None:
 def test_leader_refuses_a_member_that_is_emptied_again_and_again() -> None:
     world = started(max_repairs=2)
     node = next(each for each in world.nodes if each is not world.leader())
-    assert node.self_repair is not None
     for _ in range(3):
-        node.lose_power("wiped")
-        node.disk.replace_files({})
-        node.self_repair.has_identity = False
+        wipe(node)
         node.boot()
         run(world, 6)
     assert world.counts["repair_new_identity"] == 2
     assert not node.powered
+
+
+def test_member_that_has_not_caught_up_lets_no_empty_majority_start() -> None:
+    """Its own log is empty too, but it knows that the cluster has run."""
+    world = started()
+    repaired, *others = sorted(world.nodes, key=lambda node: node is world.leader())
+    wipe(repaired)
+    repaired.boot()
+    while not world.counts["repair_new_identity"]:
+        world.run_until(world.now_us + 100)
+    for node in others:
+        wipe(node)
+        node.boot()
+    run(world, 3)
+    assert world.logs.logs[repaired.name].memory.last == 0
+    assert not any(node.processes for node in others)
 
 
 @pytest.mark.parametrize("seed", range(3))
