@@ -69,7 +69,7 @@ class Configuration:
     returning: dict[MemberId, MemberRecord] = field(default_factory=dict)
     """Members that a repair or `actd recover` has removed, the latest last. Unlike those that an operator has removed,
     their machines return under a new id, as voters if the record has `auto_promote`. A record without URLs only lets
-    the old identity learn of its end: another member has its place."""
+    the old identity learn of its end: another member has its place, and its name."""
 
     @property
     def joint(self) -> bool:
@@ -169,7 +169,7 @@ class Configuration:
         taken = {url for record in self.members.values() for url in record.peer_urls}
         for member, record in returning.items():
             if not taken.isdisjoint(record.peer_urls):
-                returning[member] = MemberRecord("", (), (), record.store)
+                returning[member] = MemberRecord(record.name, (), (), record.store)
         gone = [member for member in lost if member not in self.removed and member not in self.members]
         kept = dict(list(returning.items())[-RETURNING_REMEMBERED_MAX:]) if self.version > V0_1 else {}
         return replace(self, removed=(*self.removed, *gone), returning=kept)

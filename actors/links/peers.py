@@ -209,14 +209,17 @@ class PeerListener:
         metrics: ActorMetrics,
         is_known_member: Callable[[MemberId, StoreId], bool] = lambda _member, _store: True,
         accept_tls: AcceptTls | None = None,
+        may_be_replaced: Callable[[MemberId], bool] = lambda _member: False,
     ) -> None:
         """`is_known_member` returns whether a member with this data directory belongs to the cluster.
 
+        Packets for a member that `may_be_replaced` are dropped without a complaint: the leader looks for it on purpose.
         For `accept_tls` see `PullSocket`.
         """
         self._identity = identity
         self._metrics = metrics
         self.is_known_member = is_known_member
+        self._may_be_replaced = may_be_replaced
         self.pull_socket = PullSocket(
             sockets,
             MESSAGE_BYTES_MAX,
@@ -289,6 +292,9 @@ class PeerListener:
         header = PeerHeader.unpack(head)
         if is_from_joining_node(header):
             return None if size > UNKNOWN_SENDER_BYTES_MAX else (header, "actd_peer_join_requests_bytes_total")
+        is_for_other = header.cluster == self._identity.cluster and header.receiver != self._identity.member
+        if is_for_other and self._may_be_replaced(header.receiver):
+            return None
         problem = refusal(header, self._identity.cluster, self._identity.member)
         if problem:
             self._metrics.count("actd_peer_refused_total")

@@ -420,6 +420,10 @@ class RaftActor(ActorEffects):
         """Whether `member` belongs to the cluster and uses the data directory `store`."""
         return self.core is not None and self.admission.is_known_member(self.core, member, store)
 
+    def may_be_replaced(self, member: MemberId) -> bool:
+        """Whether a repair has replaced `member`; True until the log is read."""
+        return self.core is None or member in self.core.configuration.returning
+
     # --- other actors of this node -----------------------------------------------------------------
 
     def _on_persisted(self, message: raft_wal.EntriesPersisted, core: Raft, now: Millis) -> None:

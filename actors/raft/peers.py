@@ -15,6 +15,8 @@ directory: 62 random bits, which only the log and packets between members contai
 * A member that is not bound to a directory yet has only its id, which every member list shows. So its requests are
   dropped, and as a leader it must introduce itself like an unknown one. The leader binds it when it replies.
 * A removed member gets `PeerRefused` when its removal is committed, and its messages are dropped.
+* An older copy of a directory can bring back a member that a repair has replaced. It accepts no packet for its
+  successor, and may know no current member. So while a member is silent, the leader tries its earlier ids at its URLs.
 * Every packet shows the id of its sender's data directory. So nothing goes to an address that a stranger has named: a
   removed member, whose id is no secret, must show that it knows this member's directory.
 
@@ -53,6 +55,8 @@ ANNOUNCED_ELECTION_TIMEOUTS: Final = 10
 """How long a URL that is not in the member table is used, unless its member announces it again."""
 ANNOUNCED_URLS_MAX: Final = 16
 """Limit of such URLs of one member."""
+SILENT_ELECTION_TIMEOUTS: Final = 2
+"""For so long a member must not have answered the leader before another id can be at its address."""
 
 REMOVAL_INTERVAL_MS: Final = 1000
 """Minimum time between refusals to a removed member; shorter, because the member waits for them."""
@@ -92,6 +96,8 @@ class PeerAddresses:
         """Addresses that other members have sent, for members whose address is not in this log."""
         self._announced: dict[MemberId, dict[str, Millis]] = {}
         """Further URLs of members, each with the end of its use."""
+        self._replaced: Addresses = {}
+        """Earlier ids of silent members, with the addresses of these."""
         self.leaving: dict[MemberId, MemberRecord] = {}
         """Members whose removal is not committed yet. Their links stay open for the notice."""
         self._dialled = {each.member: connect_urls(each.peer_urls) for each in actor.identity.initial_members}
@@ -120,8 +126,11 @@ class PeerAddresses:
         """Describe the cluster to silent members unless this member follows a leader; announce where it is."""
         if core.leader not in (NO_MEMBER, core.member):
             self._describe_at = Millis(now + core.config.election_timeout_ms)
+            if self._replaced:
+                self._seek_replaced(core)
         elif now >= self._describe_at:
             self._describe(core, now)
+            self._seek_replaced(core)
         if now >= self.announce_at:
             self._announce(core, now)
         if self._announced:
@@ -146,7 +155,7 @@ class PeerAddresses:
         taken = {url for each in urls.values() for url in each}
         for member, announced in self._announced.items():
             urls[member] = urls.get(member, ()) + tuple([url for url in announced if url not in taken])
-        return {member: each for member, each in urls.items() if each}
+        return {member: each for member, each in (urls | self._replaced).items() if each}
 
     def address_of(self, core: Raft, member: MemberId) -> dict[str, object]:
         """Return the `peer_urls` argument for a helper that connects to `member`; empty if none is known."""
@@ -197,6 +206,26 @@ class PeerAddresses:
                 described = peer.ClusterDescription(members=views, refusal="", store=record.store)
                 self._actor.send_peer(member, described)
 
+    def _seek_replaced(self, core: Raft) -> None:
+        """Tell the earlier ids of silent members that they are replaced, and whom they can ask for a repair."""
+        committed = membership.committed_configuration(core)
+        silent = [record for member, record in sorted(committed.members.items()) if is_silent(core, member)]
+        sought: Addresses = {}
+        for old, record in committed.returning.items():
+            # A member that was replaced before it had published its name can be any of them.
+            urls = connect_urls(
+                tuple([url for each in silent if record.name in ("", each.name) for url in each.peer_urls])
+            )
+            if urls and not record.peer_urls and record.store != NO_STORE and old in committed.removed:
+                sought[old] = urls
+        if sought != self._replaced:
+            self._replaced = sought
+            self.update_peers(core)
+        for old in sought:
+            store = committed.returning[old].store
+            self._actor.send_peer(old, _removal_notice(committed, old))
+            self._actor.send_peer(old, peer.ClusterDescription(members=committed.views(), refusal="", store=store))
+
     def on_described(self, core: Raft, sender: MemberId, described: peer.ClusterDescription) -> None:
         """Use the leader's member addresses until the log has newer ones."""
         if sender == core.leader and core.leading is None:
@@ -211,6 +240,20 @@ class PeerAddresses:
         urls = {view.member: connect_urls(view.peer_urls) for view in members}
         self._described |= {member: each for member, each in urls.items() if each}
         self.update_peers(core)
+
+
+def is_silent(core: Raft, member: MemberId) -> bool:
+    """Whether this member leads, and its follower `member` has not answered for `SILENT_ELECTION_TIMEOUTS`."""
+    progress = core.leading.progress.get(member) if core.leading is not None else None
+    silent_ms = 0 if progress is None else progress.unanswered_heartbeats * core.config.heartbeat_interval_ms
+    return silent_ms > SILENT_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+
+
+def _removal_notice(configuration: Configuration, member: MemberId) -> peer.PeerRefused:
+    record = configuration.returning.get(member)
+    store = NO_STORE if record is None else record.store
+    reason = f"member {member:x} was removed from this cluster"
+    return peer.PeerRefused(reason=reason, removed=True, may_return=store != NO_STORE, store=store)
 
 
 def _is_local(url: str) -> bool:
@@ -322,23 +365,17 @@ class PeerAdmission:
         if urls := connect_urls(peer_urls):
             # The member table has no address of a removed member any more.
             self._actor.emit(UpdatePeers({**self._addresses.addresses(core), member: urls}))
-        self._send_removal(core, member)
+        self._actor.send_peer(member, _removal_notice(core.configuration, member))
 
     def tell_leaving_members(self, core: Raft) -> None:
         """Send the notice to members whose removal is committed now, and close their links."""
         leaving, removed = self._addresses.leaving, membership.committed_configuration(core).removed
         for member in list(leaving):
             if member in removed and member != core.member:
-                self._send_removal(core, member)
+                self._actor.send_peer(member, _removal_notice(core.configuration, member))
             if member in removed or member not in core.configuration.removed:
                 del leaving[member]
                 self._addresses.update_peers(core)
-
-    def _send_removal(self, core: Raft, member: MemberId) -> None:
-        refused = peer.PeerRefused(reason=f"member {member:x} was removed from this cluster", removed=True)
-        if (record := core.configuration.returning.get(member)) is not None and record.store != NO_STORE:
-            refused = peer.PeerRefused(reason=refused.reason, removed=True, may_return=True, store=record.store)
-        self._actor.send_peer(member, refused)
 
     def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:
         """Log why another member refuses this one; stop this member if it was removed."""

@@ -15,6 +15,7 @@ import hashlib
 from typing import Final, NamedTuple
 
 from actors.raft.effects import ActorEffects
+from actors.raft.peers import is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
 from protocol.damage import Damage
@@ -30,8 +31,6 @@ from raft.core import Raft
 from raft.recovery import moved_urls
 from raft.settings import REPAIR_WINDOW_S
 
-SILENT_ELECTION_TIMEOUTS: Final = 2
-"""For so long a member must not have answered the leader before a node can take its place."""
 ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers about one member: anyone can send requests."""
 WAITING_SHOWN_MS: Final = 3000
@@ -104,6 +103,10 @@ class Repairs:
             return "refused", f"the leader has replaced this member {count} times within an hour, which is its limit"
         if request.damage == Damage.STORE.value and member == request.member and member in committed.members:
             return "keep", ""
+        if member == request.member and request.old_store != NO_STORE and membership.should_bind_store(core, member):
+            # If the old directory runs again, it believes only a notice that contains its id.
+            membership.bind_store(core, member, request.old_store)
+            return "wait", "the change of members"
         new = member_id_of(list(record.peer_urls), f"{request.store:x}")
         if new in committed.removed or new in committed.members:
             return "wait", ""  # a late copy of a request that was granted long ago
@@ -150,12 +153,10 @@ def _find(configuration: Configuration, request: RepairRequest) -> MemberId:
 def _obstacle(core: Raft, member: MemberId) -> str:
     """Return what the repair of `member` must wait for; "" if nothing."""
     assert core.leading is not None, "only the leader repairs"
-    config, configuration = core.config, core.configuration
+    configuration = core.configuration
     if not core.changes.is_idle():
         return "the change of members"
-    progress = core.leading.progress.get(member)
-    silent_ms = SILENT_ELECTION_TIMEOUTS * config.election_timeout_ms
-    if progress is not None and progress.unanswered_heartbeats * config.heartbeat_interval_ms <= silent_ms:
+    if member in core.leading.progress and not is_silent(core, member):
         return f"the silence of member {member:x}, which may be alive elsewhere"
     if not membership.has_quorum_without(core, member):
         return "a quorum of the other members"

@@ -114,6 +114,7 @@ def run_actor_loop(
     connects_to_peers: bool,
     listens_to_peers: bool,
     is_known_member: Callable[[MemberId, StoreId], bool] = lambda _member, _store: False,
+    may_be_replaced: Callable[[MemberId], bool] = lambda _member: False,
     on_peer_links: Callable[[PeerLinks], None] = lambda _links: None,
 ) -> int:
     """Run `actor` in this process until it halts; return the exit status, 0 unless it failed.
@@ -124,6 +125,7 @@ def run_actor_loop(
         connects_to_peers: whether it sends to other members.
         listens_to_peers: whether it receives from other members.
         is_known_member: whether a member with this data directory belongs to the cluster.
+        may_be_replaced: see `PeerListener`.
         on_peer_links: is called with the links to other members, before the actor starts.
     """
     sockets = SocketPoller()
@@ -142,7 +144,7 @@ def run_actor_loop(
     if listens_to_peers:
         listeners = [address.peer_listen() for address in context.node.peer_listeners]
         peer_listener = PeerListener(
-            sockets, context.identity, listeners[0], actor.metrics, is_known_member, tls.accept_from
+            sockets, context.identity, listeners[0], actor.metrics, is_known_member, tls.accept_from, may_be_replaced
         )
         for more in listeners[1:]:
             peer_listener.listen(more)
@@ -164,6 +166,7 @@ def run_raft(context: ProcessContext) -> int:
         connects_to_peers=True,
         listens_to_peers=True,
         is_known_member=actor.is_known_member,
+        may_be_replaced=actor.may_be_replaced,
         on_peer_links=lambda links: setattr(actor, "is_connected", links.is_connected),
     )
 

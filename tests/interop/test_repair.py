@@ -173,6 +173,24 @@ def test_older_copy_is_replaced_also_if_its_identity_was_replaced_since(members:
 
 
 @pytest.mark.long
+@pytest.mark.long
+def test_older_copy_that_knows_no_current_id_is_replaced(tmp_path: Path) -> None:
+    """It can ask nobody, and accepts no packet for its successor."""
+    with cluster(tmp_path) as members:
+        member = members[0]
+        write(member, 3)
+        member.kill()
+        shutil.copytree(member.data, tmp_path / "copy")
+        for each in members:
+            each.lose_disk()
+            start(each)
+            await_repair(each, members, "empty")
+        member.lose_disk()
+        shutil.copytree(tmp_path / "copy", member.data)
+        start(member)
+        await_repair(member, members, "removed")
+
+
 def test_copy_of_a_live_member_on_another_address_does_not_replace_it(members: list[Member], tmp_path: Path) -> None:
     original = a_follower(members)
     old = identity(original)

@@ -1,14 +1,17 @@
 """Repairs in the simulator: a few seeds of the mode, and the cases that random runs do not reach."""
 
+import copy
 import random
 from collections import Counter
+from collections.abc import Callable
 
 import pytest
 
 from actors.links.zmtp import pack_packet
-from actors.runtime.bootstrap import ANONYMOUS_HEADER
+from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
 from actors.supervisor.repair import Repair, move_aside
 from protocol.damage import Damage, Damaged
+from protocol.node import InitialCluster
 from protocol.types import StoreId
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node import SimNode
@@ -47,6 +50,21 @@ def wipe(node: SimNode) -> None:
     node.lose_power("wiped")
     node.disk.replace_files({})
     node.self_repair.has_identity = False
+
+
+def copy_directory(node: SimNode) -> Callable[[], None]:
+    """Return a function that restarts the machine with the directory that it has now."""
+    files, store, logs = node.disk.files(), node.store, copy.deepcopy(node.world.logs.logs[node.name])
+    identity = JoinedCluster(InitialCluster(node.world.cluster, node.initial_members), node.member)
+
+    def restore() -> None:
+        assert node.self_repair is not None
+        node.lose_power("rollback")
+        node.disk.replace_files(files)
+        node.self_repair.become(identity, store, logs)
+        node.boot()
+
+    return restore
 
 
 def test_seeds_pass_and_repair() -> None:
@@ -119,6 +137,32 @@ def test_member_that_has_not_caught_up_lets_no_empty_majority_start() -> None:
     run(world, 3)
     assert world.logs.logs[repaired.name].memory.last == 0
     assert not any(node.processes for node in others)
+
+
+def test_older_copy_that_knows_no_current_id_is_replaced() -> None:
+    world = started()
+    node = world.nodes[0]
+    restore = copy_directory(node)
+    for each in world.nodes:
+        wipe(each)
+        each.boot()
+        run(world, 8)
+    restore()
+    run(world, 10)
+    assert (world.counts["repair_for_removed"], world.counts["repair_new_identity"]) == (1, 4)
+
+
+def test_member_that_was_replaced_before_it_was_bound_returns_with_its_old_directory() -> None:
+    """For example, its volume was mounted late."""
+    world = started(seconds=0)
+    node = world.nodes[0]
+    restore = copy_directory(node)
+    assert node.self_repair is not None
+    node.self_repair.on_halt(Damaged(Damage.LOG, ""), is_stopping=False)
+    run(world, 8)
+    restore()
+    run(world, 10)
+    assert (world.counts["repair_for_removed"], world.counts["repair_new_identity"]) == (1, 2)
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -470,6 +470,30 @@ def test_packet_of_a_joining_node_is_accepted(context: Context, sockets: SocketP
     assert pair.receive_packets() == [(no_identity, [b"join request"])]
 
 
+def test_packet_for_a_replaced_member_is_dropped_without_a_complaint(sockets: SocketPoller) -> None:
+    address, replaced = f"tcp://127.0.0.1:{free_ports(1)[0]}", MemberId(0x33)
+    asked: list[MemberId] = []
+
+    def may_be_replaced(member: MemberId) -> bool:
+        asked.append(member)
+        return True
+
+    listener = PeerListener(sockets, identity(TWO), address, ActorMetrics(), may_be_replaced=may_be_replaced)
+    links = PeerLinks(sockets, identity(ONE), {replaced: (address,)}, ActorMetrics())
+
+    def arrived() -> bool:
+        links.stage(replaced, b"hello", bulk=False, actor="raft")
+        links.flush()
+        sockets.wait(5)
+        assert listener.receive() == []
+        return replaced in asked
+
+    wait_until(arrived, 10, "the packet arrives")
+    assert listener.refused == []
+    links.close()
+    listener.close()
+
+
 def test_link_resolves_the_name_again_when_another_member_answers(
     sockets: SocketPoller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
