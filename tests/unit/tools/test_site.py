@@ -52,6 +52,7 @@ def test_pages_have_the_lists_tables_and_code_that_github_shows(site: Path) -> N
         if "\n::: " not in page.read_text():
             built = site / page.relative_to(ROOT).with_name("index" if page.stem == "README" else page.stem)
             expected, shown = github.render(page.read_text()), article(built.with_suffix(".html"))
+            shown = re.sub("<!--.*?-->", "", shown, flags=re.DOTALL)
             tags = [tag for tag in ("<li>", "<ul>", "<ol", "<tr>", "<pre>") if expected.count(tag) != shown.count(tag)]
             different += [f"{page.relative_to(ROOT)}: {tags}"] if tags else []
     assert not different, "\n".join(different)
