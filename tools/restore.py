@@ -105,6 +105,9 @@ def node_of_flags(flags: Mapping[str, object]) -> NewNode:
     settings = read_settings(arguments, os.environ, lambda path: Path(path).read_text())
     if not settings.given:
         raise ConfigError("describe the new cluster: give a cluster file, or --name, --data-dir and --initial-cluster")
+    # A node ignores flags beside its file. Here they say how the new cluster differs from the one in the file.
+    settings.given |= {flag: str(value) for flag, value in flags.items() if value and flag != "config-file"}
+    settings.given["initial-cluster-state"] = "new"
     if "initial-cluster" in settings.given and "initial-advertise-peer-urls" not in settings.given:
         own = parse_initial_cluster(settings.text("initial-cluster"), "--initial-cluster").get(settings.text("name"))
         settings.given |= {"initial-advertise-peer-urls": ",".join(own)} if own else {}

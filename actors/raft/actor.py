@@ -27,7 +27,7 @@ from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Effect, Halt, Send, SendPeer
+from actors.runtime.effects import Effect, Halt, Send, SendOperator, SendPeer
 from config.cluster import RaftConfig
 from protocol import codec
 from protocol.damage import Damage
@@ -568,6 +568,10 @@ class RaftActor(ActorEffects):
             self.emit(Send("gateway", gateway_raft.LeaseRequestsAnswered(batch_number=batch_number, results=results)))
 
     def _send_leadership(self, core: Raft, configuration: Configuration) -> None:
+        if self._last_leadership is None or self._last_leadership[2] is not configuration:
+            others = [record for member, record in configuration.members.items() if member != core.member]
+            peer_urls = tuple(sorted([url for record in others for url in record.peer_urls]))
+            self.emit(SendOperator(lifecycle.MembersChanged(peer_urls=peer_urls)))
         self._last_leadership = (core.term, core.leader, configuration)
         if core.leader not in (NO_MEMBER, self._previous_leader):
             self._previous_leader = core.leader

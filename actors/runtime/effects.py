@@ -91,7 +91,7 @@ class SpawnHelper:
 
 @dataclass(frozen=True, slots=True)
 class SendOperator:
-    """Send a message to the command that is connected to the supervisor; it is lost if there is none."""
+    """Send a message to the supervisor, which uses it or passes it on to the command that is connected."""
 
     message: Message
 

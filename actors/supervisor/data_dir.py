@@ -23,7 +23,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final
@@ -231,6 +231,8 @@ class DataDirectory:
         self.member: MemberId = NO_MEMBER if join is not None else self.founding.member_id(name)
         self.store = StoreId(0)
         self.last_repair: RepairStory | None = None
+        self.peers: tuple[str, ...] = ()
+        """The peer URLs of the other members, as last known. The initial members may all be gone."""
         self._was_replaced = False
         """A repair has given the node its identity, so the configuration has another one."""
         self._incarnation = 0
@@ -384,6 +386,7 @@ class DataDirectory:
             self.store = StoreId(int(known["store"], 16))
             self._incarnation = int(known["incarnation"])
             self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
+            self.peers = tuple(map(str, known.get("peers", ())))
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
         except OSError as error:
             raise StartRefused(f"{identity}: cannot be read: {error.strerror}") from error
@@ -420,6 +423,13 @@ class DataDirectory:
         self._write()
         return Incarnation(self._incarnation)
 
+    def remember_peers(self, peer_urls: tuple[str, ...]) -> None:
+        """Store `peers`. If the disk is full, the next incarnation stores them."""
+        if peer_urls != self.peers:
+            self.peers = peer_urls
+            with suppress(StartRefused):
+                self._write()
+
     def _write(self) -> None:
         text = json.dumps(
             {
@@ -431,6 +441,7 @@ class DataDirectory:
                 "incarnation": self._incarnation,
                 "member_path": self._member_path,
                 "was_replaced": self._was_replaced,
+                "peers": self.peers,
                 "founders": [
                     {
                         "member": f"{initial_member.member:x}",

@@ -155,7 +155,7 @@ class Supervisor:
         """Wait until the cluster grants a repair, and prepare the directory for the next start."""
         node, directory, config = self._node, self._directory, self._config.raft
         initial = [each.peer_urls for each in directory.founding.initial_members if each.name != node.name]
-        contacts = [url for urls in (*self._other_peer_urls, *initial) for url in urls]
+        contacts = [url for urls in (directory.peers, *self._other_peer_urls, *initial) for url in urls]
         member = directory.member if directory.store != NO_STORE else NO_MEMBER
         repair = Repair(damaged, (member, directory.store), new_store_id(), node.peer_urls, contacts)
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
@@ -323,6 +323,8 @@ class Supervisor:
                 self._start_helper(message.helper, message.arguments)
             elif isinstance(message, gateway_raft.LeadershipChanged):
                 self._send_to_launcher(message)
+            elif isinstance(message, lifecycle.MembersChanged):
+                self._directory.remember_peers(message.peer_urls)
             elif isinstance(message, peer.LogState):
                 self._control.send(message)
 

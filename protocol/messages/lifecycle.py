@@ -68,6 +68,12 @@ class ActorHalted(LocalMessage):
     damage: Damage | None = None
 
 
+class MembersChanged(LocalMessage):
+    """Raft tells its supervisor the peer URLs of the other members, which a repair will have to ask."""
+
+    peer_urls: tuple[str, ...]
+
+
 class NodeStopped(LocalMessage):
     """A supervisor's last message to its launcher; `failure` is empty if it was told to stop."""
 

@@ -30,7 +30,7 @@ from actors.tls.x509 import issue, make_key, signing_request, write_file
 from protocol.errors import ConfigError
 from testing.launcher.machine import cluster_slot
 from testing.launcher.process import Process
-from tools import join, join_token, renew, rotate, start, user
+from tools import join, join_token, renew, restore, rotate, snapshot, start, user
 from tools.command import Command
 from tools.pki import keeper, port
 from tools.pki.authorities import SIDES, Authorities
@@ -351,25 +351,41 @@ def test_member_that_has_missed_a_rotation_returns_with_a_new_token(machines: Ma
 
 
 @pytest.mark.long
-def test_after_a_recovery_one_returns_at_a_new_address_and_rotation_waits_for_the_other(tmp_path: Path) -> None:
+def test_recovery_with_a_return_at_a_new_address_then_a_rotation_then_a_restore(tmp_path: Path) -> None:
+    """The first node returns. It was founded alone, so neither its flags nor its initial members name the survivor."""
     with founded(tmp_path, "365d") as machines:
-        survivor, moved, _ = machines.nodes
-        gone = next(member for member in machines.members() if machines.hosts[2] in member.name)
-        for number in (1, 2):
+        moved, _, survivor = machines.nodes
+        gone = next(member for member in machines.members() if machines.hosts[1] in member.name)
+        with moved.client(WAIT_S) as client:
+            client.put("kept", "yes")
+        for number in (0, 1):
             machines.processes.pop(number).kill_tree()
         recovery = [ACTD, "recover", survivor.path, "--yes", "--wait-s=1"]
         wait_until(lambda: subprocess.run(recovery, check=False).returncode == 0, WAIT_S)
-        old, new = (f"//{machines.hosts[number]}:" for number in (1, 3))
+        old, new = (f"//{machines.hosts[number]}:" for number in (0, 3))
         moved.config.write_text(moved.config.read_text().replace(old, new))
-        machines.run(1, "start")
+        machines.run(0, "start")
         machines.wait_until_ready()
         wait_until(lambda: any(new in url for member in machines.members() for url in member.client_urls), WAIT_S)
+
         assert f"member remove {gone.id:x}" in command(rotate.app, f"--dir={survivor.path}", status=2)
         with survivor.client(WAIT_S) as client:
             client.member_remove(gone.id)
             wait_until(lambda: not client.metrics().get("actd_repair_awaited_info"), WAIT_S)
         command(rotate.app, f"--dir={survivor.path}")
         assert moved.authorities() == survivor.authorities()
+
+        machines.kill()
+        machines.processes.clear()
+        backup, own = str(tmp_path / "backup.db"), moved.member()
+        command(snapshot.app, str(moved.data / "damaged.1"), backup)
+        shutil.rmtree(moved.data)
+        alone = f"--initial-cluster={own.name}={own.peer_urls[0]}"
+        command(restore.app, backup, f"--config-file={moved.config}", alone, "--initial-cluster-token=new")
+        machines.run(0, "start")
+        machines.wait_until_ready()
+        with moved.client(WAIT_S) as client:
+            assert (len(client.members()), client.get("kept") is not None) == (1, True)
 
 
 @pytest.mark.long
