@@ -37,6 +37,7 @@ ROOT_ONLY_KINDS: Final = frozenset({"flood", "stalled_watcher"})
 """The findings that name clients and keys."""
 _COMPACT: Final = "etcdctl compaction --physical $(actdctl status --json | grep -o '\"revision\": [0-9]*' | cut -c13-)"
 _DEFRAG: Final = "etcdctl defrag --cluster"
+_TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or see docs/operations.md: Two clusters."
 
 
 class Finding(NamedTuple):
@@ -64,7 +65,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
         found += _slow_disk(member, old)
         if old is not None:
-            found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
+            found += [*_behind(member, before, now), *_stalled_watchers(member, old), *_twin(member, old)]
     return sorted(found, key=lambda finding: finding.severity != "bad")
 
 
@@ -141,8 +142,15 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
     for each in reading.strangers:
         if each.has_leader:
             evidence = f"It is member {each.id}, which has a leader and is not in the member list of the others."
-            remedy = "Clients see two stores. Correct their endpoints, or see docs/operations.md: Two clusters."
-            yield Finding("two_clusters", "bad", f"{each.member.client_urls[0]} is another cluster", evidence, remedy)
+            title = f"{each.member.client_urls[0]} is another cluster"
+            yield Finding("two_clusters", "bad", title, evidence, _TWO_CLUSTERS)
+
+
+def _twin(member: MemberReading, old: MemberReading) -> Iterator[Finding]:
+    metric = "actd_peer_two_clusters_total"
+    if (member.value(metric) or 0) > (old.value(metric) or 0):
+        evidence = "It gets messages from members that have the same ids and other data."
+        yield Finding("two_clusters", "bad", f"{member.name} hears another cluster", evidence, _TWO_CLUSTERS)
 
 
 def _leadership(reading: Reading) -> Iterator[Finding]:

@@ -18,7 +18,7 @@ from raft.core import Raft
 TWO_CLUSTERS: Final = (
     "two clusters with different data use the same member ids: members without data were started while those with the "
     "data were not reachable. Compare both (`actd inspect db DATA_DIR`), stop the one whose data you do not want, and "
-    "continue as docs/operations.md says under 'A lost majority'"
+    "continue as docs/operations.md says under 'Two clusters'"
 )
 
 

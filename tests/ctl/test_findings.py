@@ -118,6 +118,13 @@ def test_etcd_is_judged_by_its_urls_and_by_the_syncs_between_the_readings() -> N
         assert [each.kind for each in found] == expected
 
 
+@pytest.mark.parametrize(("count", "expected"), [(5, []), (6, ["two_clusters"])])
+def test_second_cluster_with_the_same_ids_is_named_while_it_sends(count: int, expected: list[str]) -> None:
+    before, now = ((member(1, f"actd_peer_two_clusters_total {each}"), member(2), member(3)) for each in (5, count))
+    found = diagnose(Reading(NOW - 3, before), Reading(NOW, now), lambda _name: None)
+    assert [each.kind for each in found] == expected
+
+
 def test_status_shows_spares_and_the_story_of_repairs() -> None:
     leader = 'actd_spare_info{member="3"} 1;actd_repair_waiting_info{member="4",cause="log",waits_for="its turn"} 1'
     repaired = f'actd_repair_info{{cause="empty",state="done",replaced="ab",reason="no data",kept="/d"}} {NOW}'

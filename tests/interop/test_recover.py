@@ -13,6 +13,7 @@ from clusters import Cluster, put_until_acknowledged, wait_until
 from flag_nodes import ACTD
 
 from actd import ActdError, Client
+from actors.supervisor.data_dir import stopped_member
 from testing.launcher.cluster import ActdCluster, EtcdCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -146,6 +147,27 @@ def test_doctor_names_the_two_clusters_of_two_recoveries_and_who_is_missing(tmp_
             return sorted(re.findall(r'"kind": "(\w+)"', output))
 
         wait_until(lambda: kinds() == ["not_returned", "not_returned", "two_clusters"], 120, lambda: str(kinds()))
+
+
+@pytest.mark.long
+def test_removed_member_can_be_recovered_if_the_survivor_is_lost_too(tmp_path: Path) -> None:
+    """Repairs are off, so that the survivor is surely lost before the other one has moved its data aside."""
+    with contextlib.closing(Cluster(tmp_path, 3, raft=NO_LAZY_FOLLOWERS | {"max_repairs": 0})) as cluster:
+        cluster.start_separately()
+        with cluster.client("n2", timeout_s=60) as client:
+            put_until_acknowledged(client, "k", "v")
+        cluster.kill_node("n2")
+        cluster.kill_node("n3")
+        wait_until(lambda: recover(cluster.data / "n1", "--wait-s=1", "--yes")[0] == 0, 120)
+        cluster.launch("n2").wait(60)
+        cluster.kill_node("n1")
+        with stopped_member(cluster.data / "n2"):  # the lock, as a node has it that waits
+            assert "waits for a repair" in recover(cluster.data / "n2")[1]
+        (cluster.data / "n2" / "refused").unlink()
+        cluster.launch("n2")
+        wait_until(lambda: recover(cluster.data / "n2", "--wait-s=1", "--yes")[0] == 0, 120)
+        with cluster.client("n2", timeout_s=60) as client:
+            assert client.get("k") is not None
 
 
 @pytest.mark.long
