@@ -21,7 +21,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any, get_args
 
 import typer
 
@@ -60,7 +60,8 @@ def mistakes(command: Any, words: list[str], *, with_options: bool) -> Iterator[
     """Yield command lines that give each parameter each doubtful value of its type, also together with all switches."""
     for name, inner in getattr(command, "commands", {}).items():
         yield from mistakes(inner, [*words, name], with_options=with_options)
-    hints = get_type_hints(inspect.unwrap(command.callback)) if command.callback else {}
+    parameters = inspect.signature(command.callback).parameters if command.callback else {}
+    hints = {name: (get_args(each.annotation) or [each.annotation])[0] for name, each in parameters.items()}
     switches = [each.opts[0] for each in command.params if hints[each.name] is bool]
     valued = [each for each in command.params if hints[each.name] is not bool and not each.hidden]
     for wrong in valued if with_options else [each for each in valued if each.required]:
