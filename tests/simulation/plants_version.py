@@ -40,7 +40,7 @@ def proposes_new_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Core, "_version_allows", lambda *_: True)
 
 
-@planted("a version raised while a learner is old", UPGRADES, UNREADABLE, 20)
+@planted("a version raised while a learner is old", UPGRADES, UNREADABLE, 80)
 def raises_without_learners(monkeypatch: pytest.MonkeyPatch) -> None:
     def next_version(state: MemberState, leading: LeaderState) -> Version | None:
         voters = {member: each for member, each in leading.progress.items() if state.configuration.is_voter(member)}
