@@ -69,7 +69,7 @@ class Configuration:
     returning: dict[MemberId, MemberRecord] = field(default_factory=dict)
     """Members that a repair or `actd recover` has removed, the latest last. Unlike those that an operator has removed,
     their machines return under a new id, as voters if the record has `auto_promote`. A record without URLs only lets
-    the old identity learn of its end: another member has its place."""
+    the old identity learn of its end: another member has its place, and its name."""
     generation: int = 0
     """The folder of this history in the backup; 0: it has none yet. From cluster version 0.3 on."""
 
@@ -154,6 +154,14 @@ class Configuration:
         """Return a copy with `record` for `member`; roles do not change."""
         return replace(self, members={**self.members, member: record})
 
+    def awaited(self) -> dict[MemberId, MemberRecord]:
+        """Return the removed members whose machines can still take their place."""
+        return {member: record for member, record in self.returning.items() if record.peer_urls}
+
+    def with_awaited_at(self, member: MemberId, peer_urls: tuple[str, ...]) -> "Configuration":
+        """Return a copy in which an awaited member has these URLs. Without any, it stays out."""
+        return replace(self, returning={**self.returning, member: self.returning[member]._replace(peer_urls=peer_urls)})
+
     def with_returning(self, before: "Configuration", lost: Collection[MemberId]) -> "Configuration":
         """Return a copy in which the members `lost` of the configuration `before` are removed, and can return."""
         returning = dict(self.returning)
@@ -163,7 +171,7 @@ class Configuration:
         taken = {url for record in self.members.values() for url in record.peer_urls}
         for member, record in returning.items():
             if not taken.isdisjoint(record.peer_urls):
-                returning[member] = MemberRecord("", (), (), record.store)
+                returning[member] = MemberRecord(record.name, (), (), record.store)
         gone = [member for member in lost if member not in self.removed and member not in self.members]
         kept = dict(list(returning.items())[-RETURNING_REMEMBERED_MAX:]) if self.version > V0_1 else {}
         return replace(self, removed=(*self.removed, *gone), returning=kept)

@@ -195,9 +195,11 @@ class ConfirmMembership(PeerMessage):
     A member sends it at its start, and when it has no leader and cannot campaign or has campaigned without success: it
     may have missed the notice of its removal. It also sends it while it is not where the member table says.
     `peer_urls` are the sender's, and the receiver tries them too.
+    `store` is the receiver's data directory, if the sender's log has it. It shows that the sender was a member.
     """
 
     peer_urls: tuple[str, ...] = ()
+    store: StoreId = NO_STORE
 
 
 class PeerRefused(Message):
@@ -258,7 +260,8 @@ class RepairRequest(Message):
     """A damaged node asks for its repair; its packet header has zeros for cluster and member.
 
     `member` is its old id, or 0 if it knows none; `damage` is a `protocol.damage.Damage`; `store` is the id that its
-    data directory will have with a new identity; `ticket` is from the leader's last answer.
+    data directory will have with a new identity; `ticket` is from the leader's last answer. `old_store` is the id that
+    the directory has had, if the node knows it.
     """
 
     peer_urls: tuple[str, ...]
@@ -267,6 +270,7 @@ class RepairRequest(Message):
     store: StoreId
     ticket: bytes
     newest_version: Version = NEWEST
+    old_store: StoreId = NO_STORE
 
 
 RepairVerdict = Literal["wait", "keep", "replaced", "refused"]

@@ -88,6 +88,7 @@ def test_a_leader_without_the_backup_of_the_others_is_bad() -> None:
         (CERTIFICATE("true", NOW + 60), ""),
         (CERTIFICATE("true", NOW + 99 * DAY_S) + ";actd_tls_certificate_renewal_overdue 1", "certificate"),
         (CERTIFICATE("true", NOW - 1), "certificate"),
+        ('actd_repair_awaited_info{member="9",name="n9"} 1', "not_returned"),
         (EXPOSED("client", "mutual") + ";actd_auth_enabled 0", ""),
         (EXPOSED("client", "encrypted") + ";actd_auth_enabled 1", ""),
         (EXPOSED("zmq", "none") + ";actd_auth_enabled 0", "no_users no_tls"),
@@ -148,6 +149,13 @@ def test_etcd_is_judged_by_its_urls_and_by_the_syncs_between_the_readings() -> N
     for total_s, expected in ((900.01, ["no_tls"]), (901, ["no_tls", "slow_disk"])):
         found = diagnose(Reading(NOW - 3, etcd(1000, 900)), Reading(NOW, etcd(1010, total_s)), lambda _name: None)
         assert [each.kind for each in found] == expected
+
+
+@pytest.mark.parametrize(("count", "expected"), [(5, []), (6, ["two_clusters"])])
+def test_second_cluster_with_the_same_ids_is_named_while_it_sends(count: int, expected: list[str]) -> None:
+    before, now = ((member(1, f"actd_peer_two_clusters_total {each}"), member(2), member(3)) for each in (5, count))
+    found = diagnose(Reading(NOW - 3, before), Reading(NOW, now), lambda _name: None)
+    assert [each.kind for each in found] == expected
 
 
 def test_status_shows_spares_and_the_story_of_repairs() -> None:

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pty
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ from clusters import Cluster, put_until_acknowledged, wait_until
 from flag_nodes import ACTD
 
 from actd import ActdError, Client
+from actors.supervisor.data_dir import stopped_member
 from testing.launcher.cluster import ActdCluster, EtcdCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -122,6 +124,50 @@ def test_cluster_moves_to_new_addresses_with_all_members_and_data(settings: str,
         assert client.get("k") is not None
         found = {member.name: (member.id, member.peer_urls) for member in client.members()}
         assert found == {name: (ids[name], (new.peer_url(name),)) for name in new.names}
+
+
+@pytest.mark.long
+def test_doctor_names_the_two_clusters_of_two_recoveries_and_who_is_missing(tmp_path: Path) -> None:
+    with started(tmp_path, 3) as cluster:
+        cluster.kill_everything()
+        for name in ("n1", "n2"):
+            cluster.launch(name)
+            await_plan(cluster.data / name, "--wait-s=1", shows="continues alone")
+            assert recover(cluster.data / name, "--wait-s=1", "--yes")[0] == 0
+            with cluster.client(name, timeout_s=60) as client:
+                put_until_acknowledged(client, "owner", name)
+            cluster.kill_node(name)
+        for name in ("n1", "n2"):
+            cluster.launch(name)
+        endpoints = ",".join(f"http://{cluster.client_address(name)}" for name in ("n1", "n2"))
+
+        def kinds() -> list[str]:
+            command = [ACTD.with_name("actdctl"), "doctor", "--json", "--endpoints", endpoints]
+            output = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False).stdout
+            return sorted(re.findall(r'"kind": "(\w+)"', output))
+
+        wait_until(lambda: kinds() == ["not_returned", "not_returned", "two_clusters"], 120, lambda: str(kinds()))
+
+
+@pytest.mark.long
+def test_removed_member_can_be_recovered_if_the_survivor_is_lost_too(tmp_path: Path) -> None:
+    """Repairs are off, so that the survivor is surely lost before the other one has moved its data aside."""
+    with contextlib.closing(Cluster(tmp_path, 3, raft=NO_LAZY_FOLLOWERS | {"max_repairs": 0})) as cluster:
+        cluster.start_separately()
+        with cluster.client("n2", timeout_s=60) as client:
+            put_until_acknowledged(client, "k", "v")
+        cluster.kill_node("n2")
+        cluster.kill_node("n3")
+        wait_until(lambda: recover(cluster.data / "n1", "--wait-s=1", "--yes")[0] == 0, 120)
+        cluster.launch("n2").wait(60)
+        cluster.kill_node("n1")
+        with stopped_member(cluster.data / "n2"):  # the lock, as a node has it that waits
+            assert "waits for a repair" in recover(cluster.data / "n2")[1]
+        (cluster.data / "n2" / "refused").unlink()
+        cluster.launch("n2")
+        wait_until(lambda: recover(cluster.data / "n2", "--wait-s=1", "--yes")[0] == 0, 120)
+        with cluster.client("n2", timeout_s=60) as client:
+            assert client.get("k") is not None
 
 
 @pytest.mark.long
