@@ -263,7 +263,7 @@ class BackupActor:
             yield SOON_MS
         self._generation = self._generation._replace(began_ms=read.generation)
         history = self._history(catalog)
-        if read.generation and not (yield from self._read(history.end)).is_foreign:
+        if read.generation and not history.is_forked and not (yield from self._read(history.end)).is_foreign:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
             self._resumed = self._end.index
@@ -309,7 +309,11 @@ class BackupActor:
         """List the archive, and believe it rather than what was written: somebody may have deleted files."""
         written = self._end.index
         catalog: Catalog = yield self._list
-        self._spans, self._resumed = self._history(catalog).spans, max(self._resumed, written)
+        history = self._history(catalog)
+        self._spans, self._resumed = history.spans, max(self._resumed, written)
+        if history.is_forked:
+            self._on_stop(StopActor())  # the next actor begins a generation
+            raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
         return catalog
 
     def _tend(self) -> Task[bool]:
@@ -320,7 +324,7 @@ class BackupActor:
             catalog = yield from self._attempt("tidy", self._look())
         if catalog is not None:
             keep_ms, files = self._config.keep_ms, self._pace.files_per_merge
-            steps = self._archive.tidy(catalog, self._generation.cluster, self._unix_ms, keep_ms, files)
+            steps = self._archive.tidy(catalog, self._generation, self._unix_ms, keep_ms, files)
             yield from self._attempt("tidy", _step_by_step(steps))
         return self._is_whole and self._failures.isdisjoint(("copy", "tidy"))
 

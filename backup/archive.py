@@ -133,21 +133,20 @@ class Archive:
         return digest.hexdigest()[:32]
 
     def tidy(
-        self, catalog: Catalog, cluster: int, now_ms: int, keep_ms: int, files_per_merge: int = plans.FILES_PER_MERGE
+        self, catalog: Catalog, own: Generation, now_ms: int, keep_ms: int, files_per_merge: int = plans.FILES_PER_MERGE
     ) -> Iterator[None]:
         """Delete what no moment of the last `keep_ms` needs, and merge small files; yield after each request.
 
         The parts of a merged file are deleted by the next call, which sees it in its catalog.
         """
-        needless = plans.deletions(catalog, cluster, now_ms, keep_ms)
+        needless = plans.deletions(catalog, own, now_ms, keep_ms)
         for file in needless:
             self._bucket.delete(file.name)
             yield
-        for history in catalog.histories.values():
-            for group in plans.merges(history, files_per_merge) if history.generation.cluster == cluster else ():
-                if set(group).isdisjoint(needless):
-                    with suppress(FileDamaged):  # or another member has merged it
-                        yield from self._merge(history.generation, group)
+        for group in plans.merges(catalog.histories[own], files_per_merge) if own in catalog.histories else ():
+            if set(group).isdisjoint(needless):
+                with suppress(FileDamaged):  # or another member has merged it
+                    yield from self._merge(own, group)
 
     def _merge(self, generation: Generation, group: list[LogFile]) -> Iterator[None]:
         parts: dict[str, bytes] = {}

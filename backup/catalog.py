@@ -6,6 +6,7 @@ overlap each other.
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
+from math import inf
 from typing import Final, NamedTuple
 
 from pydantic import BaseModel, Field
@@ -81,7 +82,11 @@ class History:
         self.files = files
         self.damaged = {file.name: damaged[file.name] for file in files if file.name in damaged}
         """What is wrong with files, as far as it is known, by name."""
-        sound = [file for file in files if file.name not in damaged]
+        forked = _after_a_fork(files)
+        self.is_forked = bool(forked)
+        """Whether two clusters have written it, because one runs on a copy of the other's disks."""
+        self.damaged |= dict.fromkeys(forked, "is from one of two clusters that have written this generation")
+        sound = [file for file in files if file.name not in self.damaged]
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
         self.manifests = {file: manifests[file.name] for file in sound if isinstance(file, Copy)}
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
@@ -96,6 +101,8 @@ class History:
         points = [file.last for file in files if isinstance(file, LogFile)]
         self.end = max([NOWHERE, *points, *(file.point for file in files if isinstance(file, Copy))])
         """The latest point in any name, restorable or not."""
+        self.last_ms = max([self.end.unix_ms, *(file.taken_ms for file in files if isinstance(file, Copy))])
+        """The last time at which its cluster is known to have run."""
         self.spans: list[Span] = []
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
@@ -165,6 +172,19 @@ class History:
         return ""
 
 
+def _after_a_fork(files: list[File]) -> list[str]:
+    """Return the files from the first one that contradicts another: along one log, terms and times never fall."""
+    ranges = [(file.last, file.first, file.name) for file in files if isinstance(file, LogFile)]
+    ranges += [(file.point, file.point.index, file.name) for file in files if isinstance(file, Copy)]
+    ranges.sort(key=lambda each: (each[0].index, -each[0].term, -each[0].unix_ms))
+    fork = term = unix_ms = inf
+    for point, first, _ in reversed(ranges):
+        if point.term > term or point.unix_ms > unix_ms:
+            fork = min(fork, first)
+        term, unix_ms = min(term, point.term), min(unix_ms, point.unix_ms)
+    return [name for point, _, name in ranges if point.index >= fork]
+
+
 def _follows(file: File | None, index: int) -> bool:
     return isinstance(file, LogFile) and file.first <= index + 1 <= file.last.index
 
@@ -197,9 +217,13 @@ class Catalog:
         if target.revision is not None:
             starts = [(each, start_of(each.copies[0])) for each in found if each.copies]
             has = [each for each, start in starts if start.revision <= target.revision <= each.end.revision]
-            return has[-1] if has else found[-1]
+            if len(has) > 1:
+                raise ArchiveError(f"several generations have a revision {target.revision}; {advice}")
+            return has[0] if has else found[-1]
         if target.unix_ms is not None:
             found = [each for each in found if each.generation.began_ms <= target.unix_ms] or found[:1]
+        if any(each.last_ms > found[-1].generation.began_ms for each in found[:-1]):
+            raise ArchiveError(f"two clusters with one id have written generations at the same time; {advice}")
         if found[-1].end.revision < max(each.end.revision for each in found):
             raise ArchiveError(f"the newest generation has a lower revision than an older one; {advice}")
         return found[-1]

@@ -8,13 +8,15 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
 - A piece is deleted if no remaining copy has it, and a copy that was taken after its upload is old too. A copy in
   progress shares only pieces of the newest copy and later ones, so it is safe unless it takes longer than `keep_ms` or
   a day.
+- Another cluster can have the same id and URL. So a plan thins out only its own generation, and deletes another one
+  only if that had ended when a successor began.
 """
 
 from collections.abc import Iterator
 from typing import Final
 
 from backup.catalog import Catalog, History
-from backup.names import MERGED, Copy, File, LogFile, Piece
+from backup.names import MERGED, Copy, File, Generation, LogFile, Piece
 
 DAY_MS: Final = 86_400_000
 FILES_PER_MERGE: Final = 60
@@ -40,16 +42,20 @@ def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator
             group = []
 
 
-def deletions(catalog: Catalog, cluster: int, now_ms: int, keep_ms: int) -> list[File]:
-    """Return the files of a cluster that no moment of the last `keep_ms` needs. A manifest precedes its pieces."""
-    histories = [each for each in catalog.histories.values() if each.generation.cluster == cluster]
+def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> list[File]:
+    """Return the files of `own` and its ancestors that the last `keep_ms` do not need; a manifest before its pieces."""
+    histories = [history for each, history in catalog.histories.items() if each.cluster == own.cluster and each <= own]
     # The log has the time of a majority, so one clock that is years ahead deletes nothing.
     now_ms = min(now_ms, max([each.end.unix_ms for each in histories], default=0) or now_ms)
     needless: list[File] = []
-    is_superseded = False
+    superseded_ms = -1
     for history in reversed(histories):
-        needless += history.files if is_superseded else _needless(history, now_ms, keep_ms)
-        is_superseded = is_superseded or any(copy.taken_ms <= now_ms - keep_ms for copy in history.copies)
+        if history.generation == own:
+            needless += _needless(history, now_ms, keep_ms)
+        elif history.last_ms <= superseded_ms:
+            needless += history.files
+        if any(copy.taken_ms <= now_ms - keep_ms for copy in history.copies):
+            superseded_ms = max(superseded_ms, history.generation.began_ms)
     return needless
 
 

@@ -40,7 +40,13 @@ def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
 
 
 def read_range(
-    url: str, identity_files: Sequence[Path], cluster: int, to: int | datetime, start: bytes, end: bytes | None
+    url: str,
+    identity_files: Sequence[Path],
+    cluster: int,
+    to: int | datetime,
+    start: bytes,
+    end: bytes | None,
+    generation: int | None = None,
 ) -> tuple[int, list[KeyValue]]:
     """Return the revision of a moment, and its pairs from `start` to before `end`. The store needs room in TMPDIR.
 
@@ -48,7 +54,7 @@ def read_range(
         ActdError: the backup cannot be read, or does not have this moment.
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
-    history = archive.catalog(cluster).choose(target)
+    history = archive.catalog(cluster).choose(target, generation)
     if target.distance_from(history.end) > 0:  # the cluster runs, so it may have changed after the backup's end
         raise history.refusal(history.end)
     with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:

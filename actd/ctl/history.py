@@ -89,6 +89,7 @@ def undo(
         str, typer.Option(metavar="URL", help="if the history is compacted; default: the cluster's")
     ] = "",
     identity: Annotated[list[Path] | None, typer.Option(exists=True, help="the age key of that backup")] = None,
+    generation: Annotated[int | None, typer.Option(help="of that backup, if the choice is not clear")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="only show the plan, with all its keys")] = False,
     yes: Yes = False,
 ) -> None:
@@ -101,7 +102,7 @@ def undo(
             await (plan.plan_return(to) if to else plan.plan_revert(revision))
 
     async def read_backup(moment: Moment, start: bytes, end: bytes) -> Iterable[KeyValue]:
-        return await _read_backup(client, backup, identity or [], moment, start, end)
+        return await _read_backup(client, backup, identity or [], generation, moment, start, end)
 
     # Not one `asyncio.run`, within which Ctrl-C would not end the question.
     with asyncio.Runner() as runner:
@@ -120,7 +121,13 @@ def undo(
 
 
 async def _read_backup(
-    client: AsyncClient, url: str, identities: list[Path], moment: Moment, start: bytes, end: bytes
+    client: AsyncClient,
+    url: str,
+    identities: list[Path],
+    generation: int | None,
+    moment: Moment,
+    start: bytes,
+    end: bytes,
 ) -> Iterable[KeyValue]:
     """Read it with the user's own access to the bucket: a member that served it would bypass the roles of that time."""
     if not url:
@@ -135,7 +142,7 @@ async def _read_backup(
     note(f"the history is compacted: reading the backup at {url}")
     try:
         _, pairs = reading.read_range(
-            url, identities, client.cluster_id, moment, start, None if end == FROM_KEY else end
+            url, identities, client.cluster_id, moment, start, None if end == FROM_KEY else end, generation
         )
     except errors.ActdError as error:
         raise Failure(str(error), Exit.REFUSED) from error

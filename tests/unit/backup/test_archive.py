@@ -55,7 +55,7 @@ class World(Recorder):
 
     def tidy(self, keep_ms: int = 1 << 40) -> None:
         for _ in range(3):
-            list(self.archive.tidy(self.archive.catalog(), GENERATION.cluster, self.unix_ms, keep_ms, 3))
+            list(self.archive.tidy(self.archive.catalog(), self.generation, self.unix_ms, keep_ms, 3))
 
 
 def hash_of(store: MvccStore) -> int:
@@ -209,7 +209,7 @@ def test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_mom
             listed = MemoryBucket({name: data for name, data in world.bucket.items() if rng.random() < 0.97})
             listed |= {name: data for name, data in world.bucket.items() if "/copies/" in name}
             catalog = Archive(listed).catalog()
-            running[member] = world.archive.tidy(catalog, GENERATION.cluster, world.unix_ms, keep_ms, 3)
+            running[member] = world.archive.tidy(catalog, GENERATION, world.unix_ms, keep_ms, 3)
         span = world.history().spans[-1]
         assert span.last == world.point
         assert span.first.unix_ms <= max(world.unix_ms - keep_ms, START_MS + 1000)
@@ -232,9 +232,11 @@ def test_an_old_generation_stays_until_its_successor_is_older_than_keep() -> Non
     assert catalog.choose(Target()).generation == world.generation
     assert catalog.choose(Target(unix_ms=START_MS + HOUR_MS)).spans[0].first.revision == 2
     assert catalog.choose(Target(revision=3)).generation == GENERATION
-    assert not plans.deletions(catalog, GENERATION.cluster, 2 * START_MS, HOUR_MS), "a wrong clock"
+    assert not plans.deletions(catalog, world.generation, 2 * START_MS, HOUR_MS), "a wrong clock"
     world.seconds(1, 2 * HOUR_MS)
-    assert not plans.deletions(world.archive.catalog(), GENERATION.cluster + 1, world.unix_ms, HOUR_MS)
+    assert not plans.deletions(
+        world.archive.catalog(), world.generation._replace(cluster=1 << 63), world.unix_ms, HOUR_MS
+    )
     world.tidy(HOUR_MS)
     assert list(world.archive.catalog().histories) == [world.generation]
     assert hash_of(world.restore()) == world.hash
@@ -244,12 +246,50 @@ def test_an_old_generation_stays_until_its_successor_is_older_than_keep() -> Non
 def test_an_empty_successor_or_another_cluster_is_not_chosen_by_guess(cluster: int, text: str) -> None:
     world, other = World(), World()
     world.seconds(2)
-    other.generation = Generation(cluster, START_MS + 1)
+    other.generation = Generation(cluster, world.unix_ms)
     other.archive = world.archive
     other.copy()
     with pytest.raises(ArchiveError, match=text):
         world.archive.catalog().choose(Target())
     assert world.archive.catalog().choose(Target(), START_MS).end == world.point
+
+
+def twins() -> tuple[World, World]:
+    """Return two clusters with one id, one bucket and equal stores."""
+    first, second = World(), World()
+    second.bucket, second.archive = first.bucket, first.archive
+    return first, second
+
+
+def test_two_running_clusters_with_one_id_keep_their_files_and_are_not_chosen_by_guess() -> None:
+    production, staging = twins()
+    staging.generation = Generation(GENERATION.cluster, START_MS + HOUR_MS)
+    for _ in range(4):
+        for world in (production, staging):
+            world.seconds(1, HOUR_MS)
+            world.copy()
+        staging.tidy(HOUR_MS)
+        production.tidy(3 * HOUR_MS)
+    assert production.restore(unix_ms=production.unix_ms - 3 * HOUR_MS).revision == 3
+    assert hash_of(staging.restore()) == staging.hash
+    for target in (Target(), Target(unix_ms=staging.unix_ms), Target(revision=staging.store.revision)):
+        with pytest.raises(ArchiveError, match="with --generation"):
+            production.archive.catalog().choose(target)
+
+
+def test_the_files_of_a_cluster_and_of_its_clone_are_not_mixed_in_a_restore() -> None:
+    original, clone = twins()
+    clone.unix_ms += 500
+    clone.put(b"only in the clone")
+    clone.log()
+    original.put(b"only in the original")
+    original.put(b"and this")
+    original.archived += 1  # the clone's file seems to have that entry
+    original.log()
+    assert original.history().is_forked
+    with pytest.raises(ArchiveError, match=r"one of two clusters.* --to 2$"):
+        original.restore()
+    assert original.restore(revision=2).revision == 2
 
 
 def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tmp_path: Path) -> None:
@@ -261,7 +301,7 @@ def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tm
         (tmp_path / member).mkdir()
         recorder = Recorder(archive, PosixDisk(tmp_path / member), partial(open_engine, member))
         with closing(recorder.store.engine):
-            recorder.seconds(5 if member == "b" else 0)
+            recorder.seconds(5 if member == "b" else 0, 0)
             recorder.put(b"first", member.encode())
             recorder.copy()
             recorder.put(b"second", member.encode())
