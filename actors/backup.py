@@ -103,6 +103,8 @@ class BackupActor:
         """Up to here, the entries after `_end` are only hash checks."""
         self._copied = 0
         """The index of this actor's last copy."""
+        self._is_doubted = False
+        """Whether a verification has failed since that copy."""
         self._spans: list[Span] = []
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
@@ -203,7 +205,7 @@ class BackupActor:
     # --- the log ---------------------------------------------------------------------------------
 
     def _archive_log(self) -> Task[None]:
-        while (catalog := (yield from self._attempt("log", _call(self._list)))) is None:
+        while (catalog := (yield from self._attempt("log", _call(self._list_before_writing)))) is None:
             yield self._pace.log_ms
         yield from self._choose_generation(catalog)
         self._tasks["upkeep"], self._wake_at["upkeep"] = self._upkeep(), self._now
@@ -233,6 +235,13 @@ class BackupActor:
 
     def _list(self) -> Catalog:
         return self._archive.catalog(self._generation.cluster)
+
+    def _list_before_writing(self) -> Catalog:
+        catalog = self._list()
+        copied = [history for history in catalog.histories.values() if history.copies]
+        if copied and copied[-1].recipients and not self._archive.recipients:
+            raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
+        return catalog
 
     def _history(self, catalog: Catalog) -> History:
         return catalog.histories.get(self._generation) or History(self._generation, [], {}, {})
@@ -304,6 +313,8 @@ class BackupActor:
                     has_result = yield from self._attempt("verify", self._verify())
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
                 yield pace.log_ms
+                if self._is_doubted:
+                    break
 
     def _look(self) -> Task[Catalog]:
         """List the archive, and believe it rather than what was written: somebody may have deleted files."""
@@ -330,7 +341,10 @@ class BackupActor:
 
     def _copy_if_due(self) -> Task[Catalog]:
         catalog = yield from self._look()
-        if "log" in self._failures or (self._is_whole and not self._is_copy_old(self._history(catalog))):
+        history = self._history(catalog)
+        # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
+        is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
+        if "log" in self._failures or (is_sound and not self._is_copy_old(history)):
             return catalog
         path, check_space = snapshot_path(self._checkpoint), self._space_check()
         built: BackupCheckpointBuilt = yield BuildSnapshot(name=self._checkpoint)
@@ -345,7 +359,7 @@ class BackupActor:
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
         self._log("info", "backup_copied", index=point.index, revision=point.revision)
-        self._copied = point.index
+        self._copied, self._is_doubted = point.index, False
         while self._end.index < point.index and "log" not in self._failures:
             yield SOON_MS  # or a listing would show a gap before the copy
         return (yield from self._look())
@@ -385,14 +399,14 @@ class BackupActor:
         except (ArchiveError, Corruption) as error:
             if not self._is_whole or self._history((yield self._list)).end.term > self._end.term:
                 return False
-            self._verified["actd_backup_verification_failed"] = 1
+            self._verified["actd_backup_verification_failed"], self._is_doubted = 1, True
             self._log("error", "backup_verification_failed", reason=str(error))
         else:
             self._verified = {"actd_backup_verified_timestamp_seconds": self._unix_ms // 1000}
             self._log("info", "backup_verified", index=last.index, revision=last.revision)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint + VERIFIED_SUFFIX)))
-        yield from self._look()  # it now knows the damaged files, and a copy follows if it needs one of them
+        yield from self._look()  # it now knows the damaged files
         return True
 
     def _report(self) -> BackupReported:

@@ -65,7 +65,7 @@ class Archive:
         self._bucket = bucket
         self._recipients = [pyrage.x25519.Recipient.from_str(each) for each in recipients]
         self._identities = list(identities)
-        self._salt = " ".join(sorted(recipients))
+        self.recipients = sorted(set(recipients))
         """Part of each fingerprint, so that a copy shares no pieces that its recipients cannot read."""
         self._manifests: dict[str, Manifest] = {}
         self.damaged: dict[str, str] = {}
@@ -121,14 +121,14 @@ class Archive:
                         yield
                     stored.pieces.append(present[fingerprint])
             files.append(stored)
-        manifest = Manifest(hash=hashed, files=files).model_dump_json().encode()
+        manifest = Manifest(hash=hashed, recipients=self.recipients, files=files).model_dump_json().encode()
         self._put(f"{generation.folder}/copies/{point.text}-{now_ms}", manifest, names.MANIFEST)
 
     def _fingerprint(self, name: str, file: DiskFile, offset: int) -> str:
         """Identify a piece by content: members have different files of equal names. A table is not read for that."""
         size = file.size()
         start, length = (max(0, size - TABLE_TAIL_BYTES), TABLE_TAIL_BYTES) if name.endswith(".sst") else (offset, 0)
-        digest = hashlib.sha256(f"{self._salt} {name} {size} {offset} ".encode())
+        digest = hashlib.sha256(f"{' '.join(self.recipients)} {name} {size} {offset} ".encode())
         digest.update(file.read_at(start, length or PIECE_BYTES))
         return digest.hexdigest()[:32]
 

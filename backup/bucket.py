@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +17,9 @@ from storage.engine.disk import PosixDisk
 
 RETRIES_MAX: Final = 3
 REASON_CHARACTERS_MAX: Final = 400
+SPARED_SHARE: Final = 0.05
+SPARED_BYTES_MAX: Final = 2 << 30
+"""What a directory leaves free of its file system, which can be that of a member, also because a mount is missing."""
 
 
 class BucketFailed(ActdError):
@@ -123,6 +127,9 @@ class Directory:
             for folder in reversed([each for each in path.parents if not each.exists()]):
                 folder.mkdir(mode=0o700, exist_ok=True)
                 PosixDisk(folder.parent).sync_dir(".")
+            usage = shutil.disk_usage(path.parent)
+            if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX):
+                raise DiskFailed(f"{self._root}: its file system is nearly full; make room, or keep less")
             descriptor, partial = tempfile.mkstemp(".partial", dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as file:

@@ -30,9 +30,10 @@ class StoreFile(BaseModel):
 
 
 class Manifest(BaseModel):
-    """The content of a full copy, and the result of etcd's `Hash` for it."""
+    """The content of a full copy, the result of etcd's `Hash` for it, and the public keys that it is encrypted for."""
 
     hash: int
+    recipients: list[str] = []
     files: list[StoreFile]
 
 
@@ -116,6 +117,15 @@ class History:
 
     def pieces_of(self, copy: Copy) -> set[str]:
         return {name for file in self.manifests[copy].files for name in file.pieces}
+
+    @property
+    def recipients(self) -> list[str]:
+        """Those of the newest copy."""
+        return self.manifests[self.copies[-1]].recipients if self.copies else []
+
+    def last_copies(self) -> list[Copy]:
+        """Return the newest copy, and before it the last but one, unless that needs another key."""
+        return [copy for copy in self.copies[-2:] if self.manifests[copy].recipients == self.recipients]
 
     def logs_after(self, index: int) -> list[LogFile]:
         """Return the files with the entries after `index`, up to the first gap."""

@@ -94,7 +94,7 @@ class Replay:
         """
         history = self._history(generation)
         history.base(Target())
-        copies = history.copies if every_copy else history.copies[-2:]
+        copies = history.copies if every_copy else history.last_copies()
         for copy, following in zip(copies, [*copies[1:], None], strict=True):
             store = self._fetch(path, history, copy)
             with closing(store.engine):
@@ -170,12 +170,14 @@ class Replay:
                 for step in _steps(store, entry) if has_revision else (entry,):
                     store.applied = Index(entry.index - 1)
                     store.apply(step)
-                    if _has_arrived(store, to):
+                    if _has_arrived(store, to) and (has_revision or entry.index < part.last.index):
                         return False
             except (Corruption, InvariantViolation) as error:
                 raise history.refusal(before, f"{part.name}: {str(error).partition(';')[0]}") from error
         if store.revision != part.last.revision:
             raise ArchiveError(f"{part.name}: leads to {point_text(Point.of(store.state()))}, unlike in the cluster")
+        if _has_arrived(store, to):
+            return False
         store.take_hash_checks()
         store.leases.take_ttls()
         store.auth.take_token_changes()

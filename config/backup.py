@@ -48,12 +48,16 @@ class BackupConfig(BaseModel):
     @classmethod
     def _time(cls, value: str) -> str:
         _milliseconds(value)
+        if value.endswith("m"):  # "6m" for six months would delete all but the last minutes
+            raise ValueError("m could be minutes or months; give the time in s, h, d or w")
         return value
 
     @field_validator("verify_every")
     @classmethod
     def _time_or_never(cls, value: str) -> str:
-        return value and cls._time(value)
+        if value:
+            _milliseconds(value)
+        return value
 
     @field_validator("recipients")
     @classmethod
@@ -79,6 +83,11 @@ class BackupConfig(BaseModel):
         if self.verify_every and self.recipients and not self.identity_file:
             raise ValueError("verify_every needs identity_file, because the backup is encrypted")
         return self
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The settings that must be equal on all members, for the metric `actd_backup_info`."""
+        return {"url": self.url, "keep": self.keep, "recipients": ",".join(sorted(self.recipients))}
 
     @property
     def keep_ms(self) -> int:

@@ -103,7 +103,7 @@ class Source:
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
 
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
-        copies = self._history.copies if every_copy else self._history.copies[-2:]
+        copies = self._history.copies if every_copy else self._history.last_copies()
         with self._replaying(directory, self._bytes_from(*copies)) as replay:
             return replay.verify(self._history.generation, every_copy=every_copy)
 
@@ -121,6 +121,8 @@ def list_generations(url: Url) -> None:
         )
         for span in history.spans:
             typer.echo(f"  restorable from {point_text(span.first)} to {point_text(span.last)}")
+        if history.recipients:
+            typer.echo(f"  encrypted for {', '.join(history.recipients)}")
         if not history.spans or history.spans[-1].last.index < history.end.index:
             typer.echo(f"  NOT restorable up to its end, {point_text(history.end)}: a copy or a log file is missing")
         for name, reason in history.damaged.items():

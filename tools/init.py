@@ -94,6 +94,10 @@ def main(
     if restore and node.config.exists() and not founding.exists():
         raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")
     shared = backup_flags(backup_url, backup_recipients)
+    if restore and not backup_url:
+        typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")
+    elif identity and not backup_recipients:
+        typer.echo("The new cluster's backup is NOT encrypted: that needs --backup-recipients.")
     if shared and node.config.exists() and not shared.items() <= node.shared_flags().items():
         raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
     source = Source(restore, to, identity, generation) if restore else None

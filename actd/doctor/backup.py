@@ -7,6 +7,8 @@ from actd.doctor.reading import Reading
 from actd.units import duration_text
 
 LATE_S: Final = 10
+FIRST_COPY_S: Final = 1800
+"""A first copy can take this long. A bucket that hangs from the start looks the same, and fails nothing."""
 
 
 class BackupState(NamedTuple):

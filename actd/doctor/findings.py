@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from itertools import permutations
 from typing import Final, Literal, NamedTuple
 
-from actd.doctor.backup import backup_state, time_text
+from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
 from actd.doctor.reading import SILENT_S, MemberReading, Reading
 from actd.units import duration_text, size_text
 from protocol.documents.usage import OTHERS, Load, key_text
@@ -376,21 +376,27 @@ def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
 # --- the backup ----------------------------------------------------------------------------------------
 
 
+def _backup_settings(member: MemberReading) -> str:
+    pairs = [pair for labels in member.labels("actd_backup_info") for pair in labels.items()]
+    return ", ".join(f"{name} {value or 'none'}" for name, value in pairs) or "no backup"
+
+
 def _backup(reading: Reading) -> Iterator[Finding]:
     state = backup_state(reading)
     if state is None:
         return
-    others = [each for each in reading.answering if {"url": state.url} not in each.labels("actd_backup_info")]
-    if others := [each for each in others if each in reading.voters]:
-        evidence = f"Only the leader writes it, and {state.url} is not in the settings of {_names(others)}."
-        remedy = "Give every member the same --backup-url, and restart them one by one."
+    settings = [each.labels("actd_backup_info") for each in reading.answering if each in reading.voters]
+    if any(each != settings[0] for each in settings):
+        shown = [f"{each.name}: {_backup_settings(each)}" for each in reading.answering if each in reading.voters]
+        evidence = f"Whichever leads writes it with its own settings. {'; '.join(shown)}."
+        remedy = "Give every member the same --backup-url, -keep and -recipients, and restart them one by one."
         severity: Literal["bad", "warn"] = "bad" if state.lag_s is None and reading.leader else "warn"
         yield Finding("backup_differs", severity, "The members differ in their backup", evidence, remedy)
     url, in_log = shlex.quote(state.url), "The leader's log has the reason, as"
     if "version" in state.failing:
         evidence, remedy = "It needs cluster version 0.3.", "Upgrade all members, and let the version rise:"
         yield Finding("backup_late", "bad", "The backup has not begun", evidence, remedy, ("actdctl upgrade resume",))
-    elif state.is_late and (state.failing or state.to_revision is not None):  # the first copy can take long
+    elif state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
         remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."
         yield Finding("backup_late", "bad", "The backup is late", state.text, remedy)
     elif set(state.failing) - {"log"}:

@@ -66,7 +66,7 @@ def run_gateway(context: ProcessContext) -> int:
     view.read_setup = lambda: [
         *read_setup(context.config, context.node, context.data_dir, core.access.enabled),
         *expiry.samples(),
-        *([("actd_backup_info", {"url": backup.url}, 1)] if (backup := context.config.backup) else []),
+        *([("actd_backup_info", backup.labels, 1)] if (backup := context.config.backup) else []),
     ]
     view.has_peer_source_address = bool(context.node.peer_source_address)
     memory = ClientMemory(context.config.limits.max_pending_bytes, core.metrics)

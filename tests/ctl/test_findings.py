@@ -55,6 +55,8 @@ RESTORABLE = (
         (f"{RESTORABLE(NOW)};actd_backup_lag_seconds 10", ""),
         (f"{RESTORABLE(NOW)};actd_backup_lag_seconds 11", "backup_late"),
         ("actd_backup_lag_seconds 600", ""),  # the first copy
+        ("actd_backup_lag_seconds 1801", "backup_late"),
+        ('actd_backup_info{url="s3://b",keep="1d"} 1', "backup_differs"),
         ('actd_backup_lag_seconds 11;actd_backup_failing{task="log"} 1', "backup_late"),
         ('actd_backup_lag_seconds 0;actd_backup_failing{task="version"} 1', "backup_late"),
         ('actd_backup_lag_seconds 0;actd_backup_failing{task="tidy"} 1', "backup_failing"),

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
+import pyrage
 import pytest
 from clusters import wait_until
 from command_line import ctl
@@ -14,6 +15,7 @@ from flag_nodes import FlagNode, single_node
 from actd import ActdError, Client
 from backup.archive import Archive
 from backup.bucket import open_bucket
+from backup.reading import read_range
 from protocol.entries import Entry, EntryKind
 
 pytestmark = pytest.mark.processes
@@ -125,3 +127,44 @@ def test_a_cluster_leaves_a_generation_into_which_its_clone_has_written(backed: 
     wait_until(lambda: len(backed.last_revisions()) == 2, 60, lambda: f"a generation begins:\n{backed.node.log}")
     assert "a copy of this cluster writes to the same URL" in backed.node.log
     assert backed.put_and_await() == backed.last_revisions()[1]
+
+
+def test_a_new_key_alone_restores_the_backup_and_a_member_without_one_writes_nothing(backed: Backed) -> None:
+    lost, new, file = (
+        pyrage.x25519.Identity.generate(),
+        pyrage.x25519.Identity.generate(),
+        backed.node.directory / "key",
+    )
+    file.write_text(f"{new}\n")
+    url, archive = backed.bucket.as_uri(), Archive(open_bucket(backed.bucket.as_uri()))
+    for recipient in (str(lost.to_public()), str(new.to_public())):
+        backed.start(f"--backup-recipients={recipient}")
+        backed.await_metric("actd_backup_info", url=url, keep="30d", recipients=recipient)
+        wait_until(
+            lambda: [each.recipients for each in archive.catalog().histories.values()] == [[recipient]],  # noqa: B023
+            60,
+            "a copy is made for the recipient",
+        )
+        revision, cluster = backed.put_and_await(), backed.client.cluster_id
+        assert backed.node.stop() == 0
+        backed.node.arguments.pop()
+    assert read_range(url, [file], cluster, revision, b"key", None)[0] == revision
+
+    files = backed.files()
+    backed.start()
+    backed.client.put("key", "a secret")
+    backed.await_metric("actd_backup_failing", task="log")
+    assert backed.files() == files
+
+
+def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: Backed) -> None:
+    backed.start("--backup-verify-every=1s")
+    backed.put_and_await()
+    revision, archive = backed.put_and_await(), Archive(open_bucket(backed.bucket.as_uri()))
+    (history,) = archive.catalog().histories.values()
+    log = history.logs[-1]
+    empty = [Entry(log.last.term, index, EntryKind.NOOP, b"") for index in range(log.first, log.last.index + 1)]
+    archive.write_log(history.generation, empty, log.last)
+    (backed.bucket / log.name).unlink(missing_ok=True)
+    wait_until(lambda: "backup_verified" in backed.node.log.partition("unlike in")[2], 60, lambda: backed.node.log)
+    assert read_range(backed.bucket.as_uri(), [], history.generation.cluster, revision, b"key", None)[0] == revision

@@ -83,6 +83,7 @@ def clean_up_takes_too_much(patch: pytest.MonkeyPatch) -> None:
 def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     """Litestream #781: it believes in what the bucket has already."""
     patch.setattr(BackupActor, "_is_whole", True)
+    patch.setattr(BackupActor, "_is_doubted", property(lambda _: False, lambda *_: None), raising=False)
     patch.setattr(BackupActor, "_is_copy_old", lambda *_: False)
 
 

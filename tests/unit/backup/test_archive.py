@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import subprocess
 import sys
 from contextlib import closing
@@ -328,6 +329,16 @@ def test_an_error_of_an_object_store_is_one_line_without_its_signature(allows_ht
     assert line.startswith("backup: az://container/prefix: ")
     assert "secret" not in line
     assert ("ALLOW_HTTP" in line) == (allows_http == "false")
+
+
+def test_a_directory_leaves_room_on_its_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket, usage = open_bucket(tmp_path.as_uri()), shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**9, free=10**8))
+    bucket.put("first", b"1")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**9, free=10**7))
+    with pytest.raises(BucketFailed, match="nearly full"):
+        bucket.put("second", b"2")
+    assert bucket.list("") == {"first": 1}
 
 
 def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ URL = "--backup-url=s3://bucket"
         (["--backup-url=/var/backup"], "--backup-url: is no backup URL"),
         (["--backup-keep=7d"], "--backup-keep: there is no backup"),
         ([URL, "--backup-keep=0d"], "--backup-keep: must be a time"),
+        ([URL, "--backup-keep=6m"], "--backup-keep: m could be minutes or months"),
         ([URL, "--backup-verify-every=daily"], "--backup-verify-every: must be a time"),
         ([URL, f"--backup-recipients={KEY}"], "--backup-recipients: number 1 is no public key"),
         ([URL, "--backup-identity-file=/absent"], "--backup-identity-file: cannot be read"),

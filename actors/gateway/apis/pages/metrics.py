@@ -243,7 +243,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_election_timeout_seconds": "The election timeout of this member.",
             "actd_auth_enabled": "Whether authentication is enabled: 1 is yes.",
             "actd_auto_compaction_enabled": "Whether this member compacts the history when it leads: 1 is yes.",
-            "actd_backup_info": "The URL of the backup in this member's settings. Only the leader has the others.",
+            "actd_backup_info": "This member's `url`, `keep` and `recipients`. Only the leader has the rest.",
             "actd_backup_lag_seconds": "For how long an applied entry has been missing in the backup. Alert above 10.",
             "actd_backup_restorable_revision": "The revisions `from` and `to` which every one can be restored.",
             "actd_backup_restorable_timestamp_seconds": "The Unix times of these two revisions.",
