@@ -307,6 +307,7 @@ class BackupActor:
                 retry_ms = min(2 * retry_ms, pace.retry_ms_max)
                 continue
             retry_ms, began = pace.log_ms, self._now
+            tended = NOWHERE if "tidy" in self._failures else tended
             # Without new files there is nothing to merge, but a listing still finds those that somebody has deleted.
             while self._is_whole and self._now - began < (pace.idle_ms if self._end == tended else pace.tidy_ms):
                 if every_ms and self._now >= verify_at:
@@ -328,7 +329,7 @@ class BackupActor:
         return catalog
 
     def _tend(self) -> Task[bool]:
-        """Make a copy if one is due, then merge and thin out; return whether all has succeeded."""
+        """Make a copy if one is due, then merge and thin out; return whether the backup is whole."""
         catalog = yield from self._attempt("copy", self._copy_if_due())
         if catalog is None:
             # A full bucket gets room only by this.
@@ -337,7 +338,7 @@ class BackupActor:
             keep_ms, files = self._config.keep_ms, self._pace.files_per_merge
             steps = self._archive.tidy(catalog, self._generation, self._unix_ms, keep_ms, files)
             yield from self._attempt("tidy", _step_by_step(steps))
-        return self._is_whole and self._failures.isdisjoint(("copy", "tidy"))
+        return self._is_whole and "copy" not in self._failures
 
     def _copy_if_due(self) -> Task[Catalog]:
         catalog = yield from self._look()

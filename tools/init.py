@@ -99,7 +99,9 @@ def main(
     elif identity and not backup_recipients:
         typer.echo("The new cluster's backup is NOT encrypted: that needs --backup-recipients.")
     if shared and node.config.exists() and not shared.items() <= node.shared_flags().items():
-        raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
+        if not founding.exists() or node.data.exists():
+            raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
+        node.config.unlink()  # of an attempt that has failed, such as a restore without its key
     source = Source(restore, to, identity, generation) if restore else None
     if not node.config.exists():
         if node.data.exists():

@@ -35,7 +35,7 @@ from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from testing.launcher.process import Process
-from tools import backup, restore
+from tools import backup, init, restore
 from tools.command import Command
 from tools.pki.directory import NodeDirectory
 
@@ -174,10 +174,12 @@ def test_real_etcd_starts_from_a_moment_of_the_backup(saved: Backup, tmp_path: P
 def test_init_founds_a_secured_cluster_with_the_data_of_a_backup(saved: Backup, tmp_path: Path) -> None:
     node, (port,) = NodeDirectory(tmp_path / "node"), free_ports(1)
     command = [ACTD, "init", "--host=127.0.29.1", f"--port={port}", f"--dir={node.path}", "--restore", *saved.arguments]
-    process = Process([*command, "--to=7"], tmp_path / "log")
+    assert "The new cluster has no backup" in run(init.app, *command[2:-1], status=2), "the key is missing"
+    process = Process([*command, "--to=7", f"--backup-url=file://{tmp_path}/new"], tmp_path / "log")
     try:
         wait_until(lambda: "The node runs" in process.log or process.poll(), START_S, lambda: process.log)
         assert "authentication is off" in process.log
+        assert "NOT encrypted" in process.log
         with node.client(START_S) as client:
             assert client.get("/leased").lease == 7
     finally:
@@ -197,8 +199,9 @@ def test_an_altered_file_is_named_and_leaves_no_directory(saved: Backup, tmp_pat
     advice = refusal.rpartition(": use ")[2].split()
     assert "Restored revision 5 of" in run(restore.app, *damaged.arguments, *node, *advice)
     file.unlink()
-    _, restorable, rest = run(backup.app, "list", damaged.url).splitlines()
+    _, restorable, recipients, rest = run(backup.app, "list", damaged.url).splitlines()
     assert "from revision 3 of" in restorable
+    assert "encrypted for age1" in recipients
     assert "to revision 5 of" in restorable
     assert f"NOT restorable up to its end, revision {LAST_REVISION}" in rest
 

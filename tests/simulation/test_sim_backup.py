@@ -39,6 +39,17 @@ def test_a_log_that_is_cut_after_each_entry_leaves_no_gap_without_faults() -> No
     assert "log_backup_log_resumed" not in report.counts
 
 
+def test_a_bucket_that_refuses_deletions_is_still_verified(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_arguments):
+        yield
+        raise BucketFailed("access denied")
+
+    monkeypatch.setattr(Archive, "tidy", refuse)
+    report = run_backup_seed(0, Options(faults=frozenset()))
+    assert report.failure is None
+    assert report.counts["log_backup_verified"]
+
+
 def name_with_another_revision(patch: pytest.MonkeyPatch) -> None:
     """Gardener #1044."""
     patch.setattr(Archive, "write_log", lambda *a: write_log(*a[:3], a[3]._replace(revision=a[3].revision + 1)))
@@ -91,10 +102,10 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     ("plant", "seed", "rule"),
     [
         (name_with_another_revision, 0, "what is restorable restores"),
-        (overlap_counts_as_duplicate, 4, "a kept moment loses no part"),
+        (overlap_counts_as_duplicate, 1, "a kept moment loses no part"),
         (replay_decides_on_leases, 1, "a restore has the cluster's state"),
         (failed_upload_counts_as_done, 8, "the backup has what it reports"),
-        (clean_up_takes_too_much, 12, "a kept moment loses no part"),
+        (clean_up_takes_too_much, 1, "a kept moment loses no part"),
         (saves_nothing_new, 0, "the backup catches up"),
     ],
 )
