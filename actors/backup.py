@@ -398,7 +398,7 @@ class BackupActor:
         try:
             last: Point = yield partial(replay.verify, self._generation, path=path, minds_gaps=False)
         except (ArchiveError, Corruption) as error:
-            if not self._is_whole or self._history((yield self._list)).end.term > self._end.term:
+            if not self._is_whole or self._history((yield from self._look())).end.term > self._end.term:
                 return False
             self._verified["actd_backup_verification_failed"], self._is_doubted = 1, True
             self._log("error", "backup_verification_failed", reason=str(error))
