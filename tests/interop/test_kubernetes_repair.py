@@ -13,7 +13,7 @@ import pytest
 from clusters import START_S, wait_until
 from kubeadm_machines import Machine, control_plane
 from test_kubernetes import ETCDCTL, IMAGE, watched
-from test_repair import cut_the_log, flip_in_the_log, flip_in_the_store, wipe
+from test_repair import cut_the_log, flip_in_the_log, wipe
 
 from testing.launcher.process import Process
 
@@ -42,6 +42,11 @@ def switched_off(machine: Machine) -> Iterator[Any]:
     wait_until(lambda: "etcd" not in machine.kubelet.containers, START_S, "the kubelet has noticed")
     yield SimpleNamespace(data=machine.lib / "etcd")
     shutil.move(aside, manifest)
+
+
+def garble_the_store(member: Any) -> None:
+    """It may have no tables yet."""
+    (member.data / "store" / "CURRENT").write_text("garbled")
 
 
 def voters(machine: Machine) -> dict[str, int]:
@@ -93,7 +98,7 @@ def test_clients_see_only_elections_while_members_repair_themselves(tmp_path: Pa
 
         with switched_off(others[0]) as member:
             shutil.copytree(member.data, tmp_path / "copy")
-        damages = (wipe, cut_the_log, roll_back, flip_in_the_log, flip_in_the_store)
+        damages = (wipe, cut_the_log, roll_back, flip_in_the_log, garble_the_store)
         for damage, machine in zip(damages, others * 3, strict=False):
             for each in others:
                 each.await_health()
@@ -106,7 +111,7 @@ def test_clients_see_only_elections_while_members_repair_themselves(tmp_path: Pa
         seen = answers(writer)
         failed = [each for each in seen if each[1] != 201]
         print(f"{len(seen)} requests, failed: {failed}, longest: {sorted(s for _, _, s in seen)[-6:]} s")
-        assert len(failed) <= len(damages), "at most the request that was open at each kill"
+        assert len(failed) <= 2 * len(damages), "at most the open request at each transfer and each kill of a leader"
         made = {name for name, code, _ in seen if code == 201}
         wait_until(lambda: made <= set((tmp_path / "changes").read_text().split()), START_S, "the watch has all")
 
