@@ -15,10 +15,14 @@ import yaml
 from clusters import ROOT, START_S, wait_until
 from kubeadm_machines import Machine, control_plane
 
+from testing.launcher.process import Process
+
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(9000)]
 PAGE = (ROOT / "docs" / "kubernetes.md").read_text()
 IMAGE = "registry.example/etcd:3.7.1-actd"
 OBJECTS = 15_000
+CONFIG_MAPS = "/registry/configmaps/"
+TOKEN = "t" * 40
 ETCDCTL = """
 export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379 ETCDCTL_CACERT=/etc/kubernetes/pki/etcd/ca.crt
 export ETCDCTL_CERT=/etc/kubernetes/pki/etcd/server.crt ETCDCTL_KEY=/etc/kubernetes/pki/etcd/server.key
@@ -192,7 +196,7 @@ def test_api_server_starts_with_lists_and_deletes_15000_large_objects(tmp_path: 
         assert not any("actor_died" in machine.kubelet.containers["etcd"][1].log for machine in machines)
 
 
-def test_top_du_and_slow_log_name_the_api_server_that_lists_12_mb(tmp_path: Path) -> None:
+def test_top_du_slow_log_and_dashboard_name_the_api_server_that_lists_12_mb(tmp_path: Path) -> None:
     """Two of three clients make small writes. Without its cache, the API server reads each list from the store."""
     with control_plane(tmp_path, 1, IMAGE, on_actd=True, watch_cache="false") as (machine,):
         (tmp_path / "text").write_text("x" * 1_000_000)
@@ -214,14 +218,24 @@ def test_top_du_and_slow_log_name_the_api_server_that_lists_12_mb(tmp_path: Path
             def has_all_clients() -> bool:
                 found.update(json.loads(machine.run(f"{ETCDCTL} version >&2; {sys.executable} <<'END'\n{USAGE}END")))
                 prefixes = {row["name"] for row in found["top"]["prefixes"]}
-                return {"/registry/configmaps/", "/registry/secrets/", "/config/"} <= prefixes
+                return {CONFIG_MAPS, "/registry/secrets/", "/config/"} <= prefixes
 
             wait_until(has_all_clients, START_S, lambda: str(found))
+            start = f"{ETCDCTL} version; ACTD_DASHBOARD_TOKEN={TOKEN} exec actd dashboard"
+            stack.callback(Process(machine.command("sh", "-ec", start), tmp_path / "dashboard.log").kill_tree)
+
+            def overview(path: str) -> Any:
+                get = f"curl -sf --retry 60 --retry-all-errors --retry-delay 1 -H 'Dashboard-Session: {TOKEN}'"
+                return json.loads(machine.run(f"{get} '127.0.0.1:2382/api/overview/{path}'").strip().splitlines()[-1])
+
+            wait_until(lambda: [row["name"] for row in overview("load")["prefixes"][:1]] == [CONFIG_MAPS], START_S)
+            assert overview("usage?prefix=/registry/")["children"][0]["name"] == CONFIG_MAPS
+            assert any(request["key"].startswith(CONFIG_MAPS) for request in overview("slow")["requests"])
         user, prefix = found["top"]["users"][0], found["top"]["prefixes"][0]
-        assert (user["name"], prefix["name"]) == ("kube-apiserver-etcd-client", "/registry/configmaps/")
+        assert (user["name"], prefix["name"]) == ("kube-apiserver-etcd-client", CONFIG_MAPS)
         assert prefix["out_bytes_per_s"] > 0.9 * found["top"]["total"]["out_bytes_per_s"]
         largest = found["du"]["children"][0]
-        assert largest["name"] == "/registry/configmaps/"
+        assert largest["name"] == CONFIG_MAPS
         assert largest["live_bytes"] > 0.9 * found["du"]["total"]["live_bytes"]
         slow = max(found["slow"]["requests"], key=lambda request: request["response_bytes"])
         assert slow["user"] == user["name"]
