@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import typer
-from rich.console import Console
-from rich.progress import DownloadColumn, Progress
 
 from actd.moments import parse_moment
 from actd.units import size_text
@@ -72,6 +70,9 @@ class Source:
 
     @contextmanager
     def _replaying(self, directory: Path, total_bytes: int) -> Iterator[Replay]:
+        from rich.console import Console  # every node imports this module, and does without rich
+        from rich.progress import DownloadColumn, Progress
+
         console = Console(stderr=True)
         columns = (*Progress.get_default_columns(), DownloadColumn())
         with (

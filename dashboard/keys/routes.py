@@ -145,11 +145,12 @@ async def oldest(request: Request) -> Response:
 
 async def moment(request: Request) -> Response:
     """Return the revision that a text names, which can be a time."""
+    client = client_of(request)
     try:
         found = parse_moment(request.query_params.get("text", ""))
     except ValueError as error:
         raise BadRequest(str(error)) from error
-    return answer({"revision": await client_of(request).revision_at(found) if isinstance(found, datetime) else found})
+    return answer({"revision": await client.revision_at(found) if isinstance(found, datetime) else found})
 
 
 async def search(request: Request) -> Response:
@@ -206,13 +207,14 @@ async def restore(request: Request) -> Response:
 
 async def undo(request: Request) -> Response:
     """Return the plan to undo a revision. With `seen_revision`, the present of a plan that was shown, carry it out."""
+    client = client_of(request)
     body = await json_body(request)
     prefix, revision = key_bytes(_field(body, "prefix", str)), _field(body, "revision", int)
     seen = _field(body, "seen_revision", int) if "seen_revision" in body else 0
     if not (1 < revision < 1 << 63 and 0 <= seen < 1 << 63):
         raise BadRequest("there is no such revision")
     overwrite, leased = _field(body, "overwrite", bool), _field(body, "leased", bool)
-    with Undo(client_of(request), prefix, overwrite, leased, revision=seen) as plan:
+    with Undo(client, prefix, overwrite, leased, revision=seen) as plan:
         await (plan.plan_return(revision - 1) if _field(body, "with_later", bool) else plan.plan_revert(revision))
         if seen:
             await plan.apply()

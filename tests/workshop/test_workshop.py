@@ -13,6 +13,7 @@ from run_pages import namespaces
 from workshop_pages import File, ReadersValues, Step, steps_of
 
 from config.loader import load_config
+from protocol.versions import RELEASE
 
 sys.path.append(str(Path(__file__).parents[1] / "interop"))
 from etcd_versions import newest_etcdctl
@@ -161,11 +162,11 @@ def test_decimal_lease_id_equals_the_granted_one() -> None:
     assert f'"Lease" : {int(granted, 16)}\n' in text_of("07")
 
 
-@pytest.mark.parametrize("compiled", ["", "actd_server-0.2.0-cp311-cp311-linux_x86_64.whl\n"])
+@pytest.mark.parametrize("compiled", ["", f"actd_server-{RELEASE}-cp311-cp311-linux_x86_64.whl\n"])
 def test_list_of_packages_fits_with_and_without_compiled_modules(compiled: str) -> None:
     """A reader's checkout has compiled modules if the machine has a C compiler. The copy for the tests has none."""
     (step,) = [step for step in steps_of(text_of("04")) if isinstance(step, Step) and step.command == "ls dist"]
-    output = f"actd-0.2.0-py3-none-any.whl\n{compiled}actd_server-0.2.0-py3-none-any.whl\n"
+    output = f"actd-{RELEASE}-py3-none-any.whl\n{compiled}actd_server-{RELEASE}-py3-none-any.whl\n"
     assert ReadersValues().matched(step.output, output) is not None
 
 

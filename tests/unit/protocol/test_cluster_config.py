@@ -132,6 +132,7 @@ def test_error_for_bad_value_has_one_reason(tmp_path: Path, section: str) -> Non
             if error:
                 refused += 1
                 assert key in error
+                error = re.sub(".*: missing; .*\n", "", error)  # a wrong table can also lack a required key
                 assert not re.search(r"(Input|String|Tuple|Value) (should|error)|\n", error)
     assert refused > 5
 
