@@ -16,6 +16,8 @@ COMMIT_DIGITS: Final = 8
 def commit() -> str:
     """Return the first digits of the commit of this package or checkout, or "unknown"."""
     root = Path(__file__).parents[1]
+    if root.parent.name == "compiled":  # the copy of a checkout in build/compiled/
+        root = root.parents[2]
     if PACKAGED_COMMIT or not (root / ".git").exists():
         return PACKAGED_COMMIT or "unknown"
     try:

@@ -130,7 +130,7 @@ def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_pat
     await_findings(urls(three))
     table = ctl("status", *endpoints).lines
     assert re.fullmatch(r"member +id +role +release +lag +size +clients", table[0])
-    row = rf"{leader} +\w+ +leader +actd [\d.]+ \(\w+\) +\d+ +[\d.]+ kB of 2.15 GB +{urls(three, leader)}"
+    row = rf"{leader} +\w+ +leader +actd [\w.]+ \(\w+\) +\d+ +[\d.]+ kB of 2.15 GB +{urls(three, leader)}"
     assert re.fullmatch(row, table[1 + three.names.index(leader)])
     assert table[5] == "3 of 3 voters work: the cluster tolerates 1 more failure."
 

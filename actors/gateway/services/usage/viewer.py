@@ -27,7 +27,7 @@ class Viewer:
     def __init__(self, answer: bytes) -> None:
         """`answer` is the store's to `READABLE_RANGES`."""
         self.is_restricted = bool(answer)
-        user, ranges = msgpack.unpackb(answer) if answer else ("", [(b"", None)])
+        user, ranges = msgpack.unpackb(answer, use_list=False) if answer else ("", [(b"", None)])
         self._user: str = user
         self.readable = PermittedRanges(ranges)
 
