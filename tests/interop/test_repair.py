@@ -140,6 +140,8 @@ def test_damaged_member_returns_with_all_data(
     member, other = members[2], members[0]
     write(member, KEYS)
     old = identity(member)
+    if cause in ("store", "differs"):
+        member.stop()  # it flushes the store: otherwise the replay of the log can overwrite the damage
     member.kill()
     damage(member)
     member.start()

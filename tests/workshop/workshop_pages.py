@@ -36,6 +36,7 @@ VARYING = {
     "text": r"\.\.\.",
 }
 ACCEPTED = VARYING | {
+    "id": r"\b(?:[0-9a-f]{12,16}|[0-9a-f]{8}|\d{16,20})\b",  # leading zeros are not printed
     "revision": r"\d+",
     "term": r"\d+",
     "duration": r"\d+(?:\.\d+)? ?(?:µs|ms|s)",
