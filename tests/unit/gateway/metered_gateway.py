@@ -9,9 +9,11 @@ import gc
 import socket
 import sys
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from random import Random
 from types import FrameType, SimpleNamespace
+from typing import Any
 
 import pytest
 import uvloop
@@ -107,6 +109,15 @@ class RefusingCore(Gateway):
             self.handle(served, Source("applier"), now)
 
 
+class AwaitedThreads(ThreadPoolExecutor):
+    """Each job ends before `submit` returns. Otherwise the rest of a request could fall into the turns of the next."""
+
+    def submit(self, *arguments: Any, **options: Any) -> Future[Any]:
+        future = super().submit(*arguments, **options)
+        wait([future])
+        return future
+
+
 class MeteredGateway:
     """One gateway, with the number of function calls of each turn."""
 
@@ -120,6 +131,7 @@ class MeteredGateway:
         rights = AuthChanged(applied=Index(1), enabled=True, revision=1, root_users=("root",), token_changes=())
         self.core.handle(rights, Source("applier"), Millis(0))
         self.loop = uvloop.new_event_loop()
+        self.loop.set_default_executor(AwaitedThreads())
         self.failures: list[object] = []
         self.loop.set_exception_handler(lambda _loop, context: self.failures.append(context))
         self.gateway = GatewayLoop(self.core, self.loop)
