@@ -190,6 +190,7 @@ def test_client_with_many_top_calls_loses_one_to_another_client() -> None:
     assert node.result(node.open(TOP, TopRequest(), client("10.0.0.2")), Top).seconds == 2
 
 
+@pytest.mark.sources
 def test_bug_in_an_observer_fails_no_request() -> None:
     node = Node()
     node.core.meter.weight_min = 0
