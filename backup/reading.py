@@ -17,6 +17,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import key_value_bytes, kv_bounds
+from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
 
 DOWNLOADS_MAX: Final = 8
@@ -60,5 +61,5 @@ def read_range(
     with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
         store = replay.restore(STORE_DIR, history.generation, target)
         with closing(store.engine):
-            rows = store.engine.scan(*kv_bounds(start, end))
-            return store.revision, [KeyValue.FromString(key_value_bytes(record)) for _, record in rows]
+            records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
+            return store.revision, [KeyValue.FromString(key_value_bytes(record)) for record in records]

@@ -14,8 +14,8 @@ A periodic `HashCheck` covers a part of the history. A log entry names the part,
 revision at that entry. The same versions count as in HashKV, and for the newest version of a key the row for current
 reads is compared too.
 
-Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied or
-physically compacted since; successive checks cover the whole history, then start again.
+Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied,
+converted or physically compacted since; successive checks cover the whole history, then start again.
 """
 
 from collections.abc import Generator
@@ -41,6 +41,7 @@ from storage.mvcc.records import (
     META,
     ROLE,
     ROLE_END,
+    STUB,
     TOMBSTONE,
     USER,
     USER_END,
@@ -54,6 +55,7 @@ from storage.mvcc.records import (
     trailer,
     unpack_old_version,
 )
+from storage.mvcc.values import is_large, size_and_crc, stub_of, with_value
 
 COMPACTED_CHANGES_KEY: Final = META + b"compacted"
 _BUCKET: Final = b"key"
@@ -84,10 +86,18 @@ class CompactedChanges(NamedTuple):
     size: int = 0
     """Number of bytes in `crc`."""
 
-    def extended(self, data: bytes) -> "CompactedChanges":
-        """Return the hash with one more change, given by `hashed_bytes`."""
-        crc = google_crc32c.extend(self.crc, data)
-        return CompactedChanges(self.previous, self.compacted, crc, self.size + len(data))
+    def extended(self, row: bytes, main: int, sub: int, *, is_tombstone: bool) -> "CompactedChanges":
+        """Return the hash with one more change, which is given by its record or its stub."""
+        if row[0] != STUB:
+            data = hashed_bytes(row, main, sub, is_tombstone=is_tombstone)
+            crc = google_crc32c.extend(self.crc, data)
+            return CompactedChanges(self.previous, self.compacted, crc, self.size + len(data))
+        size, of_pair = size_and_crc(row)
+        # A CRC is linear: the CRCs of the same bytes from two start values differ as those of as many zeros do.
+        zeros = bytes(size)
+        crc = google_crc32c.extend(google_crc32c.extend(self.crc, _REVISION_KEY.pack(main, b"_", sub)), zeros)
+        crc ^= google_crc32c.value(zeros) ^ of_pair
+        return CompactedChanges(self.previous, self.compacted, crc, self.size + _REVISION_KEY.size + size)
 
     def pack(self) -> bytes:
         """Return the value to store as `COMPACTED_CHANGES_KEY`."""
@@ -163,8 +173,7 @@ def _hash_before_compaction_slices(
     """
     previous, revision = changes.previous, changes.compacted
     crc = yield from _extend(engine, google_crc32c.value(_BUCKET), range(previous + 1), revision, previous, rows)
-    # A CRC is linear: the CRCs of the same bytes from two start values differ as those of as many zeros do.
-    of_zeros = 0
+    of_zeros = 0  # as in `CompactedChanges.extended`
     for done in range(0, changes.size, _ZEROS_PER_SLICE):
         zeros = bytes(min(_ZEROS_PER_SLICE, changes.size - done))
         crc, of_zeros = google_crc32c.extend(crc, zeros), google_crc32c.extend(of_zeros, zeros)
@@ -178,10 +187,12 @@ def _extend(
 ) -> Generator[None, None, int]:
     """Return `crc` extended by the versions of the revisions `mains` that count for the hash at `revision`."""
     budget = SliceBudget(rows)
-    for row_key, record in engine.scan(log_key(mains.start, 0), log_key(mains.stop, 0)):
+    for row_key, row in engine.scan(log_key(mains.start, 0), log_key(mains.stop, 0)):
         main, sub = parse_log_key(row_key)
-        is_tombstone = trailer(record).kind == TOMBSTONE
-        if main > compacted or (not is_tombstone and _kept(engine, record, main, sub, revision)):
+        is_tombstone = trailer(row).kind == TOMBSTONE
+        record = row
+        if main > compacted or (not is_tombstone and _kept(engine, row, main, sub, revision)):
+            record = with_value(engine, row)
             crc = google_crc32c.extend(crc, hashed_bytes(record, main, sub, is_tombstone=is_tombstone))
         if budget.is_spent_by(record):
             yield
@@ -218,16 +229,20 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
     crc = 0
     parts: list[bytes] = []
     budget = SliceBudget(ROWS_PER_SLICE)
-    for _, record in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
-        version = trailer(record)
+    for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
+        version = trailer(row)
         superseded = 0
         counts = version.main > check.compacted
         if version.kind != TOMBSTONE:
-            superseded = _superseded_by(engine, record, version)
+            superseded = _superseded_by(engine, row, version)
             counts = counts or not 0 < superseded <= check.revision
+        record = with_value(engine, row) if counts else row
         if counts:
             parts.append(record)
-            if version.kind != TOMBSTONE and not superseded and engine.get(KV + record_key(record)) != record:
+            # The conversion can have replaced the live row since the scan began.
+            forms = (record, stub_of(record) if is_large(record) else record)
+            is_live = version.kind != TOMBSTONE and not superseded
+            if row not in forms or (is_live and engine.get(KV + record_key(row)) not in forms):
                 return INCONSISTENT_STORE
         if budget.is_spent_by(record):
             crc = int(google_crc32c.extend(crc, b"".join(parts)))

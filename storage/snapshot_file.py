@@ -26,7 +26,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.types import Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
-from protocol.versions import NEWEST, ClusterVersion, require_readable
+from protocol.versions import NEWEST, V0_3, ClusterVersion, require_readable
 from storage.alarms import alarm_key
 from storage.bbolt import BoltFile
 from storage.engine.engine import Engine
@@ -36,6 +36,7 @@ from storage.mvcc.records import (
     ATTACHMENT,
     ATTACHMENT_END,
     AUTH_KEY,
+    CONVERTED_KEY,
     KV,
     LEASE,
     LEASE_END,
@@ -54,6 +55,7 @@ from storage.mvcc.records import (
     attachment_key,
     key_value_bytes,
     lease_key,
+    lease_of,
     log_key,
     old_key,
     pack_cluster_version,
@@ -70,6 +72,7 @@ from storage.mvcc.records import (
     unpack_old_version,
     unpack_state,
 )
+from storage.mvcc.values import is_large, separate, with_value
 from storage.mvcc.write_batch import Reader, UnwrittenChanges
 from storage.mvcc.writer import LOG_KEY_BYTES
 from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_bytes, unpack_directory, unpack_event
@@ -157,7 +160,7 @@ def _revisions(engine: Engine, state: StoreState) -> Iterator[tuple[bytes, bytes
             key = record_key(record)
             yield _REVISION.pack(main, b"_", sub) + b"t", b"\x0a" + varint(len(key)) + key
         else:
-            yield _REVISION.pack(main, b"_", sub), key_value_bytes(record)
+            yield _REVISION.pack(main, b"_", sub), key_value_bytes(with_value(engine, record))
     if last < state.revision:
         # A restore with a bumped revision left no record at the current one. etcd marks it with an empty record too.
         yield _REVISION.pack(state.revision, b"_", 0), b""
@@ -224,6 +227,7 @@ class StoreBuilder:
         self._revision = 1
         self._keys = 0
         self._bytes = 0
+        self._writes_stubs = False
 
     def build(
         self, file: BoltFile, *, bump: int = 0, mark_compacted: bool = False, keep_alarms: bool = False
@@ -241,7 +245,11 @@ class StoreBuilder:
         """
         if b"key" not in file.buckets:
             raise Corruption("this bbolt file has no bucket `key`: it is not a snapshot")
-        self._unwritten.changes[VERSION_KEY] = pack_cluster_version(cluster_version_in(file))
+        version = cluster_version_in(file)
+        self._unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
+        self._writes_stubs = version.number >= V0_3
+        if self._writes_stubs:
+            self._unwritten.changes[CONVERTED_KEY] = LOG_END
         try:
             for key, value in file.pairs(b"key"):
                 self._add_revision(key, value)
@@ -286,23 +294,25 @@ class StoreBuilder:
         if before is not None:
             version = trailer(before)
             previous_main, previous_sub = version.main, version.sub
-            old_lease = KeyValue.FromString(key_value_bytes(before)).lease
+            old_lease = lease_of(before)
             changes[old_key(pair.key, previous_main, previous_sub)] = pack_old_version(PUT, main)
             if old_lease:
                 changes[attachment_key(old_lease, pair.key)] = None
-        if len(revision) > _REVISION.size:
+        is_tombstone = len(revision) > _REVISION.size
+        if is_tombstone:
             frame = tombstone_frame(pair.key, varint(main))
             record = frame + pack_trailer(TOMBSTONE, main, sub, previous_main, previous_sub)
-            changes[KV + pair.key] = None
             changes[old_key(pair.key, main, sub)] = pack_old_version(TOMBSTONE, 0)
             self._keys -= before is not None
         else:
             record = b"\x12" + varint(len(value)) + value + pack_trailer(PUT, main, sub, previous_main, previous_sub)
-            changes[KV + pair.key] = record
             self._keys += before is None
             if pair.lease:
                 changes[attachment_key(pair.lease, pair.key)] = b""
-        changes[log_key(main, sub)] = record
+        row_key = log_key(main, sub)
+        row = separate(changes, row_key, record) if self._writes_stubs and is_large(record) else record
+        changes[row_key] = row
+        changes[KV + pair.key] = None if is_tombstone else row
         self._bytes += len(record) + LOG_KEY_BYTES
         self._write_some()
 

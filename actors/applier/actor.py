@@ -79,6 +79,9 @@ REPORT_DELAY_MS: Final = 100
 """The applier reports to raft after this many entries or bytes, or after this delay. raft needs the report only for
 its limits, and one wake-up of raft per entry would be the largest cost of a single put."""
 
+CONVERSION_PAUSE_MS: Final = 10
+"""Time between two slices of a conversion. Without it RocksDB would fall behind, and then stop all writes."""
+
 SLOW_APPLY_S: Final = 0.1
 """etcd's default of --warning-apply-duration."""
 _ALARM: Final = "etcd_debugging_server_alarms{"
@@ -289,6 +292,7 @@ class ApplierActor:
         self._checkpoints = Checkpoints(self._require_store, self._spools, self._errors)
         self._auth_known_to = Incarnation(0)
         """The incarnation of the gateway that has received the authentication state."""
+        self._conversion_due = Millis(0)
         self._now = Millis(0)
         self._source = Source("none")
         self._handlers: Handlers[[], list[Effect]] = Handlers()
@@ -332,6 +336,8 @@ class ApplierActor:
         if self._hash_checks.busy or self._reads.has_work(store) or self._may_compact(store):
             return self._now
         due = self._reports.deadline(store.applied)
+        if self._may_convert(store) and (due is None or self._conversion_due < due):
+            due = max(self._conversion_due, self._now)
         lessor_due = self._leases.deadline
         return due if lessor_due is None or (due is not None and due <= lessor_due) else lessor_due
 
@@ -378,6 +384,8 @@ class ApplierActor:
                 effects.append(self._defragment(self.store))
             if self._may_compact(self.store):
                 self._advance_compaction(self.store, effects)
+            if self._may_convert(self.store) and now >= self._conversion_due:
+                effects += self._advance_conversion(self.store, now)
             if self._leases.deadline is not None and now >= self._leases.deadline:
                 effects += self._leases.advance(self.store, now)
         except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
@@ -558,6 +566,17 @@ class ApplierActor:
             effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
         if not store.compacting:
             effects.append(Log("info", "compaction_finished", {"revision": store.finished}))
+
+    def _may_convert(self, store: MvccStore) -> bool:
+        return store.converting and not self._has_job
+
+    def _advance_conversion(self, store: MvccStore, now: Millis) -> list[Effect]:
+        self._conversion_due = Millis(now + CONVERSION_PAUSE_MS)
+        store.conversion.step(SLICE_ROWS)
+        if store.converting or not store.conversion.moved_bytes:
+            return []
+        # Stubs are so small that RocksDB would not merge them with the rows that they replace for a long time.
+        return [Log("info", "store_converted", {"bytes": store.conversion.moved_bytes}), self._defragment(store)]
 
     # --- defragmentation -------------------------------------------------------------------------
 

@@ -25,8 +25,9 @@ from protocol.messages.gateway_applier import (
 from protocol.types import Incarnation, Millis, Revision
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.history import HistorySlice, previous_pair, ranges_of, read_history
-from storage.mvcc.records import LOG, trailer
+from storage.mvcc.records import LOG, STUB, trailer
 from storage.mvcc.store import MvccStore
+from storage.mvcc.values import value_key
 
 EventRequest = SubscribeEvents | UnsubscribeEvents | EventsConsumed | EventsCaughtUp | ReadEvents
 
@@ -91,8 +92,10 @@ class EventPublisher:
         """Collect the events among the `changes` that one entry writes to the engine."""
         if self._overflowed:
             return
-        for key, record in changes.items():
-            if key[0] == _LOG_BYTE and record is not None:
+        for key, row in changes.items():
+            if key[0] == _LOG_BYTE and row is not None:
+                record = changes[value_key(key)] if row[0] == STUB else row
+                assert record is not None, "a stub is written with its record"
                 self._records.append(record)
                 self._record_bytes += len(record)
         if self._record_bytes > TURN_BYTES_MAX or len(self._records) > TURN_EVENTS_MAX:

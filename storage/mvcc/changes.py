@@ -11,6 +11,7 @@ from storage.mvcc import records
 from storage.mvcc.postponed import Slices
 from storage.mvcc.stamps import stamp_of
 from storage.mvcc.store import MvccStore
+from storage.mvcc.values import with_value
 
 PAGE_SLICES: Final = 20
 PAGE_KEY_BYTES: Final = 256 * 1024
@@ -33,13 +34,14 @@ def changes_slices(store: MvccStore, request: ChangesRequest) -> Slices:
     changes: list[Change] = []
     following = None
     budget, slices, key_bytes = SliceBudget(SLICE_ROWS), 0, 0
-    for record in versions:
-        key = records.record_key(record)
+    for row in versions:
+        key = records.record_key(row)
         is_wanted = start <= key and (end is None or key < end)
         if slices == PAGE_SLICES or (is_wanted and (len(changes) == request.limit or key_bytes >= PAGE_KEY_BYTES)):
-            main, sub = records.main_and_sub(record)
+            main, sub = records.main_and_sub(row)
             following = (main, sub + 1)
             break
+        record = with_value(engine, row) if is_wanted else row
         if is_wanted:
             changes.append(_change(engine, key, record))
             key_bytes += len(key)

@@ -14,14 +14,17 @@ from protocol.commands import Origin
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Revision
 from storage.engine.engine import Engine, row_cost
-from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes, hashed_bytes
-from storage.mvcc.records import TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
+from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes
+from storage.mvcc.records import STUB, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.mvcc.stamps import delete_stamps
+from storage.mvcc.values import record_bytes, value_key
 from storage.mvcc.writer import LOG_KEY_BYTES
 from storage.v2.history import delete_events
 
 READER_WAIT_MS_MAX: Final = 300_000
 """How long the walk waits for a read, or for watchers to read events that were not published; then those fail."""
+_HASHED_PER_READ_BYTE: Final = 8
+"""The walk reads no value of a stub, but its hash takes time in proportion to the value's size."""
 
 
 class PendingPhysicalCompaction(NamedTuple):
@@ -67,20 +70,21 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
         if (walked >= rows or main > needed) and main != last_main:
             next_cursor = main
             break
-        walked += row_cost(len(record))
+        walked += row_cost(len(record) + record_bytes(record) // _HASHED_PER_READ_BYTE)
         last_main = main
         version = trailer(record)
         if hashed is not None and main > hashed.previous:
-            hashed = hashed.extended(hashed_bytes(record, main, sub, is_tombstone=version.kind == TOMBSTONE))
+            hashed = hashed.extended(record, main, sub, is_tombstone=version.kind == TOMBSTONE)
         is_tombstone = version.kind == TOMBSTONE and main < target
         if not is_tombstone and not version.previous_main:
             continue
         key = record_key(record)
         if version.previous_main:
-            freed = _drop(engine, changes, key, version.previous_main, version.previous_sub)
-            walked += row_cost(freed) - 1
-            freed_bytes += freed
-            freed_revisions += freed > 0
+            dropped = _drop(engine, changes, key, version.previous_main, version.previous_sub)
+            if dropped is not None:
+                walked += row_cost(len(dropped)) - 1
+                freed_bytes += record_bytes(dropped) + LOG_KEY_BYTES
+                freed_revisions += 1
         if is_tombstone:
             changes[row_key] = None
             changes[old_key(key, main, sub)] = None
@@ -93,14 +97,13 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
     return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions)
 
 
-def _drop(engine: Engine, changes: dict[bytes, bytes | None], key: bytes, main: int, sub: int) -> int:
-    """Delete an old version and return its logical bytes, or 0 if it is already deleted."""
+def _drop(engine: Engine, changes: dict[bytes, bytes | None], key: bytes, main: int, sub: int) -> bytes | None:
+    """Delete an old version and return its row, or None if it is already deleted."""
     row_key = log_key(main, sub)
-    if row_key in changes:
-        return 0
-    record = engine.get(row_key)
-    if record is None:
-        return 0
-    changes[row_key] = None
-    changes[old_key(key, main, sub)] = None
-    return len(record) + LOG_KEY_BYTES
+    row = None if row_key in changes else engine.get(row_key)
+    if row is not None:
+        changes[row_key] = None
+        changes[old_key(key, main, sub)] = None
+        if row[0] == STUB:
+            changes[value_key(row_key)] = None
+    return row

@@ -24,8 +24,10 @@ from protocol.protobuf.rpc_pb2 import Compare, TxnRequest
 from storage.key_ranges import merge_ranges
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.records import KV, create_revision_and_version, lease_of, request_bounds, trailer, value_of
+from storage.mvcc.values import with_value
 from storage.mvcc.write_batch import Reader
 
+_VALUE: Final = int(Compare.VALUE)
 _NO_KEY: Final = b""
 """Before all keys."""
 
@@ -161,7 +163,7 @@ class Compares:
         return True
 
     def _holds(self, compare: Compare, operand: Any) -> bool:
-        field_of = _FIELDS.get(compare.target)
+        field_of = self._value if compare.target == _VALUE else _FIELDS.get(compare.target)
         if field_of is None:
             return _fits(compare.result, 0, operand)
         if not compare.range_end:
@@ -172,6 +174,9 @@ class Compares:
         else:
             holds = self._result(compare, field_of)
         return _holds_for_nothing(compare, operand) if holds is None else holds
+
+    def _value(self, row: bytes) -> bytes:
+        return value_of(with_value(self._reader, row))
 
     def _scan(self, compare: Compare, operand: Any, field_of: Callable[[bytes], Any]) -> bool | None:
         """Return whether a compare holds for each key of its range, or None if there are no keys."""
@@ -257,7 +262,6 @@ _FIELDS: Final[dict[int, Callable[[bytes], Any]]] = {
     Compare.VERSION: _version,
     Compare.CREATE: _create_revision,
     Compare.MOD: _mod_revision,
-    Compare.VALUE: value_of,
     Compare.LEASE: lease_of,
 }
-"""Reads the field of each target in a record."""
+"""Reads the field of each target that a stub has too."""

@@ -11,6 +11,7 @@ from protocol.errors import Corruption
 from storage.engine.engine import Engine
 from storage.key_ranges import KeyRanges
 from storage.mvcc.records import frame, log_key, main_and_sub, parse_log_key, record_key, trailer
+from storage.mvcc.values import with_value
 
 HISTORY_ROWS_MAX: Final = 1000
 """Limit for the revisions that one slice scans; a few milliseconds."""
@@ -52,8 +53,8 @@ def read_history(
             return HistorySlice(records, pairs, row_main, row_sub if row_main == last_main else 0)
         last_main = row_main
         if ranges.contains(record_key(record)):
-            records.append(record)
-            size += len(record)
+            records.append(with_value(engine, record))
+            size += len(records[-1])
             if previous:
                 pairs.append(previous_pair(engine, record, compacted))
                 size += len(pairs[-1])
@@ -77,4 +78,4 @@ def replaced_pair(engine: Engine, record: bytes) -> bytes:
     replaced = engine.get(log_key(previous_main, previous_sub))
     if replaced is None:
         raise Corruption(f"revision {previous_main}.{previous_sub} is missing: {main} replaced it")
-    return frame(replaced)
+    return frame(with_value(engine, replaced))

@@ -22,6 +22,7 @@ from storage.engine.engine import SLICE_ROWS, SliceBudget, further_steps
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.postponed import Slices
 from storage.mvcc.records import (
+    KV,
     LOG_END,
     PUT,
     TOMBSTONE,
@@ -43,6 +44,7 @@ from storage.mvcc.records import (
     unpack_old_version,
     without_value,
 )
+from storage.mvcc.values import with_value
 from storage.mvcc.write_batch import Reader
 
 SORTED_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -115,8 +117,8 @@ def range_slices(request: RangeRequest, view: View, header: bytes, before: Posit
         records = current_records(view.reader, start, end, reverse=plan.reverse)
     else:
         records = records_at(view.reader, start, end, before)
-    scan = _Scan(request, plan, header)
-    for piece in scan.in_key_order(records) if plan.sort_target < 0 else scan.in_sort_order(records, view.reader):
+    scan = _Scan(view.reader, request, plan, header)
+    for piece in scan.in_key_order(records) if plan.sort_target < 0 else scan.in_sort_order(records):
         if plan.fetch and before is None and scan.count < 0:
             # Count before the first yield, because the current revision can change afterwards.
             scan.count = view.keys.count(view.reader, start, end)
@@ -161,12 +163,13 @@ def _plan(request: RangeRequest, *, is_present: bool) -> _Plan:
 class _Scan:
     """Turns the records of a range into the pieces of its response; each method yields after a slice."""
 
-    def __init__(self, request: RangeRequest, plan: _Plan, header: bytes) -> None:
+    def __init__(self, reader: Reader, request: RangeRequest, plan: _Plan, header: bytes) -> None:
         self.frames = [header]
         """The part of the response that has not been yielded."""
         self.count = -1
         """The number of pairs in the range; below 0: not known."""
         self.more = False
+        self._reader = reader
         self._request = request
         self._plan = plan
 
@@ -176,7 +179,8 @@ class _Scan:
         keys_only, fetch = request.keys_only, self._plan.fetch
         seen = taken = 0
         budget = SliceBudget(SLICE_ROWS)
-        for record in records:
+        for row in records:
+            record = row if keys_only or row is None else with_value(self._reader, row)
             if budget.is_spent_by(record):
                 yield self._piece()
             if record is None:
@@ -191,7 +195,7 @@ class _Scan:
             frames.append(without_value(record) if keys_only else record[:-TRAILER_BYTES])
         self.count = seen
 
-    def in_sort_order(self, records: Iterator[bytes | None], reader: Reader) -> Iterator[bytes | None]:
+    def in_sort_order(self, records: Iterator[bytes | None]) -> Iterator[bytes | None]:
         """Fetch the planned number of records, sort them, and encode them up to the limit.
 
         Values are left out while the records are sorted by something else, and are read again for the response.
@@ -212,7 +216,7 @@ class _Scan:
             if request.keys_only:
                 record = without_value(row)
             else:
-                record = frame(_logged(reader, *main_and_sub(row)) if strips else row)
+                record = frame(with_value(self._reader, _logged(self._reader, *main_and_sub(row))) if strips else row)
             self.frames.append(record)
             if budget.is_spent_by(record):
                 yield self._piece()
@@ -222,7 +226,8 @@ class _Scan:
         seen = size = 0
         budget = SliceBudget(SLICE_ROWS)
         keep = request.limit + 1 if request.limit > 0 else 0
-        for record in records:
+        for row in records:
+            record = row if strips or row is None else with_value(self._reader, row)
             if budget.is_spent_by(record):
                 yield None
             if record is None:
@@ -281,7 +286,7 @@ def sorted_rows(rows: list[bytes], target: int, *, descending: bool) -> list[byt
 def current_records(
     reader: Reader, start: bytes, end: bytes | None, *, reverse: bool = False
 ) -> Iterator[bytes | None]:
-    """Return the records of the live keys in `[start, end)`, in key order."""
+    """Return the records or stubs of the live keys in `[start, end)`, in key order."""
     if end == start + b"\x00":
         record = reader.get(b"k" + start)
         return iter(() if record is None else (record,))
@@ -289,7 +294,7 @@ def current_records(
 
 
 def record_at(reader: Reader, key: bytes, before: Position) -> bytes | None:
-    """Return the record that `key` had before a change, or None if it was not live."""
+    """Return the record or stub that `key` had before a change, or None if it was not live."""
     record = reader.get(b"k" + key)
     if record is not None and main_and_sub(record) < before:
         return record
@@ -303,7 +308,7 @@ def record_at(reader: Reader, key: bytes, before: Position) -> bytes | None:
 def records_at(
     reader: Reader, start: bytes, end: bytes | None, before: Position, *, read: bool = True
 ) -> Iterator[bytes | None]:
-    """Yield the records that were live before a change in key order, and None for each other scanned row.
+    """Yield the records or stubs that were live before a change in key order, and None for each other scanned row.
 
     With `read` False, records of old versions are not read; `UNREAD` takes their place, for counting.
     """
@@ -432,9 +437,10 @@ def plain_key(body: bytes) -> bytes:
     return body[2:-2] if size == length + 4 and body[-2:] == _SERIALIZABLE else b""
 
 
-def single_response(record: bytes | None, header: bytes) -> bytes:
+def single_response(reader: Reader, key: bytes, header: bytes) -> bytes:
     """Return the RangeResponse for one key without options, the most frequent read."""
-    return header if record is None else header + frame(record) + b"\x20\x01"
+    row = reader.get(KV + key)
+    return header if row is None else header + frame(with_value(reader, row)) + b"\x20\x01"
 
 
 def page_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
@@ -461,7 +467,8 @@ def page_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
     size = 0
     more = False
     budget = SliceBudget(SLICE_ROWS)
-    for record in records:
+    for row in records:
+        record = row if strip or row is None else with_value(view.reader, row)
         if budget.is_spent_by(record):
             yield None
         if record is None:

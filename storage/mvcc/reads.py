@@ -39,7 +39,7 @@ from storage.mvcc.apply import Result
 from storage.mvcc.changes import changes_slices
 from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
-from storage.mvcc.records import KV, LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
+from storage.mvcc.records import LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
 from storage.mvcc.sizes import SizesRequest, sizes_slices
 from storage.mvcc.stamps import revision_at
 from storage.mvcc.status import StatusFields, status_body
@@ -125,7 +125,7 @@ def begin_read(
     if kind == ReadKind.RANGE:
         key = plain_key(body)
         if key:
-            return 0, single_response(store.engine.get(KV + key), header)
+            return 0, single_response(store.engine, key, header)
     try:
         if kind == ReadKind.BARRIER:
             return 0, b""

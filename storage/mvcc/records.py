@@ -5,6 +5,8 @@ Tables (prefix, key -> value):
 * ``k`` user key -> record of the newest, live version. A read of the current revision is one lookup.
 * ``r`` main revision (8 bytes, big endian), sub-revision (8) -> record of that change: for a put the same bytes as in
   ``k``, for a deletion a tombstone. Watches and compaction scan this table.
+* ``B`` main revision (8), sub-revision (8) -> a large record, of which ``k`` and ``r`` then have only a stub; see
+  `storage.mvcc.values`. It is the first table, so RocksDB's files of new rows do not overlap those of old values.
 * ``v`` escaped user key, inverted (main, sub) -> `OldVersion`, only for versions that are *not* current: tombstones and
   superseded puts. So a new key needs two writes instead of three, and a read at an old revision finds the newest
   version first.
@@ -19,6 +21,7 @@ Tables (prefix, key -> value):
 A record is an ``mvccpb.KeyValue`` framed as protobuf field 2, then a trailer of `TRAILER_BYTES`: kind, main and
 sub-revision of this version, main and sub-revision of the previous live version (0, 0: none).
 Range responses, PutResponse.prev_kv and watch events have their KeyValue in field 2, so they can copy these bytes.
+The functions that return no value also take a stub.
 
 Example: the first put of key ``a`` = ``x`` in an empty store (revision 2) writes ``k a`` and ``r 00..02 00..00`` with
 the same record
@@ -36,9 +39,10 @@ from protocol.versions import V0_1, ClusterVersion
 
 FORMAT_VERSION: Final = 3
 """Format 1 has all key counts in one row, which is also a valid first section. A store keeps format 2, without stamps
-and `StoreState.unix_ms`, until it applies an entry with a time.
+and `StoreState.unix_ms`, until it applies an entry with a time. Stubs also belong to format 3.
 """
 
+VALUE: Final = b"B"
 KV: Final = b"k"
 LOG: Final = b"r"
 OLD: Final = b"v"
@@ -50,6 +54,7 @@ USER: Final = b"u"
 STAMP: Final = b"w"
 REPLACED_ROW: Final = b"y"
 
+VALUE_END: Final = b"C"
 KV_END: Final = b"l"
 LOG_END: Final = b"s"
 LEASE_END: Final = b"m"
@@ -64,11 +69,13 @@ STATE_KEY: Final = META + b"state"
 COUNTS_KEY: Final = META + b"counts"
 COUNTS_END: Final = META + b"countt"
 VERSION_KEY: Final = META + b"version"
+CONVERTED_KEY: Final = META + b"converted"
 AUTH_KEY: Final = META + b"auth"
 WINDOW_PREFIX: Final = META + b"window/"
 WINDOW_END: Final = META + b"window0"
 
 TABLES: Final = (
+    (VALUE, VALUE_END),
     (ATTACHMENT, ATTACHMENT_END),
     (KV, KV_END),
     (LEASE, LEASE_END),
@@ -79,9 +86,10 @@ TABLES: Final = (
 """First key and end of each table that grows with the data; the stamps go with their neighbour."""
 
 VALUE_TAG: Final = 0x2A
-"""Protobuf tag of field 5 of a KeyValue. It differs from every trailer kind, which follows if a record has neither
-value nor lease.
-"""
+LEASE_TAG: Final = 0x30
+"""Protobuf tags of fields 5 and 6 of a KeyValue. They differ from the byte after it: a kind, or a stub's padding."""
+STUB: Final = 0
+"""The first byte of a stub."""
 PUT: Final = 0
 TOMBSTONE: Final = 1
 
@@ -101,6 +109,9 @@ _pack_two_signed: Final = Struct(">qq").pack
 _unpack_trailer: Final = _TRAILER.unpack_from
 
 TRAILER_BYTES: Final = _TRAILER.size
+REFERENCE: Final = Struct(">xII")
+"""What a stub has before its trailer: the size and the CRC-32C of the KeyValue with its value."""
+STUB_TAIL_BYTES: Final = REFERENCE.size + TRAILER_BYTES
 
 log_key_parts: Final = _LOG_KEY.pack
 """`log_key_parts(LOG, main, sub)`: key of a revision, for hot loops that avoid a Python call."""
@@ -238,17 +249,21 @@ def main_and_sub(record: bytes) -> tuple[int, int]:
 
 def frame(record: bytes) -> bytes:
     """Return the KeyValue of a record, framed as field 2."""
+    assert record[0] != STUB, "a stub has no value"
     return record[:-TRAILER_BYTES]
 
 
 def key_value_bytes(record: bytes) -> bytes:
     """Return the serialized `mvccpb.KeyValue` in a record."""
+    assert record[0] != STUB, "a stub has no value"
     size, offset = read_varint(record, 1)
     return record[offset : offset + size]
 
 
 def without_value(record: bytes) -> bytes:
     """Return the KeyValue of a record without its value, framed as field 2. The value is not copied."""
+    if record[0] == STUB:
+        return b"\x12" + record[1:-STUB_TAIL_BYTES]
     begin = 1
     while record[begin] > 127:
         begin += 1
@@ -278,13 +293,14 @@ def lease_of(record: bytes) -> int:
     if record[at] == VALUE_TAG:
         size, at = read_varint(record, at + 1)
         at += size
-    if at == len(record) - TRAILER_BYTES:
+    if record[at] != LEASE_TAG:
         return 0
     lease, _ = read_varint(record, at + 1)
     return lease - (1 << 64) if lease >> 63 else lease
 
 
 def value_of(record: bytes) -> bytes:
+    assert record[0] != STUB, "a stub has no value"
     at = _value_at(record)
     if record[at] != VALUE_TAG:
         return b""

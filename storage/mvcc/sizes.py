@@ -14,6 +14,7 @@ from storage.engine.engine import SLICE_ROWS, SliceBudget
 from storage.mvcc.postponed import Slices
 from storage.mvcc.records import log_key, old_range_bounds, parse_old_key, unescape
 from storage.mvcc.store import MvccStore
+from storage.mvcc.values import record_bytes
 from storage.mvcc.writer import LOG_KEY_BYTES
 
 PAGE_SLICES: Final = 2
@@ -67,7 +68,7 @@ def _live_versions(
     for row_key, record in store.keys.live_pairs(store.engine, start, end):
         if slices == PAGE_SLICES:
             return row_key[1:]
-        rows.append((row_key[1:], 1, len(record) + LOG_KEY_BYTES))
+        rows.append((row_key[1:], 1, record_bytes(record) + LOG_KEY_BYTES))
         if budget.is_spent_by(record):
             slices += 1
             yield None
@@ -82,7 +83,7 @@ def _old_versions(store: MvccStore, start: bytes, end: bytes, rows: _Rows) -> Ge
             return row_key
         record = store.engine.get(log_key(*parse_old_key(row_key)))
         if record is not None:  # otherwise it was compacted between two slices
-            rows.append((_key_of(row_key), 0, len(record) + LOG_KEY_BYTES))
+            rows.append((_key_of(row_key), 0, record_bytes(record) + LOG_KEY_BYTES))
         if budget.is_spent_by(record):
             slices += 1
             yield None

@@ -24,6 +24,8 @@ from storage.mvcc.records import (
     PUT,
     REPLACED_ROW,
     REPLACED_ROW_END,
+    STUB,
+    VALUE,
     attachment_key,
     lease_of,
     log_key,
@@ -31,6 +33,7 @@ from storage.mvcc.records import (
     record_key,
     trailer,
 )
+from storage.mvcc.values import value_key
 from storage.mvcc.write_batch import UnwrittenChanges
 from storage.v2.records import DIRECTORY, EXPIRY
 
@@ -40,7 +43,7 @@ BYTES_PER_WRITE: Final = 4 * 1024 * 1024
 
 
 _TABLES_WITHOUT_VERSIONS: Final = DIRECTORY + EXPIRY
-_EARLY_TABLES: Final = KV + LOG + OLD + ATTACHMENT + _TABLES_WITHOUT_VERSIONS
+_EARLY_TABLES: Final = VALUE + KV + LOG + OLD + ATTACHMENT + _TABLES_WITHOUT_VERSIONS
 """The tables that `undo_unfinished_entry` can undo."""
 _NEW: Final = b"\0"
 _REPLACED: Final = b"\1"
@@ -133,4 +136,6 @@ def _undo(engine: Engine, row_key: bytes, record: bytes, changes: dict[bytes, by
             changes[attachment_key(lease, key)] = b""
     changes[KV + key] = previous
     changes[row_key] = None
+    if record[0] == STUB:
+        changes[value_key(row_key)] = None
     return len(record) if previous is None else len(previous)

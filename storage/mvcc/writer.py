@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final
 
 from protocol.errors import ClientError, ErrorCode
-from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest
 from protocol.types import Revision
 from protocol.varint import varint
@@ -28,18 +27,21 @@ from storage.mvcc.records import (
     TOMBSTONE,
     TRAILER_BYTES,
     attachment_key,
+    create_revision_and_version,
     frame,
-    key_value_bytes,
     lease_key,
     lease_of,
     log_key,
     log_key_parts,
+    main_and_sub,
     old_key,
     pack_old_version,
     pack_trailer,
     request_bounds,
     trailer,
+    value_of,
 )
+from storage.mvcc.values import LARGE_BYTES, record_bytes, separate, with_value
 from storage.mvcc.write_batch import UnwrittenChanges
 
 CACHED_VERSIONS_MAX: Final = 16_384
@@ -75,6 +77,8 @@ class KeyWriter:
 
         It is not reset after an entry, because puts would pay for the reset, and an earlier write does no harm.
         """
+        self.writes_stubs = False
+        """Whether the cluster version allows them."""
         self.keys = KeyCount()
         self.main = 0
         self.mod = b""
@@ -138,11 +142,14 @@ class KeyWriter:
             if old_lease and old_lease != lease:
                 changes[attachment_key(old_lease, key)] = None
         record = key_value_frame(key_field, create, self._mod_field, version, value_field) + packed_trailer
-        changes[KV + key] = changes[log_key_parts(LOG, main, sub)] = record
+        size = len(record)
+        row_key = log_key_parts(LOG, main, sub)
+        if size - len(key) >= LARGE_BYTES and self.writes_stubs:  # `is_large`, without parsing
+            record = separate(changes, row_key, record)
+        changes[KV + key] = changes[row_key] = record
         if lease:
             changes[attachment_key(lease, key)] = b""
         self._recent_versions[key] = (create, version, main, sub, lease)
-        size = len(record)
         self.size_in_use += size + LOG_KEY_BYTES
         self.put_bytes += size
         self.sub = sub + 1
@@ -177,7 +184,7 @@ class KeyWriter:
             self._write_early()
 
     def record(self, key: bytes) -> bytes | None:
-        """Return the record of the live version of `key`, or None."""
+        """Return the record or the stub of the live version of `key`, or None."""
         return self.unwritten.get(KV + key)
 
     def mod_revision(self, key: bytes) -> int:
@@ -205,9 +212,9 @@ class KeyWriter:
         record = self.unwritten.get(KV + key)
         if record is None:
             return None
-        pair = KeyValue.FromString(key_value_bytes(record))
-        version = trailer(record)
-        return varint(pair.create_revision), pair.version, version.main, version.sub, pair.lease
+        create, version = create_revision_and_version(record)
+        main, sub = main_and_sub(record)
+        return varint(create), version, main, sub, lease_of(record)
 
 
 def check_put_shape(put: PutRequest) -> None:
@@ -236,16 +243,17 @@ def do_put(put: PutRequest, writer: KeyWriter, room: Room) -> Encoded:
     """Do a checked put; return the framed previous pair if requested, otherwise b""."""
     value, lease = put.value, put.lease
     previous = writer.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
-    if previous is not None and (put.ignore_value or put.ignore_lease):
-        pair = KeyValue.FromString(key_value_bytes(previous))
-        value = pair.value if put.ignore_value else value
-        lease = pair.lease if put.ignore_lease else lease
+    if previous is not None:
+        value = value_of(with_value(writer.unwritten, previous)) if put.ignore_value else value
+        lease = lease_of(previous) if put.ignore_lease else lease
     writer.put(put.key, value, lease)
     if put.ignore_value:
         writer.count_pending(len(value))
     if not put.prev_kv or previous is None:
         return b""
-    return frame(previous) if room.take(len(previous)) else _replaced_pairs(writer, b"\x12", writer.sub - 1)
+    if room.take(record_bytes(previous)):
+        return frame(with_value(writer.unwritten, previous))
+    return _replaced_pairs(writer, b"\x12", writer.sub - 1)
 
 
 def do_delete(request: DeleteRangeRequest, writer: KeyWriter, room: Room) -> Encoded:
@@ -256,9 +264,9 @@ def do_delete(request: DeleteRangeRequest, writer: KeyWriter, room: Room) -> Enc
     fits = request.prev_kv
     for row_key, record in _live_pairs(writer, start, end):
         writer.delete(row_key[1:], record)
-        fits = fits and room.take(len(record))
+        fits = fits and room.take(record_bytes(record))
         if fits:
-            previous.append(b"\x1a" + record[1:-TRAILER_BYTES])
+            previous.append(b"\x1a" + with_value(writer.unwritten, record)[1:-TRAILER_BYTES])
     if writer.sub == first:
         return b""
     made = b"\x10" + varint(writer.sub - first) + b"".join(previous)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from protocol.v2 import V2_REMOVALS, V2Action, is_v2_path
 from storage.engine.engine import Engine, further_steps
 from storage.mvcc.records import LOG, PUT, log_key, parse_log_key, record_key, trailer, value_of
+from storage.mvcc.values import record_bytes, with_value
 from storage.mvcc.write_batch import Reader
 from storage.v2.json import Event
 from storage.v2.nodes import Node, file_node
@@ -58,7 +59,7 @@ def read_events(reader: Reader, main: int, sub: int, revision: int) -> Iterator[
             of_row = _version_event(reader, row_main, row_sub, version)
             yield row_main, row_sub, of_row
             previous = None if of_row is None or of_row.previous is None else of_row.previous.value
-            for step in further_steps(len(version) + len(previous or b"")):
+            for step in further_steps(record_bytes(version) + len(previous or b"")):
                 yield row_main, row_sub, step
         elif row_sub:
             yield row_main, row_sub, None
@@ -115,7 +116,7 @@ def _version_event(reader: Reader, main: int, sub: int, version: bytes) -> Event
         # The time of a change by v3 is unknown, and so is the time to live that the pair had left.
         if previous is not None:
             previous.expires_ns = 0
-    value = None if action in V2_REMOVALS else value_of(version)
+    value = None if action in V2_REMOVALS else value_of(with_value(reader, version))
     return Event(action, Node(path, value, False, index_of(main, sub), created, expires_ns), previous, now_ns)
 
 

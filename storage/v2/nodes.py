@@ -11,6 +11,7 @@ the directories above it, as a key does.
 from protocol.v2 import V2Error, V2ErrorCode, is_root, path_in_space
 from storage.mvcc.range import record_at
 from storage.mvcc.records import KV, create_revision_and_version, main_and_sub, value_of
+from storage.mvcc.values import with_value
 from storage.mvcc.write_batch import Reader
 from storage.v2.records import (
     DIRECTORY,
@@ -48,7 +49,7 @@ class Node:
         if self._unloaded_at is not None:
             record = record_at(reader, self.path, (self._unloaded_at + 1, 0))
             assert record is not None, "a compaction waits for the reads that need a revision"
-            self.value, self._unloaded_at = value_of(record), None
+            self.value, self._unloaded_at = value_of(with_value(reader, record)), None
 
 
 def path_error(code: V2ErrorCode, path: bytes) -> V2Error:
@@ -114,8 +115,9 @@ def file_node(reader: Reader, path: bytes, record: bytes) -> Node:
     """Return the file whose version is `record`. If v2 wrote nothing about it, it was set, so it is new."""
     main, sub = main_and_sub(record)
     index = index_of(main, sub)
+    value = value_of(with_value(reader, record))
     data = reader.get(event_key(main)) if not sub else None
     if data is None:
-        return Node(path, value_of(record), False, index, index)
+        return Node(path, value, False, index, index)
     event = unpack_event(data)
-    return Node(path, value_of(record), False, index, event.created, event.expires_ns)
+    return Node(path, value, False, index, event.created, event.expires_ns)

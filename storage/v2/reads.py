@@ -16,6 +16,7 @@ from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, further_steps
 from storage.mvcc.postponed import Slices
 from storage.mvcc.range import SORTED_BYTES_MAX
 from storage.mvcc.records import KV
+from storage.mvcc.values import record_bytes
 from storage.v2.apply import V2Commands, pack_v2_response
 from storage.v2.json import error_json, file_json, read_pieces
 from storage.v2.nodes import Node, directory_above, directory_node, file_node, implied_directory, need_node
@@ -115,7 +116,7 @@ def _first_level(engine: Engine, path: bytes) -> Iterator[Node | None]:
             found.add(name)
             yield directory_node(begin + name, data)
     for name, record, is_above in keys:
-        yield from further_steps(len(record))
+        yield from further_steps(record_bytes(record))
         # A key sorts before all keys below it, so a file is found before a directory of the same name.
         if name in found or not _is_visible(name):
             yield None
@@ -166,7 +167,7 @@ def _all_below(engine: Engine, path: bytes) -> Iterator[Node | None]:
             detached[child] = data
         yield None
     for key, record in pairs:
-        yield from further_steps(len(record))
+        yield from further_steps(record_bytes(record))
         child = key[1:]
         visible = _visible_part(child, size)
         is_file = visible == child and child not in directories and child not in detached

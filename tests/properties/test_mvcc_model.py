@@ -2,6 +2,7 @@
 
 import shutil
 import tempfile
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,7 +20,7 @@ from hypothesis.stateful import (
 
 from config.cluster import StorageConfig
 from protocol.commands import ReadKind
-from protocol.entries import GrantedLease, RemainingTtl
+from protocol.entries import INCONSISTENT_STORE, GrantedLease, RemainingTtl
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import (
     CompactionRequest,
@@ -34,9 +35,11 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import Index, LeaseId, Term
+from protocol.versions import V0_2, V0_3
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
+from storage.hash import HashCheck, hash_check_slices
 from storage.leases import leases_from
 from storage.mvcc.reads import ReadJob, advance_read
 from testing.simulator.checks.store_model import KvModel
@@ -46,7 +49,9 @@ from testing.simulator.storage.store_driver import Answer, Request, StoreDriver
 KEYS = [b"\x00", b"a", b"a\x00", b"a\x00\x01", b"a\xff", b"ab", b"b", b"b\x00\xff", b"\xff", b"\xff\xff"]
 keys = st.sampled_from(KEYS)
 ends = st.sampled_from([b"", b"", b"\x00", *KEYS[1:], b"c"])
-values = st.sampled_from([b"", b"1", b"2", b"\xff" * 200])
+values = st.sampled_from([(b"", 0), (b"1", 1), (b"2", 1), (b"\xff", 200), (b"3", 600), (b"\0", 17_000)]).map(
+    lambda each: each[0] * each[1]
+)
 revisions = st.integers(-1, 40)
 small = st.integers(0, 6)
 
@@ -141,6 +146,15 @@ def _parsed(wanted: Answer, code: int, body: bytes) -> Answer:
     return bare(Answer(ErrorCode(code), None if code else type(wanted.response).FromString(body)))
 
 
+def returned(slices: Generator[Any, None, Any]) -> Any:
+    """Return the result of all slices."""
+    try:
+        while True:
+            next(slices)
+    except StopIteration as stop:
+        return stop.value
+
+
 class _Unread(NamedTuple):
     job: ReadJob
     pieces: list[bytes]
@@ -151,6 +165,7 @@ class _MvccAgainstModel(RuleBasedStateMachine):
     """Two stores and the model; one store compacts and writes as early as possible, the other as late as possible.
 
     The lazy store also postpones every response that it can, and reads them between later entries and compactions.
+    The eager store has stubs from the start; the lazy one is upgraded at some point, and converted slice by slice.
     """
 
     def make_engine(self, name: str) -> Engine:
@@ -162,11 +177,28 @@ class _MvccAgainstModel(RuleBasedStateMachine):
         self.disk = PosixDisk(self.root)
         self.model = KvModel()
 
-    @initialize()
-    def open(self) -> None:
+    @initialize(first=st.lists(st.builds(PutRequest, key=keys, value=values), max_size=8), upgrades=st.booleans())
+    def open(self, first: list[Request], *, upgrades: bool) -> None:
         self.eager = StoreDriver(lambda: self.make_engine("eager"), pending_bytes_max=0)
         self.lazy = StoreDriver(lambda: self.make_engine("lazy"))
         self.unread: list[_Unread] = []
+        self.eager.raise_version(V0_3)
+        self.lazy.raise_version(V0_2)
+        self.apply(first)
+        if upgrades:
+            self.upgrade()
+
+    @precondition(lambda self: self.lazy.store.version < V0_3)
+    @rule()
+    def upgrade(self) -> None:
+        for driver in (self.eager, self.lazy):
+            driver.raise_version(V0_3)
+
+    @precondition(lambda self: self.lazy.store.converting)
+    @rule(rows=st.integers(1, 20))
+    def convert_a_slice(self, rows: int) -> None:
+        self.lazy.store.conversion.step(rows)
+        self.lazy.check()
 
     @rule(batch=st.lists(requests, min_size=1, max_size=5))
     def apply(self, batch: list[Request]) -> None:
@@ -237,10 +269,15 @@ class _MvccAgainstModel(RuleBasedStateMachine):
 
     @rule(revision=st.integers(0, 40))
     def hashes(self, revision: int) -> None:
-        """Check that HashKV does not depend on the progress of the physical compaction."""
+        """Check that HashKV does not depend on the progress of the physical compaction, or of the conversion."""
         assert self.eager.hash_kv(revision) == self.lazy.hash_kv(revision)
         compacted = self.lazy.store.compacted
         assert self.eager.hash_kv(compacted) == self.lazy.hash_kv(compacted)
+        check = HashCheck(Index(1), 1, self.model.revision, self.model.revision, compacted)
+        eager, lazy = (returned(hash_check_slices(each.store.engine, check)) for each in (self.eager, self.lazy))
+        assert eager == lazy != INCONSISTENT_STORE
+        if not self.lazy.store.compacting:
+            assert self.eager.store.size_in_use == self.lazy.store.size_in_use
 
     @precondition(lambda self: self.lazy.store.compacting)
     @rule(rows=st.integers(1, 4))

@@ -14,6 +14,7 @@ from protocol.entries import GrantedLease
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId
 from protocol.v2 import V2Action, V2Command
+from protocol.versions import V0_3
 from storage.leases import lease_record
 from storage.mvcc.records import COUNTS_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
 from storage.mvcc.undo import undo_unfinished_entry
@@ -42,7 +43,7 @@ v2_commands = st.builds(
 steps = st.lists(st.one_of(batches, v2_commands, v2_commands, ends_of_leases), min_size=1, max_size=6)
 FIRST: list[Request] = [
     *(rpc.LeaseGrantRequest(ID=lease, TTL=60) for lease in (7, -7)),
-    *(rpc.PutRequest(key=key, value=b"0", lease=lease) for key, lease in ((b"a", 7), (b"ab", 7), (b"b", -7))),
+    *(rpc.PutRequest(key=key, value=b"0" * 600, lease=lease) for key, lease in ((b"a", 7), (b"ab", 7), (b"b", -7))),
 ]
 """Every store begins with keys that have a lease."""
 
@@ -98,9 +99,11 @@ class Store:
 def test_interrupted_entry_is_rolled_back(steps: list[Step]) -> None:
     """Early writes do not change the final state, and opening the store reverts those of an incomplete entry."""
     whole, early = Store(pending_bytes_max=1 << 20), Store()
-    for step in [FIRST, *steps]:
-        whole.apply(step)
-        early.apply(step)
+    for store in (whole, early):
+        store.apply(FIRST)
+        store.driver.raise_version(V0_3)  # so stubs replace records, and each other
+        for step in steps:
+            store.apply(step)
     before: dict[bytes | None, Rows] = {None: {}}
     for image in early.engine.images:
         # The first write with a new state completes an entry; later ones with the same state belong to the next entry.

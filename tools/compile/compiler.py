@@ -57,7 +57,7 @@ COMPILED_MODULES: Final = {
     "storage/engine": ("disk engine rocksdb"),
     "storage/mvcc": (
         "apply compare encoding guarded_put history key_count postponed range reads records stamps store txn "
-        "write_batch writer"
+        "values write_batch writer"
     ),
     "storage/v2": ("apply json nodes reads records writes"),
     "storage/wal": ("format writer"),

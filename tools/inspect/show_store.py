@@ -30,6 +30,7 @@ from storage.mvcc.records import (
     STATE_KEY,
     TOMBSTONE,
     USER,
+    VALUE,
     WINDOW_END,
     WINDOW_PREFIX,
     key_value_bytes,
@@ -39,10 +40,12 @@ from storage.mvcc.records import (
     trailer,
     unpack_state,
 )
+from storage.mvcc.values import with_value
 
 _TABLES = {
     KV: "live keys",
     LOG: "revisions",
+    VALUE: "large values",
     OLD: "old versions",
     ATTACHMENT: "lease attachments",
     LEASE: "leases",
@@ -118,7 +121,7 @@ def key_table(engine: Engine, start: bytes, rows: int) -> Table:
     """Return a table of the live keys with their newest version."""
     table = Table("key", "create", "mod", "version", "lease", "value", title="live keys")
     for (_, record), _ in zip(engine.scan(KV + start, KV + b"\xff" * 64), range(rows), strict=False):
-        pair = KeyValue.FromString(key_value_bytes(record))
+        pair = KeyValue.FromString(key_value_bytes(with_value(engine, record)))
         table.add_row(
             shown(pair.key),
             str(pair.create_revision),
@@ -136,7 +139,7 @@ def revision_table(engine: Engine, start: int, rows: int) -> Table:
     for (row_key, record), _ in zip(engine.scan(log_key(start, 0), b"s"), range(rows), strict=False):
         main, sub = parse_log_key(row_key)
         place = trailer(record)
-        value = KeyValue.FromString(key_value_bytes(record)).value
+        value = KeyValue.FromString(key_value_bytes(with_value(engine, record))).value
         table.add_row(
             f"{main}/{sub}",
             "delete" if place.kind == TOMBSTONE else "put",

@@ -23,6 +23,7 @@ from storage.mvcc.reads import ReadJob, begin_read
 from storage.mvcc.records import PUT, key_value_bytes, log_key, record_key, trailer
 from storage.mvcc.status import StatusFields
 from storage.mvcc.store import MvccStore
+from storage.mvcc.values import with_value
 from storage.spool import whole
 from storage.v2.apply import V2Response, unpack_v2_response
 from storage.v2.history import concerns, read_events
@@ -60,10 +61,11 @@ class _ReferenceStore:
         return (finish_read(result) if isinstance(result, ReadJob) else result)[1]
 
     def pairs_changed_by(self, revision: int) -> dict[bytes, KeyValue | None]:
-        rows = self.store.engine.scan(log_key(revision, 0), log_key(revision + 1, 0))
+        engine = self.store.engine
+        records = [with_value(engine, row) for _, row in engine.scan(log_key(revision, 0), log_key(revision + 1, 0))]
         return {
             record_key(record): KeyValue.FromString(key_value_bytes(record)) if trailer(record).kind == PUT else None
-            for _, record in rows
+            for record in records
         }
 
     def is_expiry(self, revision: int) -> bool:

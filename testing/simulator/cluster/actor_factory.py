@@ -131,7 +131,7 @@ class ProductionActorFactory:
 
     def is_idle(self, applier: ApplierActor) -> bool:
         """Return whether the store is open and no compaction runs."""
-        return applier.store is not None and not applier.store.compacting
+        return applier.store is not None and not (applier.store.compacting or applier.store.converting)
 
     def is_reading(self, applier: ApplierActor) -> bool:
         """Return whether a long read or a hash check runs. Their slices have no effects."""

@@ -7,13 +7,13 @@ from collections import Counter
 from typing import Final
 
 from actors.runtime.effects import Log
-from storage.mvcc.records import KV, LOG
+from storage.mvcc.records import KV, LOG, VALUE
 from storage.v2.records import DIRECTORY, EVENT
 from testing.injected_error import InjectedError
 from testing.simulator.runs.failures import SimulationFailed
 
 READING_KINDS: Final = frozenset({"ServeReads", "ServeLeaseRequests", "SubscribeEvents", "ReadEvents", "BeginV2Wait"})
-_TABLES_OF_KEYS: Final = (KV, LOG, DIRECTORY, EVENT)
+_TABLES_OF_KEYS: Final = (VALUE, KV, LOG, DIRECTORY, EVENT)
 """Between messages, the applier reads the other tables to expire leases and v2 nodes, which is a change."""
 
 

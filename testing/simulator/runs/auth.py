@@ -10,6 +10,7 @@ from typing import Any, Final
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.mvcc.records import KV, key_value_bytes
+from storage.mvcc.values import with_value
 from testing.simulator.checks.auth_model import AuthModel
 from testing.simulator.clients.auth import USERS, AuthActorFactory, AuthClient
 from testing.simulator.cluster.settings import NODE_COUNTS, draw_config
@@ -122,6 +123,6 @@ def _check_answers(world: World, actor_factory: AuthActorFactory) -> dict[str, i
             raise SimulationFailed("stores match the model", f"{node.name} has other users or permissions: {found}")
         for key, value in model.pairs.items():
             record = store.engine.get(KV + key)
-            if record is None or KeyValue.FromString(key_value_bytes(record)).value != value:
+            if record is None or KeyValue.FromString(key_value_bytes(with_value(store.engine, record))).value != value:
                 raise SimulationFailed("stores match the model", f"{node.name} has another value for {key!r}")
     return counts

@@ -21,6 +21,7 @@ from protocol.message import Message
 from protocol.messages.raft_backup import BACKUP, BackupReported
 from storage.mvcc.records import KV, key_value_bytes
 from storage.mvcc.store import MvccStore
+from storage.mvcc.values import with_value
 from storage.snapshot_dirs import SNAPSHOT_DIR
 from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.checks.log_replay import Replay as ModelReplay
@@ -171,7 +172,7 @@ class BackupRun:
         for revision in [each for span in history.spans for each in range(span.first.revision, span.last.revision + 1)]:
             store = restore(Target(revision=revision))
             with closing(store.engine) as engine:
-                pairs = [key_value_bytes(record) for _, record in engine.scan(KV, KV + b"\xff" * 8)]
+                pairs = [key_value_bytes(with_value(engine, record)) for _, record in engine.scan(KV, KV + b"\xff" * 8)]
             expected = model.model.past[revision] if has_model else {}
             is_equal = not has_model or pairs == [expected[key].SerializeToString() for key in sorted(expected)]
             if store.revision != revision or not is_equal:
@@ -182,6 +183,8 @@ class BackupRun:
 
 def _rows(store: MvccStore) -> Rows:
     """Return keys, history, leases, users and all else that members have in common."""
+    while store.converting:
+        store.conversion.step(100)
     while store.compacting:
         store.compact_step(1000)
     return compared_rows(store.engine)

@@ -11,6 +11,7 @@ from typing import Any, Final
 from config.cluster import ClusterConfig, LeasesConfig
 from storage.leases import leases_from
 from storage.mvcc.records import KV, key_value_bytes
+from storage.mvcc.values import with_value
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes, count_fenced_writes
 from testing.simulator.checks.log_replay import Replay, check_history
 from testing.simulator.clients.leases import TTL_FACTORS, LeaseClient, ttl_s_min
@@ -105,5 +106,5 @@ def _check_stores(world: World, replay: Replay) -> None:
         store: Any = node.processes["applier"].actor.store  # type: ignore[attr-defined]
         for key, pair in replay.model.live.items():
             record = store.engine.get(KV + key)
-            if record is None or key_value_bytes(record) != pair.SerializeToString():
+            if record is None or key_value_bytes(with_value(store.engine, record)) != pair.SerializeToString():
                 raise SimulationFailed("stores match the model", f"{node.name} has another pair for {key!r}")

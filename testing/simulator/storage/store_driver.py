@@ -6,6 +6,8 @@ Keeps all applied entries, so that they can be applied again after a crash.
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+import msgpack
+
 from protocol.caller import Identity, encode_with_identity
 from protocol.commands import CommandKind, Origin, ReadKind, decode_kinds_and_bodies, encode_batch
 from protocol.entries import Entry, EntryKind, GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep, with_time
@@ -36,6 +38,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Revision, Term
 from protocol.v2 import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
+from protocol.versions import FIRST_VERSIONED_CONFIGURATION, V0_3, Version
 from storage.engine.engine import Engine
 from storage.mvcc.apply import Result
 from storage.mvcc.encoding import can_reply_early, early_put_results, header_prefix
@@ -45,14 +48,22 @@ from storage.mvcc.records import (
     ATTACHMENT_END,
     KV,
     KV_END,
+    LOG,
+    LOG_END,
+    STUB,
+    VALUE,
+    VALUE_END,
     attached_key,
     attachment_bounds,
     attachment_key,
     key_value_bytes,
     lease_key,
+    log_key,
+    main_and_sub,
 )
 from storage.mvcc.status import StatusFields
 from storage.mvcc.store import BatchResults, MvccStore
+from storage.mvcc.values import is_large, stub_of, value_key, with_value
 from storage.mvcc.writer import PENDING_BYTES_MAX
 from storage.v2.apply import V2Response, unpack_v2_response
 
@@ -111,11 +122,25 @@ def check_leases(engine: Engine) -> None:
     attached = {key[1:] for key in engine.scan_keys(ATTACHMENT, ATTACHMENT_END)}
     named = set()
     for _, record in engine.scan(KV, KV_END):
-        pair = KeyValue.FromString(key_value_bytes(record))
+        pair = KeyValue.FromString(key_value_bytes(with_value(engine, record)))
         if pair.lease:
             assert engine.get(lease_key(pair.lease)) is not None, f"{pair.key!r} is attached to no lease"
             named.add(attachment_key(pair.lease, pair.key)[1:])
     assert attached == named, f"attachments without pairs or pairs without attachments: {attached ^ named}"
+
+
+def check_stubs(store: MvccStore) -> None:
+    """Assert that stubs and large values match, that live rows equal those of the log, and that none is left out."""
+    engine = store.engine
+    values = dict(engine.scan(VALUE, VALUE_END))
+    assert not values or store.version >= V0_3, "a stub before cluster version 0.3"
+    for row_key, row in engine.scan(LOG, LOG_END):
+        if row[0] == STUB:
+            assert row == stub_of(values.pop(value_key(row_key))), f"{row_key!r} is the stub of another record"
+        assert not (is_large(row) and store.conversion.is_complete), f"{row_key!r} was not converted"
+    assert not values, f"values without a stub: {list(values)}"
+    for row_key, row in engine.scan(KV, KV_END):
+        assert row == engine.get(log_key(*main_and_sub(row))), f"{row_key!r} differs from its row in the log"
 
 
 class Answer(NamedTuple):
@@ -226,6 +251,10 @@ class StoreDriver:
         upkeep = LeaseUpkeep(self.term if term is None else term, tuple(expired), tuple(recorded))
         self.apply(EntryKind.LEASE_UPKEEP, encode_upkeep(upkeep))
 
+    def raise_version(self, version: Version) -> None:
+        """Apply a configuration with this cluster version, which is all that the store reads of it."""
+        self.apply(EntryKind.CONFIGURATION, msgpack.packb([FIRST_VERSIONED_CONFIGURATION, version, False]))
+
     def finish_compaction(self, rows: int = 2) -> int:
         """Run all steps of a compaction; return their number."""
         steps = 0
@@ -305,6 +334,7 @@ class StoreDriver:
         self.store.check_invariants()
         self.store.keys.check(self.store.engine)
         check_leases(self.store.engine)
+        check_stubs(self.store)
 
     def restart(self, *, crash: bool = False) -> None:
         """Open the store again and apply the entries that it has lost. With `crash`, unflushed changes are lost."""

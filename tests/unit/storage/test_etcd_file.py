@@ -11,6 +11,7 @@ from protocol.entries import GrantedLease, RemainingTtl
 from protocol.errors import Corruption, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Term
+from protocol.versions import V0_3
 from storage.bbolt import PAGE_BYTES, BoltFile, BoltWriter, fnv_1a
 from storage.engine.engine import Engine
 from storage.leases import lease_record
@@ -108,6 +109,7 @@ steps = st.lists(
         st.tuples(st.just("put"), st.sampled_from((b"a", b"b", b"c\x00", b"d")), st.integers(0, 2)),
         st.tuples(st.just("delete"), st.sampled_from((b"a", b"b", b"c\x00", b"d")), st.booleans()),
         st.tuples(st.just("compact"), st.integers(1, 12), st.integers(0, 3)),
+        st.tuples(st.just("convert"), st.integers(1, 3), st.none()),
         st.tuples(st.just("revoke"), st.integers(1, 2), st.none()),
     ),
     max_size=25,
@@ -116,16 +118,20 @@ steps = st.lists(
 
 @given(steps)
 def test_restored_store_equals_exported_store(history: list[tuple[str, object, object]]) -> None:
-    """Hashes, ranges and leases are equal at every revision, also during a compaction."""
+    """Hashes, ranges and leases are equal at every revision, also during a compaction or a conversion."""
     store = StoreDriver(fresh_engine)
     for step, first, second in history:
         if step == "put":
             lease = int(second)  # type: ignore[call-overload]
             if lease:
                 store.grant(lease)
-            store.put(first, b"v%d" % store.store.revision, lease=lease)  # type: ignore[arg-type]
+            value = b"v%d" % store.store.revision * (300 if store.store.revision % 3 else 1)
+            store.put(first, value, lease=lease)  # type: ignore[arg-type]
         elif step == "delete":
             store.delete(first, b"\x00" if second else b"")  # type: ignore[arg-type]
+        elif step == "convert":
+            store.raise_version(V0_3)
+            store.store.conversion.step(first)  # type: ignore[arg-type]
         elif step == "revoke":
             store.revoke(first)  # type: ignore[arg-type]
         else:

@@ -1,0 +1,203 @@
+"""A large value is stored once, only reads that return it fetch it, and the conversion changes no answer."""
+
+from collections.abc import Callable, Iterator
+from random import Random
+
+import msgpack
+import pytest
+
+from protocol.commands import ReadKind
+from protocol.documents.history import ChangesRequest
+from protocol.documents.rpc import encode
+from protocol.entries import INCONSISTENT_STORE
+from protocol.errors import Corruption
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import Index
+from protocol.v2 import V2Read, encode_v2_read
+from protocol.versions import V0_2, V0_3, Version
+from storage.engine.engine import SLICE_BYTES
+from storage.hash import HashCheck, hash_check_slices
+from storage.mvcc.history import ranges_of, read_history
+from storage.mvcc.reads import ReadJob, begin_read
+from storage.mvcc.records import KV, STUB_TAIL_BYTES, VALUE, VALUE_END, log_key
+from storage.mvcc.sizes import SizesRequest
+from storage.mvcc.status import StatusFields
+from storage.mvcc.values import value_key
+from storage.snapshot_file import etcd_buckets
+from storage.v2.history import read_events
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.store_driver import StoreDriver, finish_read
+
+KEYS = 5
+VALUE_BYTES = SLICE_BYTES
+"""So each value ends a slice."""
+
+
+class CountingEngine(SimEngine):
+    """Counts the large rows that it returns."""
+
+    values_read = 0
+
+    def get(self, key: bytes) -> bytes | None:
+        row = super().get(key)
+        self.values_read += len(row or b"") > VALUE_BYTES
+        return row
+
+    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        return map(self._count, super().scan(start, end, reverse=reverse))
+
+    def _count(self, pair: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
+        self.values_read += len(pair[1]) > VALUE_BYTES
+        return pair
+
+
+def filled(version: Version, value_bytes: int = VALUE_BYTES) -> tuple[StoreDriver, CountingEngine]:
+    """Return a store in which each key has two large versions, and the first key is deleted."""
+    engine = CountingEngine(SimDisk(Random(1)), "store")
+    driver = StoreDriver(lambda: engine)
+    driver.raise_version(version)
+    driver.grant(7)
+    values = [bytes([99 - number]) * value_bytes for number in range(2 * KEYS)]
+    driver.do(*(rpc.PutRequest(key=b"/%d" % (n % KEYS), value=v, lease=n % 2 * 7) for n, v in enumerate(values)))
+    driver.delete(b"/0")
+    engine.values_read = 0
+    return driver, engine
+
+
+def everything(**fields: int) -> bytes:
+    return rpc.RangeRequest(key=b"/", range_end=b"0", **fields).SerializeToString()  # type: ignore[arg-type]
+
+
+def compare(target: int, **operand: object) -> bytes:
+    each = rpc.Compare(key=b"/", range_end=b"0", target=target, result=rpc.Compare.GREATER, **operand)  # type: ignore[arg-type]
+    return rpc.TxnRequest(compare=[each]).SerializeToString()
+
+
+WITHOUT_VALUES = {
+    "keys": (ReadKind.RANGE, everything(keys_only=True)),
+    "old keys": (ReadKind.RANGE, everything(keys_only=True, revision=4)),
+    "sorted keys": (ReadKind.RANGE, everything(keys_only=True, sort_target=3, sort_order=2, min_mod_revision=9)),
+    "page of keys": (ReadKind.RANGE_PAGE, everything(keys_only=True)),
+    "count": (ReadKind.RANGE, everything(count_only=True)),
+    "old count": (ReadKind.RANGE, everything(count_only=True, revision=4)),
+    "compare": (ReadKind.TXN, compare(rpc.Compare.MOD, mod_revision=1)),
+    "du": (ReadKind.SIZES, msgpack.packb(SizesRequest(b"/", b"", None, 1, b"/"))),
+}
+WITH_VALUES = {
+    "range": (ReadKind.RANGE, everything()),
+    "old range": (ReadKind.RANGE, everything(revision=8)),
+    "sorted": (ReadKind.RANGE, everything(sort_target=3, sort_order=2)),
+    "keys sorted by value": (ReadKind.RANGE, everything(sort_target=4, sort_order=1, keys_only=True)),
+    "page sorted by value": (ReadKind.RANGE_PAGE, everything(sort_target=4, keys_only=True)),
+    "hash": (ReadKind.HASH_KV, b""),
+    "changes": (ReadKind.CHANGES, encode(ChangesRequest(key=b"/", range_end=b"0"))),
+    "v2": (ReadKind.V2, encode_v2_read(V2Read(b"/", True, 0))),
+}
+
+
+def begin(driver: StoreDriver, kind: ReadKind, body: bytes) -> ReadJob | tuple[int, bytes]:
+    return begin_read(driver.store, kind, body, b"", StatusFields(0, 0))
+
+
+def read(driver: StoreDriver, kind: ReadKind, body: bytes) -> bytes:
+    job = begin(driver, kind, body)
+    code, response = finish_read(job) if isinstance(job, ReadJob) else job
+    assert code == 0
+    return response
+
+
+def checked(driver: StoreDriver, between_slices: Callable[[], object] = lambda: None) -> int:
+    """Return the result of a hash check of the whole store."""
+    revision = driver.store.revision
+    slices = hash_check_slices(driver.store.engine, HashCheck(Index(1), 1, revision, revision, -1))
+    try:
+        while True:
+            next(slices)
+            between_slices()
+    except StopIteration as stop:
+        return int(stop.value)
+
+
+def answers(driver: StoreDriver) -> list[object]:
+    engine, revision = driver.store.engine, driver.store.revision
+    return [
+        *(read(driver, *each) for each in (*WITHOUT_VALUES.values(), *WITH_VALUES.values())),
+        read(driver, ReadKind.RANGE, rpc.RangeRequest(key=b"/1").SerializeToString()),
+        read(driver, ReadKind.TXN, compare(rpc.Compare.VALUE, value=b"A")),
+        read_history(engine, ranges_of([(b"/", b"0")]), (1, 0), revision, -1, previous=True),
+        [event.node.value for _, _, event in read_events(engine, 1, 0, revision) if event],
+        [pair for name, pairs in etcd_buckets(engine) if name == b"key" for pair in pairs],
+        checked(driver),
+        driver.store.size_in_use,
+    ]
+
+
+@pytest.mark.parametrize(("version", "copies_of_live"), [(V0_2, 2), (V0_3, 1)])
+def test_live_value_is_stored_once_from_cluster_version_0_3_on(version: Version, copies_of_live: int) -> None:
+    driver, engine = filled(version)
+    assert driver.store.converting == (version == V0_3)
+    driver.compact(driver.store.revision)
+    driver.finish_compaction()
+    assert sum(len(row) for _, row in engine.scan(b"", b"\xff")) // VALUE_BYTES == (KEYS - 1) * copies_of_live
+
+
+def test_keys_counts_compares_sizes_writes_and_compaction_read_no_value() -> None:
+    driver, engine = filled(V0_3)
+    driver.check = lambda: None  # type: ignore[method-assign]
+    for name, each in WITHOUT_VALUES.items():
+        read(driver, *each)
+        assert engine.values_read == 0, name
+    driver.restart(crash=True)  # opens the same engine again
+    driver.do(rpc.PutRequest(key=b"/1"), rpc.LeaseRevokeRequest(ID=7), rpc.DeleteRangeRequest(key=b"/", range_end=b"0"))
+    driver.compact(driver.store.revision)
+    driver.finish_compaction()
+    assert engine.values_read == 0
+
+
+@pytest.mark.parametrize("name", WITH_VALUES)
+def test_fetched_value_counts_for_its_slice(name: str) -> None:
+    driver, engine = filled(V0_3)
+    job = begin(driver, *WITH_VALUES[name])
+    assert isinstance(job, ReadJob)
+    for _ in job.slices:
+        assert engine.values_read <= 2
+        engine.values_read = 0
+    assert engine.values_read <= 2
+
+
+def test_every_state_of_the_conversion_gives_the_same_answers() -> None:
+    driver, _ = filled(V0_2, 600)
+    driver.raise_version(V0_3)
+    wanted = answers(driver)
+    steps = 0
+    while driver.store.converting:
+        driver.store.conversion.step(1)
+        steps += 1
+        driver.restart(crash=True)  # opens the same engine again
+        assert answers(driver) == wanted
+    assert steps > 2 * KEYS
+
+
+def test_hash_check_accepts_rows_that_are_converted_while_it_runs() -> None:
+    driver, _ = filled(V0_2)
+    wanted = checked(driver)
+    driver.raise_version(V0_3)
+    conversion = driver.store.conversion
+    assert checked(driver, lambda: None if conversion.is_complete else conversion.step(1 << 20)) == wanted
+
+
+@pytest.mark.parametrize("row_key", [KV + b"/1", log_key(3, 0), value_key(log_key(3, 0))])
+def test_hash_check_finds_a_stub_that_differs_from_its_record(row_key: bytes) -> None:
+    driver, engine = filled(V0_3, 600)
+    row = bytearray(engine.get(row_key) or b"")
+    row[-STUB_TAIL_BYTES + 6] ^= 1
+    engine.write([(row_key, bytes(row))])
+    assert checked(driver) == INCONSISTENT_STORE
+
+
+def test_missing_value_is_corruption() -> None:
+    driver, engine = filled(V0_3, 600)
+    engine.write([(key, None) for key in engine.scan_keys(VALUE, VALUE_END)])
+    with pytest.raises(Corruption, match=r"the value of revision 8\.0 is missing"):
+        driver.range(b"/1")
