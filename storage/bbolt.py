@@ -1,15 +1,17 @@
 """Writer and reader for the bbolt file format, which etcd's snapshots have.
 
-The writer gets sorted pairs and holds one page per level of the tree, so its memory does not grow with the data. The
-reader works on a memory-mapped file.
+The writer gets sorted pairs and yields the file from its first byte to its last, with one node per level of the tree in
+memory. The reader works on a memory-mapped file.
 
-A file consists of pages of `PAGE_BYTES`: two metas, an empty freelist, then leaf and branch pages in the order in which
-they fill. A page too small for one element is followed by overflow pages. The values of the root tree are the buckets.
-Numbers are little endian. Invariant: bbolt and `BoltFile` read the same from a file of `BoltWriter`.
+The first two pages, the metas, name the root page and the number of pages, which depend on all pairs. So the writer
+takes an upper bound of their size: it writes leaves and branches as they fill, zeros up to the bound, and the root as
+the last page. The file has no freelist, as those of etcd, so bbolt takes the zeros for free pages. A node that is
+larger than a page continues in overflow pages. The values of the root are the buckets. Numbers are little endian.
+Invariant: bbolt and `BoltFile` read the same from a file of `BoltWriter`.
 """
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -18,15 +20,16 @@ from protocol.errors import Corruption
 PAGE_BYTES: Final = 4096
 MAGIC: Final = 0xED0CDAED
 VERSION: Final = 2
-FIRST_FREE_PAGE: Final = 3
-"""The page after two metas and the freelist."""
+LEAF_PAGES: Final = 32
+"""A leaf is full at this size. Each leaves less than a page unused, so a bound for the pairs is one for the file."""
+BRANCH_CHILDREN: Final = 100
 DEPTH_MAX: Final = 32
 """Limit for the depth of a tree; deeper pages contain a cycle."""
 
 _BRANCH: Final = 0x01
 _LEAF: Final = 0x02
 _META: Final = 0x04
-_FREE_LIST: Final = 0x10
+_NO_FREELIST: Final = (1 << 64) - 1
 _BUCKET_FLAG: Final = 0x01
 _PAGE: Final = Struct("<QHHI")
 """Id, flags, count, overflow."""
@@ -39,6 +42,10 @@ _BUCKET: Final = Struct("<QQ")
 _META_BODY: Final = Struct("<IIIIQQQQQ")
 """Magic, version, page size, flags, root page and sequence, freelist, number of pages, transaction id."""
 _U64: Final = Struct("<Q")
+_ZEROS: Final = bytes(PAGE_BYTES)
+
+Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
+"""A name, and pairs in the order of their keys."""
 
 
 def fnv_1a(data: bytes) -> int:
@@ -49,132 +56,112 @@ def fnv_1a(data: bytes) -> int:
     return value
 
 
-class _Level:
-    """The page being filled on one level of a tree."""
-
-    __slots__ = ("items", "size")
-
-    def __init__(self) -> None:
-        self.items: list[tuple[int, bytes, bytes | int]] = []
-        """Flags, key, and the value or the child page."""
-        self.size = _PAGE.size
+def bytes_needed(pairs: Iterable[tuple[bytes, bytes]]) -> int:
+    """Return a bound for the space of these pairs. A key can be repeated in three levels of branches."""
+    return sum(_LEAF_ELEMENT.size + 4 * len(key) + len(value) for key, value in pairs)
 
 
 class BoltWriter:
-    """Writes one file. The caller adds buckets in the order of their names, and pairs in the order of their keys."""
+    """One file of `size` bytes."""
 
-    def __init__(self, write_at: Callable[[int, bytes], None]) -> None:
-        self._write_at = write_at
-        self._next_page = FIRST_FREE_PAGE
-        self._root = _Tree(self)
-        self._bucket: _Tree | None = None
-        self._name = b""
+    def __init__(self, buckets: list[Bucket], pair_bytes: int) -> None:
+        """Prepare a file with `buckets`, which are in the order of their names.
 
-    def begin(self, name: bytes) -> None:
-        assert self._bucket is None, f"bucket {self._name!r} is open"
-        self._bucket, self._name = _Tree(self), name
+        `pair_bytes` is at least their `bytes_needed`. For a key of up to 20 bytes it is enough to count its length,
+        that of its value, and 16.
+        """
+        self._buckets = buckets
+        leaves = pair_bytes // (LEAF_PAGES * PAGE_BYTES)
+        # The metas, the pairs, the unused ends of the leaves, the branches, and the last nodes of each bucket.
+        self._root = 2 + pair_bytes // PAGE_BYTES + leaves + leaves // 16 + 2 * len(buckets) + 1
+        self.size = (self._root + 1) * PAGE_BYTES
+        self._next_page = 2
+        self._levels: list[list[tuple[bytes, int]]] = []
+        """For each level of the open bucket: first key and page of the nodes that have no parent yet."""
 
-    def put(self, key: bytes, value: bytes) -> None:
-        """Add a pair to the open bucket."""
-        assert self._bucket is not None, "no bucket is open"
-        self._bucket.add(0, key, value)
-
-    def end(self) -> None:
-        assert self._bucket is not None, "no bucket is open"
-        root = self._bucket.finish()
-        self._bucket = None
-        self._root.add(_BUCKET_FLAG, self._name, _BUCKET.pack(root, 0))
-
-    def finish(self) -> int:
-        """Complete the file; return its size in bytes."""
-        assert self._bucket is None, f"bucket {self._name!r} is open"
-        root = self._root.finish()
+    def pieces(self) -> Iterator[bytes]:
+        """Yield the file, node by node. Raises `Corruption` if the pairs exceed `pair_bytes`."""
         for page in (0, 1):
             # bbolt uses the meta with the higher transaction id; even ids are in page 0.
-            body = _META_BODY.pack(MAGIC, VERSION, PAGE_BYTES, 0, root, 0, 2, self._next_page, 2 - page)
-            meta = _PAGE.pack(page, _META, 0, 0) + body + _U64.pack(fnv_1a(body))
-            self._write_at(page * PAGE_BYTES, meta.ljust(PAGE_BYTES, b"\0"))
-        self._write_at(2 * PAGE_BYTES, _PAGE.pack(2, _FREE_LIST, 0, 0).ljust(PAGE_BYTES, b"\0"))
-        return self._next_page * PAGE_BYTES
+            body = _META_BODY.pack(MAGIC, VERSION, PAGE_BYTES, 0, self._root, 0, _NO_FREELIST, self._root + 1, 2 - page)
+            yield (_PAGE.pack(page, _META, 0, 0) + body + _U64.pack(fnv_1a(body))).ljust(PAGE_BYTES, b"\0")
+        roots: list[tuple[bytes, bytes]] = []
+        for name, pairs in self._buckets:
+            for node in self._tree(pairs):
+                if self._next_page > self._root:
+                    raise Corruption(f"bucket {name.decode()} exceeds the {self._root} pages of the recorded size")
+                yield node
+            roots.append((name, _BUCKET.pack(self._levels[-1][0][1], 0)))
+        for _ in range(self._next_page, self._root):
+            yield _ZEROS
+        self._next_page = self._root
+        root = self._leaf(roots, _BUCKET_FLAG)
+        assert len(root) == PAGE_BYTES, "the names of the buckets fit one page"
+        yield root
 
-    def write_page(self, flags: int, count: int, body: bytes) -> int:
-        """Write a page with its overflow pages; return its id."""
-        page = self._next_page
-        pages = -(-(_PAGE.size + len(body)) // PAGE_BYTES)
-        self._next_page += pages
-        data = _PAGE.pack(page, flags, count, pages - 1) + body
-        self._write_at(page * PAGE_BYTES, data.ljust(pages * PAGE_BYTES, b"\0"))
-        return page
+    def _tree(self, pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
+        """Yield the nodes of a bucket, each after its children."""
+        self._levels = [[]]
+        levels = self._levels
+        for leaf in _leaves(pairs):
+            levels[0].append((leaf[0][0] if leaf else b"", self._next_page))
+            yield self._leaf(leaf, 0)
+            for depth, level in enumerate(levels):
+                # Two stay for the next branch: bbolt panics when it rebalances the only child of a branch.
+                if len(level) == BRANCH_CHILDREN + 2:
+                    yield self._branch(depth, BRANCH_CHILDREN)
+        for depth, level in enumerate(levels):
+            if len(level) > 1:
+                yield self._branch(depth, len(level))
 
-
-class _Tree:
-    """One tree, filled in key order."""
-
-    def __init__(self, writer: BoltWriter) -> None:
-        self._writer = writer
-        self._levels = [_Level()]
-        self._last = b""
-
-    def add(self, flags: int, key: bytes, value: bytes) -> None:
-        """Add an element after all others."""
-        level = self._levels[0]
-        assert key > self._last or not (level.items or len(self._levels) > 1), f"{key!r} follows {self._last!r}"
-        self._last = key
-        size = _LEAF_ELEMENT.size + len(key) + len(value)
-        if level.items and level.size + size > PAGE_BYTES:
-            self._flush(0)
-        level.items.append((flags, key, value))
-        level.size += size
-
-    def finish(self) -> int:
-        """Write the remaining pages; return the root page."""
-        depth = 0
-        while depth + 1 < len(self._levels):
-            self._flush(depth)
-            depth += 1
-        return self._only_child(depth) if depth else self._write(0)
-
-    def _only_child(self, depth: int) -> int:
-        level = self._levels[depth]
-        if len(level.items) > 1:
-            return self._write(depth)
-        child = level.items[0][2]
-        assert isinstance(child, int), "the values of a branch are pages"
-        return child
-
-    def _flush(self, depth: int) -> None:
-        """Write the page of a level and add it to the level above."""
-        first = self._levels[depth].items[0][1]
-        page = self._write(depth)
-        if depth + 1 == len(self._levels):
-            self._levels.append(_Level())
-        above = self._levels[depth + 1]
-        size = _BRANCH_ELEMENT.size + len(first)
-        if len(above.items) > 1 and above.size + size > PAGE_BYTES:
-            self._flush(depth + 1)
-        above.items.append((0, first, page))
-        above.size += size
-
-    def _write(self, depth: int) -> int:
-        level = self._levels[depth]
-        items = level.items
-        element = _BRANCH_ELEMENT.size if depth else _LEAF_ELEMENT.size
-        at = element * len(items)
+    def _leaf(self, pairs: list[tuple[bytes, bytes]], flags: int) -> bytes:
         heads: list[bytes] = []
         bodies: list[bytes] = []
-        for number, (flags, key, value) in enumerate(items):
-            where = at - number * element
-            if isinstance(value, int):
-                heads.append(_BRANCH_ELEMENT.pack(where, len(key), value))
-                bodies.append(key)
-                at += len(key)
-            else:
-                heads.append(_LEAF_ELEMENT.pack(flags, where, len(key), len(value)))
-                bodies.append(key + value)
-                at += len(key) + len(value)
-        level.items = []
-        level.size = _PAGE.size
-        return self._writer.write_page(_BRANCH if depth else _LEAF, len(items), b"".join(heads) + b"".join(bodies))
+        pack, element_bytes = _LEAF_ELEMENT.pack, _LEAF_ELEMENT.size
+        offset = element_bytes * len(pairs)
+        for pair in pairs:
+            key_bytes, value_bytes = len(pair[0]), len(pair[1])
+            heads.append(pack(flags, offset, key_bytes, value_bytes))
+            bodies += pair
+            offset += key_bytes + value_bytes - element_bytes
+        return self._node(_LEAF, heads, bodies)
+
+    def _branch(self, depth: int, count: int) -> bytes:
+        """Return the parent of the first `count` nodes of a level, and add it to the level above."""
+        levels = self._levels
+        children = levels[depth][:count]
+        del levels[depth][:count]
+        if depth + 1 == len(levels):
+            levels.append([])
+        levels[depth + 1].append((children[0][0], self._next_page))
+        heads: list[bytes] = []
+        offset = _BRANCH_ELEMENT.size * count
+        for key, page in children:
+            heads.append(_BRANCH_ELEMENT.pack(offset, len(key), page))
+            offset += len(key) - _BRANCH_ELEMENT.size
+        return self._node(_BRANCH, heads, [key for key, _ in children])
+
+    def _node(self, flags: int, heads: list[bytes], bodies: list[bytes]) -> bytes:
+        """Return the next page with its overflow pages."""
+        elements = b"".join(heads)
+        size = _PAGE.size + len(elements) + sum(map(len, bodies))
+        pages = -(-size // PAGE_BYTES)
+        head = _PAGE.pack(self._next_page, flags, len(heads), pages - 1)
+        self._next_page += pages
+        return b"".join([head, elements, *bodies, _ZEROS[: -size % PAGE_BYTES]])
+
+
+def _leaves(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield the pairs of each leaf; an empty bucket has one without pairs."""
+    leaf: list[tuple[bytes, bytes]] = []
+    size, element_bytes, leaf_bytes = 0, _LEAF_ELEMENT.size, LEAF_PAGES * PAGE_BYTES
+    for pair in pairs:
+        if size >= leaf_bytes:
+            yield leaf
+            leaf, size = [], 0
+        leaf.append(pair)
+        size += element_bytes + len(pair[0]) + len(pair[1])
+    yield leaf
 
 
 class _Page(NamedTuple):

@@ -14,6 +14,8 @@ from storage.engine.disk import Disk
 STORE_DIR: Final = "store"
 SNAPSHOT_DIR: Final = "snapshots"
 STAGE_DIR: Final = "stage"
+EXPORT_PREFIX: Final = "export-"
+"""Begins the name of a checkpoint that a client saves."""
 PARTIAL_SUFFIX: Final = ".partial"
 NAME_CHARACTERS_MAX: Final = 200
 
@@ -33,15 +35,6 @@ def safe_name(name: str) -> str:
 
 def snapshot_path(name: str) -> str:
     return f"{SNAPSHOT_DIR}/{safe_name(name)}"
-
-
-def export_dir(name: str) -> str:
-    """Return the directory of an exported snapshot, which is deleted together with the checkpoints."""
-    return f"{snapshot_path(name)}.saved"
-
-
-def export_path(name: str) -> str:
-    return f"{export_dir(name)}/snapshot.db"
 
 
 def stage_path(name: str) -> str:

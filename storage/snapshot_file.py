@@ -28,7 +28,7 @@ from protocol.types import Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
 from protocol.versions import NEWEST, V0_3, ClusterVersion, require_readable
 from storage.alarms import alarm_key
-from storage.bbolt import BoltFile
+from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
 from storage.leases import LEASE_COST_BYTES
 from storage.mvcc.encoding import tombstone_frame
@@ -47,6 +47,7 @@ from storage.mvcc.records import (
     ROLE_END,
     STATE_KEY,
     TOMBSTONE,
+    TRAILER_BYTES,
     USER,
     USER_END,
     VERSION_KEY,
@@ -91,7 +92,6 @@ _AUTH_FORMAT: Final = 1
 _NO_AUTH: Final = _AUTH_STATE.pack(_AUTH_FORMAT, False, 1)
 _STORAGE_VERSION: Final = b"3.6.0"
 """The schema of 3.7 is that of 3.6. etcd 3.7 raises this version at its start, while 3.6 refuses a newer one."""
-Bucket = tuple[bytes, Iterator[tuple[bytes, bytes]]]
 
 
 def v2_pairs(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
@@ -124,6 +124,16 @@ def restored_row(reader: Reader, data: bytes) -> tuple[bytes, bytes] | None:
 # --- store to snapshot -----------------------------------------------------------------------------
 
 
+def etcd_file(engine: Engine) -> BoltWriter:
+    """Return the snapshot of a store that does not change, without reading its history.
+
+    Each version and each lease counts more in `size_in_use` than it needs in the file. The empty record of a bumped
+    revision fits the spare pages of its bucket.
+    """
+    uncounted = sum(bytes_needed(pairs) for name, pairs in etcd_buckets(engine) if name not in (b"key", b"lease"))
+    return BoltWriter(list(etcd_buckets(engine)), unpack_state(engine.get(STATE_KEY)).size_in_use + uncounted)
+
+
 def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
     """Yield name and pairs of each bucket, in the order of the file."""
     state = unpack_state(engine.get(STATE_KEY))
@@ -146,28 +156,28 @@ def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
 
 def _revisions(engine: Engine, state: StoreState) -> Iterator[tuple[bytes, bytes]]:
     """Yield the readable history, without versions that compaction has not physically deleted yet."""
-    compacted = state.compacted
-    last = max(1, compacted)
+    compacted, is_compacting = state.compacted, state.finished < state.compacted
+    last_compacted, row_key = log_key(max(0, compacted), (1 << 64) - 1), log_key(0, 0)
     for row_key, record in engine.scan(LOG, LOG_END):
-        main, sub = parse_log_key(row_key)
-        last = max(last, main)
-        is_tombstone = trailer(record).kind == TOMBSTONE
-        if main <= compacted and not (
-            main == compacted if is_tombstone else _newest(engine, record, main, sub, compacted)
-        ):
+        # This loop decides the speed of a snapshot of small values, so it parses as little as it can.
+        revision = row_key[1:9] + b"_" + row_key[9:]
+        if is_compacting and row_key <= last_compacted and not _survives(engine, record, compacted):
             continue
-        if is_tombstone:
+        if record[-TRAILER_BYTES] == TOMBSTONE:
             key = record_key(record)
-            yield _REVISION.pack(main, b"_", sub) + b"t", b"\x0a" + varint(len(key)) + key
+            yield revision + b"t", b"\x0a" + varint(len(key)) + key
         else:
-            yield _REVISION.pack(main, b"_", sub), key_value_bytes(with_value(engine, record))
-    if last < state.revision:
+            yield revision, key_value_bytes(with_value(engine, record))
+    if max(1, compacted, parse_log_key(row_key)[0]) < state.revision:
         # A restore with a bumped revision left no record at the current one. etcd marks it with an empty record too.
         yield _REVISION.pack(state.revision, b"_", 0), b""
 
 
-def _newest(engine: Engine, record: bytes, main: int, sub: int, compacted: int) -> bool:
-    """Return whether a read at the compacted revision finds this version."""
+def _survives(engine: Engine, record: bytes, compacted: int) -> bool:
+    """Return whether the compaction keeps this version, which is not newer than the compacted revision."""
+    kind, main, sub, _, _ = trailer(record)
+    if kind == TOMBSTONE:
+        return main == compacted
     superseded = engine.get(old_key(record_key(record), main, sub))
     return superseded is None or unpack_old_version(superseded).superseded_by > compacted
 

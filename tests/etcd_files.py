@@ -17,7 +17,7 @@ from protocol.protobuf.etcd_log_pb2 import (
     WalMetadata,
     WalRecord,
 )
-from storage.bbolt import BoltWriter
+from storage.bbolt import BoltWriter, bytes_needed
 
 METADATA, ENTRY, STATE, CRC, SNAPSHOT = range(1, 6)
 CLUSTER = 99
@@ -78,21 +78,9 @@ def request(index: int, made: LoggedRequest, term: int = 1) -> LogEntry:
 def write_database(path: Path, *alarms: rpc.AlarmMember) -> None:
     """Write a database to which no entry has been applied."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("w+b") as file:
-
-        def write_at(at: int, data: bytes) -> None:
-            file.seek(at)
-            file.write(data)
-
-        writer = BoltWriter(write_at)
-        writer.begin(b"alarm")
-        for alarm in alarms:
-            writer.put(alarm.SerializeToString(), b"")
-        writer.end()
-        for name in (b"key", b"meta"):
-            writer.begin(name)
-            writer.end()
-        writer.finish()
+    pairs = [(alarm.SerializeToString(), b"") for alarm in alarms]
+    writer = BoltWriter([(b"alarm", pairs), (b"key", []), (b"meta", [])], bytes_needed(pairs))
+    path.write_bytes(b"".join(writer.pieces()))
 
 
 def write_member(directory: Path, member: int, members: Sequence[int], entries: Sequence[LogEntry]) -> Path:

@@ -24,6 +24,7 @@ from actors.gateway.loop import GatewayLoop
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Log, Send
+from actors.snapshot_export import PIECE_BYTES
 from config.cluster import ClusterConfig, LimitsConfig
 from config.node import NodeConfig
 from protocol import codec
@@ -61,6 +62,7 @@ class SingleNodeCore(Gateway):
         """The exported snapshot file; if it is empty, the export fails."""
         self.exports = 0
         """The number of exports."""
+        self._unexported: dict[str, bytes] = {}
         self._store = store
         self._event_publisher = EventPublisher()
         self._event_publisher.store_opened(store)
@@ -121,7 +123,7 @@ class SingleNodeCore(Gateway):
             elif isinstance(message, gateway_raft.ListMembers):
                 known = gateway_raft.MembersAnswered(batch_number=message.batch_number, code=0, members=(self._view,))
                 self.handle(known, Source("raft"), now)
-            elif isinstance(message, gateway_applier.ExportSnapshot):
+            elif isinstance(message, gateway_applier.ExportSnapshot | gateway_applier.ContinueExport):
                 self._export(message, now)
             else:
                 self._feed_events(message, now)
@@ -131,15 +133,19 @@ class SingleNodeCore(Gateway):
             for request in requests:
                 self._feed_events(request, now)
 
-    def _export(self, message: gateway_applier.ExportSnapshot, now: Millis) -> None:
-        self.exports += 1
-        spool = None
-        if self.snapshot:
-            spool = self.spools.directory.new_path()
-            self.spools.directory.disk.open(spool, create=True).write_at(0, self.snapshot)
-        self.handle(
-            gateway_applier.SnapshotExported(export_number=message.export_number, spool=spool), Source("applier"), now
-        )
+    def _export(self, message: gateway_applier.ExportSnapshot | gateway_applier.ContinueExport, now: Millis) -> None:
+        name = message.name
+        if isinstance(message, gateway_applier.ExportSnapshot):
+            self.exports += 1
+            self._unexported[name] = self.snapshot
+        if not self.snapshot:
+            self.handle(gateway_applier.ExportFailed(name=name), Source("applier"), now)
+        for _ in range(message.pieces):
+            if rest := self._unexported[name]:
+                data, rest = rest[:PIECE_BYTES], rest[PIECE_BYTES:]
+                self._unexported[name] = rest
+                piece = gateway_applier.ExportPiece(name=name, data=data, remaining_bytes=len(rest))
+                self.handle(piece, Source("snapshot_exporter"), now)
 
     def _keep_alive(self, message: gateway_raft.SendLeaseRequests, now: Millis) -> None:
         """Answer keep-alives. Leases do not expire here."""

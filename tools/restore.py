@@ -31,13 +31,13 @@ from protocol.errors import ConfigError, Corruption, StartRefused
 from protocol.node import InitialCluster
 from protocol.types import NO_MEMBER, Index, StoreId, Term
 from raft.configuration import founding_configuration
-from storage.bbolt import BoltFile, BoltWriter
+from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
 from storage.mvcc.records import STATE_KEY, VERSION_KEY, unpack_cluster_version, unpack_state
 from storage.snapshot_dirs import STORE_DIR
-from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_buckets
+from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 from tools.backup import Chosen, Identities, Source, To
@@ -208,22 +208,12 @@ def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> Restor
 def write_snapshot(engine: RocksEngine, work: Path, file: Path) -> None:
     """Write a store in etcd's format with its digest: first in the folder `work`, so that `file` appears whole."""
     partial = work / "snapshot.db"
-    with partial.open("w+b") as output:
-
-        def write_at(at: int, data: bytes) -> None:
-            output.seek(at)
-            output.write(data)
-
-        writer = BoltWriter(write_at)
-        for bucket, pairs in etcd_buckets(engine):
-            writer.begin(bucket)
-            for key, value in pairs:
-                writer.put(key, value)
-            writer.end()
-        size = writer.finish()
-        output.truncate(size)
-        output.seek(0)
-        write_at(size, hashlib.file_digest(output, "sha256").digest())
+    digest = hashlib.sha256()
+    with partial.open("wb") as output:
+        for piece in etcd_file(engine).pieces():
+            digest.update(piece)
+            output.write(piece)
+        output.write(digest.digest())
         output.flush()
         os.fsync(output.fileno())
     partial.chmod(0o600)

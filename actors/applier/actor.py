@@ -289,7 +289,7 @@ class ApplierActor:
         self._v2_waits = V2Waits(self._errors)
         self._hash_checks = HashChecks(self._errors)
         self._defragmentation = Defragmentation()
-        self._checkpoints = Checkpoints(self._require_store, self._spools, self._errors)
+        self._checkpoints = Checkpoints(self._require_store, disk)
         self._auth_known_to = Incarnation(0)
         """The incarnation of the gateway that has received the authentication state."""
         self._conversion_due = Millis(0)
@@ -667,16 +667,16 @@ class ApplierActor:
     # --- start, stop, metrics --------------------------------------------------------------------
 
     def _on_actor_started(self, message: ActorStarted) -> list[Effect]:
+        effects = self._checkpoints.exports.on_actor_started(message)
         if message.actor != "gateway":
-            return []
+            return effects
         self._held_until_applied.clear()  # requests of the previous gateway
         self._event_publisher.gateway_started(message.incarnation, self.store)
-        self._checkpoints.exports.gateway_started()
         self._v2_waits.gateway_started()
         if self.store is None:
-            return []
+            return effects
         self._reads.gateway_started()
-        return [self._reports.update_gateway(self.store, self._now), auth_update(self.store)]
+        return [*effects, self._reports.update_gateway(self.store, self._now), auth_update(self.store)]
 
     def _on_stop_actor(self, message: StopActor) -> list[Effect]:
         if self._has_job:

@@ -1,108 +1,81 @@
-"""Snapshot exports: make the files that clients save with `etcdctl snapshot save`.
+"""The applier's part of `etcdctl snapshot save`: it makes the checkpoints, and runs the helper that reads them.
 
-The applier makes a checkpoint, a helper process writes it as one file, and the gateway takes the file as a spool.
-Invariants: one export is written at a time; an export is deleted when its client does not need it any more.
+The helper sends the pieces directly to the gateway.
+Invariants: the helper runs only while there are exports; a checkpoint is deleted when its stream has ended.
 """
 
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Send, SpawnHelper
-from actors.runtime.internal_errors import InternalErrors
-from protocol.errors import DiskFailed
-from protocol.messages.gateway_applier import DropExport, ExportSnapshot, ExportWritten, SnapshotExported
-from protocol.messages.lifecycle import HelperEnded
-from storage.snapshot_dirs import export_dir, export_path, snapshot_path
-from storage.spool import SpoolDirectory
+from protocol.messages.gateway_applier import ContinueExport, DropExport, ExportFailed, ExportSnapshot
+from protocol.messages.lifecycle import ActorStarted, HelperEnded, StopActor
 
 HELPER: Final = "snapshot_exporter"
-PREFIX: Final = "export-"
 
 
 class SnapshotExports:
-    """The exports of the running gateway. A name contains the gateway's incarnation and the export's number."""
+    """The exports of the running gateway."""
 
-    def __init__(
-        self, spools: SpoolDirectory, checkpoint: Callable[[str], list[Effect]], errors: InternalErrors
-    ) -> None:
-        """`checkpoint` starts a checkpoint with a name; its end is reported to `checkpointed`."""
-        self._spools = spools
-        self._disk = spools.disk
-        self._errors = errors
+    def __init__(self, checkpoint: Callable[[str], list[Effect]], delete: Callable[[str], list[Effect]]) -> None:
+        """`checkpoint` starts a checkpoint with a name, and its end is reported to `checkpointed`."""
         self._checkpoint = checkpoint
-        self._waiting: deque[tuple[str, int]] = deque()
-        self._current_export: tuple[str, int] | None = None
-        self._is_current_dropped = False
-        """Whether the client of the current export has gone."""
+        self._delete = delete
+        self._exports: dict[str, ExportSnapshot] = {}
+        self._checkpointed: list[str] = []
+        """The helper has these exports, or gets them when it has started."""
+        self._is_spawned = False
+        self._has_started = False
 
     def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
         handlers.add(ExportSnapshot, self._on_export)
-        handlers.add(DropExport, self._on_drop)
-        handlers.add(ExportWritten, self._on_written)
+        handlers.add(ContinueExport, lambda message: [Send(HELPER, message)])
+        handlers.add(DropExport, lambda message: self._drop([message.name]))
         handlers.add(HelperEnded, self._on_helper_ended)
 
-    def _on_export(self, message: ExportSnapshot) -> list[Effect]:
-        self._waiting.append((f"{PREFIX}{message.incarnation}-{message.export_number}", message.export_number))
-        return self._begin()
+    def checkpointed(self, name: str, *, has_failed: bool) -> list[Effect]:
+        if name not in self._exports:
+            return self._delete(name)
+        if has_failed:
+            return [*self._delete(name), *self._fail([name])]
+        self._checkpointed.append(name)
+        return [Send(HELPER, self._exports[name])] if self._has_started else []
 
-    def _on_written(self, message: ExportWritten) -> list[Effect]:
-        if self._current_export is None or message.name != self._current_export[0]:
+    def on_actor_started(self, message: ActorStarted) -> list[Effect]:
+        if message.actor == "gateway":
+            return self._drop(list(self._exports))
+        if message.actor != HELPER:
             return []
-        if message.is_bug:
-            self._errors.count()  # a helper has no metrics
-        return self._end(message.failure, is_bug=message.is_bug)
+        self._has_started = True
+        return [*[Send(HELPER, self._exports[name]) for name in self._checkpointed], *self._drop([])]
+
+    def _on_export(self, message: ExportSnapshot) -> list[Effect]:
+        self._exports[message.name] = message
+        spawn = [] if self._is_spawned else [SpawnHelper(HELPER)]  # it starts during the flush
+        self._is_spawned = True
+        return [*spawn, *self._checkpoint(message.name)]
 
     def _on_helper_ended(self, message: HelperEnded) -> list[Effect]:
-        has_failed = message.helper == HELPER and self._current_export is not None and message.failure
-        return self._end(message.failure) if has_failed else []
-
-    def checkpointed(self, name: str, failure: str) -> list[Effect]:
-        """Start the helper that writes the checkpoint as one file; end the export if the checkpoint failed."""
-        if failure:
-            return self._end(failure)
-        self._disk.make_dir(export_dir(name))
-        return [SpawnHelper(HELPER, {"name": name})]
-
-    def gateway_started(self) -> None:
-        self._waiting.clear()
-        self._is_current_dropped = True
-
-    def _begin(self) -> list[Effect]:
-        if self._current_export is not None or not self._waiting:
+        if not message.failure:
             return []
-        self._current_export = self._waiting.popleft()
-        self._is_current_dropped = False
-        return self._checkpoint(self._current_export[0])
+        self._is_spawned = self._has_started = False
+        return self._fail(list(self._exports))
 
-    def _end(self, failure: str, *, is_bug: bool = False) -> list[Effect]:
-        assert self._current_export is not None, "an export is in progress"
-        name, export_number = self._current_export
-        self._current_export = None
+    def _fail(self, names: list[str]) -> list[Effect]:
+        return [*[Send("gateway", ExportFailed(name=name)) for name in names], *self._drop(names)]
+
+    def _drop(self, names: list[str]) -> list[Effect]:
+        """Forget these exports, and stop the helper if there are no others."""
         effects: list[Effect] = []
-        if not self._is_current_dropped:
-            spool = None if failure else self._hand_over(name)
-            effects.append(Send("gateway", SnapshotExported(export_number=export_number, spool=spool, is_bug=is_bug)))
-        self._disk.remove_tree(snapshot_path(name))
-        self._disk.remove_tree(export_dir(name))
-        return effects + self._begin()
-
-    def _hand_over(self, name: str) -> str | None:
-        try:
-            spool = self._spools.new_path()
-            self._disk.rename(export_path(name), spool)
-        except DiskFailed:
-            return None
-        return spool
-
-    def _on_drop(self, message: DropExport) -> list[Effect]:
-        export_number = message.export_number
-        if self._current_export is not None and self._current_export[1] == export_number:
-            self._is_current_dropped = True
-        self._waiting = deque(waiting for waiting in self._waiting if waiting[1] != export_number)
-        return []
-
-
-def is_export(name: str) -> bool:
-    return name.startswith(PREFIX)
+        for name in names:
+            self._exports.pop(name, None)
+            if name in self._checkpointed:
+                self._checkpointed.remove(name)
+                effects += self._delete(name)
+                if self._has_started:
+                    effects.append(Send(HELPER, DropExport(name=name)))
+        if self._has_started and not self._exports:
+            self._is_spawned = self._has_started = False
+            effects.append(Send(HELPER, StopActor()))
+        return effects

@@ -9,8 +9,9 @@ other work waits for one table at most; only the newest hash check runs, and com
 """
 
 from collections.abc import Callable, Generator
+from contextlib import suppress
 
-from actors.applier.exports import SnapshotExports, is_export
+from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
@@ -19,6 +20,7 @@ from protocol.message import Message
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, TableDefragmented
 from protocol.messages.raft_applier import (
     BuildSnapshot,
+    CheckpointDeleted,
     CheckpointFlushed,
     DropSnapshot,
     FlushStore,
@@ -26,12 +28,12 @@ from protocol.messages.raft_applier import (
     StoreFlushed,
 )
 from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
+from storage.engine.disk import Disk
 from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import HashCheck, hash_check_slices
 from storage.mvcc.records import TABLES
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import SNAPSHOT_DIR, snapshot_path
-from storage.spool import SpoolDirectory
+from storage.snapshot_dirs import EXPORT_PREFIX, SNAPSHOT_DIR, snapshot_path
 
 
 class Defragmentation:
@@ -74,18 +76,19 @@ class Defragmentation:
 class Checkpoints:
     """The flushes in progress. Each checkpoint begins with a flush."""
 
-    def __init__(self, store: Callable[[], MvccStore], spools: SpoolDirectory, errors: InternalErrors) -> None:
+    def __init__(self, store: Callable[[], MvccStore], disk: Disk) -> None:
         """`store` returns the open store."""
         self.flushing = 0
         """The number of flushes whose result the applier has not got yet."""
-        self.exports = SnapshotExports(spools, self._begin, errors)
-        self._disk = spools.disk
+        self.exports = SnapshotExports(self._begin, self._delete)
+        self._disk = disk
         self._store = store
 
     def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
         handlers.add(FlushStore, lambda _message: self._flush(StoreFlushed(durable=self._store().applied)))
         handlers.add(BuildSnapshot, lambda message: self._begin(message.name))
-        handlers.add(DropSnapshot, self._on_drop)
+        handlers.add(DropSnapshot, lambda message: self._delete(message.name))
+        handlers.add(CheckpointDeleted, lambda _message: [])
         self.exports.add_handlers(handlers)
 
     def _begin(self, name: str) -> list[Effect]:
@@ -104,9 +107,16 @@ class Checkpoints:
         self.flushing += 1
         return [RunInBackground(job, label)]
 
-    def _on_drop(self, message: DropSnapshot) -> list[Effect]:
-        self._disk.remove_tree(snapshot_path(message.name))
-        return []
+    def _delete(self, name: str) -> list[Effect]:
+        """Return the job that deletes a checkpoint: it can have the last links to gigabytes."""
+        disk = self._disk
+
+        def job() -> Message:
+            with suppress(DiskFailed):  # the next start deletes what is left
+                disk.remove_tree(snapshot_path(name))
+            return CheckpointDeleted()
+
+        return [RunInBackground(job, "delete_checkpoint")]
 
     def make(self, name: str) -> list[Effect]:
         """Make a checkpoint on this thread: after the flush little is left to write."""
@@ -118,12 +128,12 @@ class Checkpoints:
             self._disk.remove_tree(path)
             store.engine.checkpoint(path)
         except DiskFailed as error:
-            if is_export(name):
-                return self.exports.checkpointed(name, str(error))
-            failed = answer(name=name, index=None, term=store.term)
-            return [Send("raft", failed), Log("error", "snapshot_failed", {"name": name, "reason": str(error)})]
-        if is_export(name):
-            return self.exports.checkpointed(name, "")
+            log = Log("error", "snapshot_failed", {"name": name, "reason": str(error)})
+            if name.startswith(EXPORT_PREFIX):
+                return [*self.exports.checkpointed(name, has_failed=True), log]
+            return [Send("raft", answer(name=name, index=None, term=store.term)), log]
+        if name.startswith(EXPORT_PREFIX):
+            return self.exports.checkpointed(name, has_failed=False)
         built = answer(name=name, index=store.applied, term=store.term)
         return [Send("raft", built), Log("info", "snapshot_built", {"name": name, "index": store.applied})]
 

@@ -209,18 +209,18 @@ def run_snapshot_receiver(context: ProcessContext) -> int:
 
 
 def run_snapshot_exporter(context: ProcessContext) -> int:
-    """Write one snapshot file for a client, at low CPU priority."""
+    """Stream snapshots to clients, at low CPU priority."""
     from actors.snapshot_export import SnapshotExporter
     from storage.engine.rocksdb import RocksEngine
 
     def open_engine(path: str) -> RocksEngine:
-        engine = RocksEngine(context.data_dir, path, context.config.storage, read_only=True)
+        config = context.config.storage.model_copy(update={"block_cache_bytes": EXPORTER_CACHE_BYTES})
+        engine = RocksEngine(context.data_dir, path, config, read_only=True)
         engine.on_progress = context.supervisor_link.progress.step  # the export skips compacted rows without a turn
         return engine
 
     os.nice(EXPORTER_NICENESS)
-    actor = SnapshotExporter(context.disk(), open_engine, context.arguments)
-    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
+    return run_actor_loop(context, SnapshotExporter(open_engine), connects_to_peers=False, listens_to_peers=False)
 
 
 def run_backup(context: ProcessContext) -> int:
@@ -242,6 +242,8 @@ def run_backup(context: ProcessContext) -> int:
 
 
 EXPORTER_NICENESS = 10
+EXPORTER_CACHE_BYTES = 16 << 20
+"""For each export, which reads most blocks once."""
 ROLES: dict[str, Role] = {
     "raft": run_raft,
     "wal": run_wal,

@@ -264,6 +264,9 @@ class Supervisor:
             self._children.kill(old)
         requester = HELPER_REQUESTERS.get(role, "raft")
         siblings = {requester: self._group_incarnation}
+        gateway = self._children.find("gateway")
+        if role == "snapshot_exporter" and gateway is not None:
+            siblings["gateway"] = gateway.incarnation
         incarnation = self._directory.next_incarnation()
         self._children.send(requester, lifecycle.ActorStarted(actor=role, incarnation=incarnation))
         self._children.fork(role, incarnation, siblings, arguments)

@@ -228,33 +228,38 @@ class V2WaitAnswered(LocalMessage):
 
 
 class ExportSnapshot(LocalMessage):
-    """From gateway to applier: write the store as one file; answered by `SnapshotExported`."""
-
-    incarnation: Incarnation
-    export_number: int
-
-
-class ExportWritten(LocalMessage):
-    """From helper to applier: the checkpoint `name` is now one file of `size` bytes, or `failure` says why not."""
+    """From gateway to applier to exporter: send the checkpoint `name` as a file, at first only `pieces` pieces."""
 
     name: str
-    size: int
-    failure: str
-    is_bug: bool = False
+    pieces: int
 
 
-class SnapshotExported(LocalMessage):
-    """From applier to gateway: the file `export_number` is `spool` in the data directory; None: the export failed."""
+class ContinueExport(LocalMessage):
+    """From gateway to applier to exporter: the client has room for more `pieces`."""
 
-    export_number: int
-    spool: str | None
+    name: str
+    pieces: int
+
+
+class ExportPiece(LocalMessage):
+    """From exporter to gateway: the next bytes of the file, and the number of those that follow."""
+
+    name: str
+    data: bytes
+    remaining_bytes: int
+
+
+class ExportFailed(LocalMessage):
+    """From exporter or applier to gateway: no more pieces follow, and the log says why."""
+
+    name: str
     is_bug: bool = False
 
 
 class DropExport(LocalMessage):
-    """From gateway to applier: the file `export_number` is not wanted any more."""
+    """From gateway to applier to exporter: the stream has ended, so its checkpoint can be deleted."""
 
-    export_number: int
+    name: str
 
 
 # --- hash checks -----------------------------------------------------------------------------------

@@ -132,6 +132,10 @@ class DropSnapshot(LocalMessage):
     name: str
 
 
+class CheckpointDeleted(LocalMessage):
+    """From the applier's background thread to the applier."""
+
+
 class InstallSnapshot(LocalMessage):
     """Replace the store by the staged snapshot `stage`. The WAL mark that announces this is already durable."""
 

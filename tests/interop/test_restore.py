@@ -10,18 +10,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from clusters import ROOT, STABLE_LEADER, Cluster, accessible_to_others, running
+from clusters import ROOT, STABLE_LEADER, Cluster, accessible_to_others, running, wait_until
 from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_versions import VERSIONS, etcd_version
 from flag_nodes import ACTD, single_node
 from grpc_endpoint import GrpcEndpoint
 
 from actd import Client
 from protocol.protobuf import rpc_pb2 as rpc
+from storage.bbolt import BRANCH_CHILDREN, LEAF_PAGES, PAGE_BYTES
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 EVERYTHING = rpc.RangeRequest(key=b"\x00", range_end=b"\x00")
 KEYS = 3000
+LARGE_VALUES = BRANCH_CHILDREN + 2
 
 
 def etcdctl(*arguments: str) -> str:
@@ -162,6 +165,40 @@ def test_real_etcd_starts_with_the_snapshot(saved: Saved, tmp_path: Path) -> Non
         endpoint = GrpcEndpoint(address)
         pairs, _, leases = read(endpoint)
         assert (pairs, leases) == (wanted[0], wanted[2])
+        endpoint.channel.close()
+
+
+@pytest.fixture(scope="module")
+def large(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A snapshot whose bucket `key` has `LARGE_VALUES` leaves, and so two levels of branches."""
+    need_etcd("etcdctl")
+    directory = tmp_path_factory.mktemp("large")
+    with running(Cluster(directory / "actd", nodes=1)) as cluster:
+        cluster.start()
+        with Client(cluster.zmq("n1")) as client:
+            for number in range(LARGE_VALUES):
+                client.put(f"k{number:03}", bytes([number]) * LEAF_PAGES * PAGE_BYTES)
+        etcdctl(f"--endpoints={cluster.client_address('n1')}", "snapshot", "save", str(directory / "snapshot.db"))
+        checkpoints = cluster.data / "n1" / "snapshots"
+        wait_until(lambda: not list(checkpoints.iterdir()), 60, "the checkpoint is deleted")
+    return directory / "snapshot.db"
+
+
+@pytest.mark.parametrize("name", VERSIONS)
+def test_real_etcd_checks_reads_and_compacts_a_large_snapshot(large: Path, name: str, tmp_path: Path) -> None:
+    """`snapshot status` runs bbolt's consistency check, and the compaction rebalances the whole tree."""
+    version, data = etcd_version(name), tmp_path / "etcd"
+    for command in (("status", str(large)), ("restore", str(large), f"--data-dir={data}")):
+        subprocess.run([version.restores, "snapshot", *command], timeout=60, check=True, env=CTL_ENVIRONMENT)
+    with running_etcd(tmp_path, f"--data-dir={data}", "--force-new-cluster", binary=version.server) as address:
+        endpoint = GrpcEndpoint(address)
+        for number in range(LARGE_VALUES):
+            (pair,) = endpoint.answer(rpc.RangeRequest(key=b"k%03d" % number))[1].kvs
+            assert pair.value == bytes([number]) * LEAF_PAGES * PAGE_BYTES
+        endpoint.answer(rpc.DeleteRangeRequest(key=b"k001", range_end=b"l"))
+        revision = endpoint.answer(rpc.PutRequest(key=b"new"))[1].header.revision
+        assert endpoint.answer(rpc.CompactionRequest(revision=revision, physical=True))[0] == "OK"
+        assert [pair.key for pair in endpoint.answer(EVERYTHING)[1].kvs] == [b"k000", b"new"]
         endpoint.channel.close()
 
 

@@ -105,7 +105,7 @@ class ProductionActorFactory:
             return node.world.make_backup(node, request.arguments)
         if request.helper == "snapshot_exporter":
             disk = node.faulty_disk
-            return SnapshotExporter(disk, lambda path: SimEngine(disk, path), request.arguments)
+            return SnapshotExporter(lambda path: SimEngine(disk, path))
         assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
         return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
 

@@ -11,7 +11,7 @@ from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import ActdError, AsyncClient, CallTimedOut, Client, SavedSnapshot, Unavailable, protobuf
 from actd.snapshot import DIGEST_BYTES, SNAPSHOT_ATTEMPTS_MAX, SnapshotFile, SnapshotQueue
-from actors.gateway.services.maintenance.snapshot import PIECE_BYTES
+from actors.snapshot_export import PIECE_BYTES
 
 STORE = b"".join(number.to_bytes(8, "big") for number in range(400_000))
 """Larger than the flow-control window of a stream."""
@@ -62,7 +62,7 @@ def test_snapshot_file_contains_store_and_digest(node: SingleNode, tmp_path: Pat
 
 @pytest.mark.parametrize("aio", [False, True])
 def test_failing_snapshot_is_tried_a_limited_number_of_times(node: SingleNode, tmp_path: Path, aio: bool) -> None:
-    """Each attempt makes the member write a file."""
+    """Each attempt makes the member make a checkpoint."""
     node.core.snapshot = b""
 
     with pytest.raises(Unavailable, match="failed after 0 bytes"):

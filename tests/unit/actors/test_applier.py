@@ -9,15 +9,24 @@ import pytest
 
 from actors.applier.actor import CONVERSION_PAUSE_MS, REPORT_DELAY_MS, REPORT_ENTRIES, ApplierActor
 from actors.runtime.actor import Source
-from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
+from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SpawnHelper
 from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
 from config.node import NodeConfig
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
 from protocol.entries import Entry, EntryKind, LogMark
 from protocol.errors import ErrorCode
 from protocol.message import Message
-from protocol.messages.gateway_applier import AuthChanged, CallAnswered, CommandsApplied, ReadsServed, StoreProgressed
-from protocol.messages.lifecycle import ActorStarted, StopActor
+from protocol.messages.gateway_applier import (
+    AuthChanged,
+    CallAnswered,
+    CommandsApplied,
+    DropExport,
+    ExportFailed,
+    ExportSnapshot,
+    ReadsServed,
+    StoreProgressed,
+)
+from protocol.messages.lifecycle import ActorStarted, HelperEnded, StopActor
 from protocol.messages.raft_applier import (
     ApplyEntries,
     BuildSnapshot,
@@ -395,7 +404,39 @@ def test_snapshot_opens_as_a_store_at_its_index(node: Node) -> None:
     assert engine.get(b"kc") is not None
     engine.close()
     node.turn(DropSnapshot(name="s1"))
+    node.run_background()
     assert not (node.root / "snapshots" / "s1").exists()
+
+
+EXPORTER_STARTED = ActorStarted(actor="snapshot_exporter", incarnation=Incarnation(9))
+EXPORT_ENDS = [
+    DropExport(name="export-1"),
+    ActorStarted(actor="gateway", incarnation=Incarnation(10)),
+    HelperEnded(helper="snapshot_exporter", failure="killed"),
+]
+
+
+@pytest.mark.parametrize("end", EXPORT_ENDS, ids=lambda end: end.kind)
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_ended_export_leaves_no_checkpoint_and_no_helper(node: Node, end: Message, is_flushed: bool) -> None:
+    export = ExportSnapshot(name="export-1", pieces=1)
+    assert SpawnHelper("snapshot_exporter") in node.turn(export, EXPORTER_STARTED)
+    if is_flushed:
+        assert sent(node.run_background(), ExportSnapshot) == [export]
+    effects = node.turn(end)
+    while node.background:
+        effects += node.run_background()
+    assert list((node.root / "snapshots").iterdir()) == []
+    assert len(sent(effects, ExportFailed if isinstance(end, HelperEnded) else StopActor)) == 1
+    assert SpawnHelper("snapshot_exporter") in node.turn(ExportSnapshot(name="export-2", pieces=1))
+
+
+def test_exports_share_one_helper_and_wait_for_its_start(node: Node) -> None:
+    exports = [ExportSnapshot(name=f"export-{number}", pieces=1) for number in (1, 2)]
+    assert node.turn(*exports).count(SpawnHelper("snapshot_exporter")) == 1
+    assert not sent(node.run_background() + node.run_background(), ExportSnapshot)
+    assert sent(node.turn(EXPORTER_STARTED), ExportSnapshot) == exports
+    assert not sent(node.turn(DropExport(name="export-1")), StopActor)
 
 
 def test_failed_snapshot_is_reported_without_index(node: Node) -> None:

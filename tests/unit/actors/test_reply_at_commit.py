@@ -236,7 +236,7 @@ def test_requests_of_a_dead_gateway_that_await_an_entry_are_dropped(node: Node) 
     entry = node.puts(b"new")
     old = [
         SubscribeEvents(incarnation=GATEWAY, session=1, previous=True),
-        ExportSnapshot(incarnation=GATEWAY, export_number=1),
+        ExportSnapshot(name="export-1", pieces=1),
     ]
     node.turn(AwaitEntry(index=entry.index), *old, source=GATEWAY_SOURCE)
     node.turn(lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(GATEWAY + 1)))

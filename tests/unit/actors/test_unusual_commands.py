@@ -21,7 +21,7 @@ from protocol.messages.raft_applier import ApplyEntries, OpenStore, OwnLeadershi
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from storage.snapshot_file import etcd_buckets
+from storage.snapshot_file import etcd_file
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -139,5 +139,5 @@ def test_commands_with_random_fields_are_answered(seed: int) -> None:
         kind, request_class = rng.choice(list(READS.items()))
         applier.read(kind, unusual(rng, request_class))
     assert applier.actor.store is not None
-    for _, pairs in etcd_buckets(applier.actor.store.engine):
-        assert all(isinstance(value, bytes) for _, value in pairs)
+    file = etcd_file(applier.actor.store.engine)
+    assert sum(map(len, file.pieces())) == file.size

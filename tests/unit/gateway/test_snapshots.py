@@ -1,16 +1,16 @@
 """The RPC `Maintenance.Snapshot` at the gateway."""
 
 import hashlib
-import weakref
 
 import pytest
 from core_parts import INCARNATION, make_core, mark_caught_up
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.streams import HIGH_WATER_BYTES, StreamHead
-from actors.gateway.services.maintenance.snapshot import BLOB_BYTES, PIECE_BYTES, SNAPSHOT, STREAMS_MAX
+from actors.gateway.services.maintenance.snapshot import BLOB_BYTES, SNAPSHOT, STALLED_MS, STREAMS_MAX, WINDOW_PIECES
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
+from actors.snapshot_export import PIECE_BYTES
 from protocol.errors import ErrorCode
 from protocol.message import LocalMessage
 from protocol.messages import gateway_applier, lifecycle
@@ -21,7 +21,7 @@ NOW = Millis(0)
 
 
 class Saver:
-    """A client that reads a snapshot, and the applier that exports it."""
+    """A client that reads a snapshot, and the helper that exports it."""
 
     def __init__(self, gateway: Gateway, call_id: int, file: bytes, *, slow: bool = False) -> None:
         self.gateway = gateway
@@ -29,7 +29,8 @@ class Saver:
         self.file = file
         self.slow = slow
         self.held = 0
-        self.export_number = 0
+        self.name = ""
+        self.exported_bytes = 0
         self.messages: list[rpc.SnapshotResponse] = []
         self.outcome: ErrorCode | None = None
         self.asked: list[str] = []
@@ -51,18 +52,15 @@ class Saver:
     def _serve(self, message: object) -> None:
         assert isinstance(message, LocalMessage)
         self.asked.append(message.kind)
-        if isinstance(message, gateway_applier.ExportSnapshot):
-            assert message.incarnation == INCARNATION
-            self.export_number = message.export_number
-            self._tell(gateway_applier.SnapshotExported(export_number=message.export_number, spool=self._export()))
-
-    def _export(self) -> str | None:
-        if not self.file:
-            return None
-        directory = self.gateway.spools.directory
-        path = directory.new_path()
-        directory.disk.open(path, create=True).write_at(0, self.file)
-        return path
+        if isinstance(message, gateway_applier.ExportSnapshot | gateway_applier.ContinueExport):
+            self.name = message.name
+            if not self.file:
+                self._tell(gateway_applier.ExportFailed(name=self.name))
+            for at in range(self.exported_bytes, len(self.file), PIECE_BYTES)[: message.pieces]:
+                data = self.file[at : at + PIECE_BYTES]
+                self.exported_bytes += len(data)
+                remaining = len(self.file) - self.exported_bytes
+                self._tell(gateway_applier.ExportPiece(name=self.name, data=data, remaining_bytes=remaining))
 
     def _tell(self, message: LocalMessage) -> None:
         self.gateway.handle(message, Source("applier"), NOW)
@@ -90,7 +88,7 @@ def gateway() -> Gateway:
 
 @pytest.mark.parametrize("size", [4096, BLOB_BYTES, PIECE_BYTES, PIECE_BYTES + 4096, 3 * HIGH_WATER_BYTES + 8192])
 def test_snapshot_is_the_file_followed_by_its_sha256(gateway: Gateway, size: int) -> None:
-    """Messages have 32 KiB and the number of remaining bytes; then the file is deleted."""
+    """Messages have 32 KiB and the number of remaining bytes; then the checkpoint is deleted."""
     file = bytes(range(256)) * (size // 256)
     saver = Saver(gateway, 1, file).run()
     blobs = [message.blob for message in saver.messages]
@@ -106,7 +104,7 @@ def test_slow_client_delays_the_next_piece(gateway: Gateway) -> None:
     file = bytes(4 * HIGH_WATER_BYTES)
     saver = Saver(gateway, 1, file, slow=True).run()
     assert saver.outcome is None
-    assert saver.held < HIGH_WATER_BYTES + 2 * PIECE_BYTES
+    assert saver.exported_bytes <= HIGH_WATER_BYTES + WINDOW_PIECES * PIECE_BYTES < len(file)
     while saver.outcome is None:
         before = len(saver.messages)
         saver.catch_up()
@@ -115,12 +113,22 @@ def test_slow_client_delays_the_next_piece(gateway: Gateway) -> None:
     assert sum(len(message.blob) for message in saver.messages) == len(file) + 32
 
 
-def test_cancelled_snapshot_deletes_the_file(gateway: Gateway) -> None:
-    """The stream is the last to hold it."""
-    Saver(gateway, 1, bytes(4 * HIGH_WATER_BYTES), slow=True).run()
-    file = weakref.ref(gateway.streams._streams[1].handler._service.file.source)
+def test_cancelled_snapshot_drops_its_checkpoint(gateway: Gateway) -> None:
+    saver = Saver(gateway, 1, bytes(4 * HIGH_WATER_BYTES), slow=True).run()
     gateway.streams.cancel(1)
-    assert file() is None
+    assert saver.run().asked[-1] == "DropExport"
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_only_a_stalled_client_loses_its_checkpoint(gateway: Gateway, reads: bool) -> None:
+    saver = Saver(gateway, 1, bytes(16 * HIGH_WATER_BYTES), slow=True).run()
+    gateway.wake(Millis(STALLED_MS - 1))
+    assert saver.run().outcome is None
+    if reads:
+        saver.catch_up()
+    gateway.wake(Millis(STALLED_MS))
+    saver.run()
+    assert (saver.outcome, "DropExport" in saver.asked) == ((None, False) if reads else (ErrorCode.TIMEOUT, True))
 
 
 def test_snapshot_over_the_limit_is_refused(gateway: Gateway) -> None:
@@ -132,7 +140,7 @@ def test_snapshot_over_the_limit_is_refused(gateway: Gateway) -> None:
 
 
 def test_failed_snapshot_ends_with_an_error_and_without_digest(gateway: Gateway) -> None:
-    """The applier restarts before the file is written, or its disk is full."""
+    """The applier restarts before the first piece, or its checkpoint fails."""
     saver = Saver(gateway, 1, bytes(4096))
     gateway.end_turn(NOW)
     gateway.handle(lifecycle.ActorStarted(actor="applier", incarnation=INCARNATION), Source("supervisor"), NOW)

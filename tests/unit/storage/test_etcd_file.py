@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import struct
 
 import pytest
 from hypothesis import given, settings
@@ -12,12 +13,12 @@ from protocol.errors import Corruption, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Term
 from protocol.versions import V0_3
-from storage.bbolt import PAGE_BYTES, BoltFile, BoltWriter, fnv_1a
+from storage.bbolt import PAGE_BYTES, BoltFile, BoltWriter, bytes_needed, fnv_1a
 from storage.engine.engine import Engine
 from storage.leases import lease_record
 from storage.mvcc.records import ATTACHMENT, ATTACHMENT_END, KV
 from storage.mvcc.store import MvccStore
-from storage.snapshot_file import RestoredStore, StoreBuilder, etcd_buckets
+from storage.snapshot_file import RestoredStore, StoreBuilder, etcd_file
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER, StoreDriver, check_leases
@@ -28,24 +29,18 @@ def fresh_engine() -> SimEngine:
 
 
 def write(buckets: dict[bytes, dict[bytes, bytes]]) -> bytearray:
-    data = bytearray()
+    ordered = [(name, sorted(pairs.items())) for name, pairs in sorted(buckets.items())]
+    return whole(BoltWriter(ordered, sum(bytes_needed(pairs) for _, pairs in ordered)))
 
-    def write_at(at: int, piece: bytes) -> None:
-        data.extend(bytes(max(0, at + len(piece) - len(data))))
-        data[at : at + len(piece)] = piece
 
-    writer = BoltWriter(write_at)
-    for name, pairs in sorted(buckets.items()):
-        writer.begin(name)
-        for key, value in sorted(pairs.items()):
-            writer.put(key, value)
-        writer.end()
-    assert writer.finish() == len(data)
+def whole(writer: BoltWriter) -> bytearray:
+    data = bytearray(b"".join(writer.pieces()))
+    assert len(data) == writer.size
     return data
 
 
 def saved(engine: Engine) -> BoltFile:
-    return BoltFile(memoryview(bytes(write({name: dict(pairs) for name, pairs in etcd_buckets(engine)}))))
+    return BoltFile(memoryview(bytes(whole(etcd_file(engine)))))
 
 
 # --- bbolt file ------------------------------------------------------------------------------------
@@ -64,12 +59,25 @@ def test_written_buckets_are_read(buckets: dict[bytes, dict[bytes, bytes]]) -> N
     assert list(file.pairs(b"no such bucket" * 3)) == []
 
 
-def test_large_bucket_is_read_in_order() -> None:
-    """The tree has three levels, and the file's size is a multiple of the page size."""
-    wanted = {number.to_bytes(8, "big") + b"_" * 200: b"v" * (number % 900) for number in range(12_000)}
-    data = write({b"key": wanted})
-    assert len(data) % PAGE_BYTES == 0
-    assert list(BoltFile(memoryview(bytes(data))).pairs(b"key")) == sorted(wanted.items())
+@pytest.mark.parametrize("leaves", [1, 2, 101, 102, 103, 201, 202, 10_101, 10_202])
+def test_large_bucket_is_read_in_order_and_has_no_branch_with_one_child(
+    leaves: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each value fills a leaf, and wastes nearly a page."""
+    monkeypatch.setattr("storage.bbolt.LEAF_PAGES", 1)
+    wanted = [(number.to_bytes(17, "big"), bytes(PAGE_BYTES - 32)) for number in range(leaves)]
+    data = whole(BoltWriter([(b"key", wanted)], leaves * (PAGE_BYTES + 1)))
+    assert list(BoltFile(memoryview(data)).pairs(b"key")) == wanted
+    heads = [struct.unpack_from("<QHH", data, at) for at in range(0, len(data), PAGE_BYTES)]
+    assert 1 not in [count for _, flags, count in heads if flags == 1]
+
+
+def test_pairs_above_their_bound_fail_before_the_file_is_complete() -> None:
+    writer = BoltWriter([(b"key", [(b"k", bytes(9 * PAGE_BYTES))])], 0)
+    sent: list[bytes] = []
+    with pytest.raises(Corruption, match="recorded size"):
+        sent.extend(writer.pieces())
+    assert sum(map(len, sent)) < writer.size
 
 
 @settings(max_examples=300)
@@ -155,6 +163,23 @@ def test_restored_store_equals_exported_store(history: list[tuple[str, object, o
     again.finish_compaction()
     check_leases(again.store.engine)
     assert again.put(b"a").response.header.revision == store.store.revision + 1
+
+
+@pytest.mark.parametrize(("count", "value_bytes", "overhead"), [(3000, 0, 1.6), (1000, 6000, 1.06)])
+def test_snapshot_knows_its_size_without_reading_the_history(
+    count: int, value_bytes: int, overhead: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = StoreDriver(fresh_engine)
+    store.apply_requests([rpc.PutRequest(key=b"%d" % number, value=bytes(value_bytes)) for number in range(count)])
+    engine, scanned = store.store.engine, []
+    scan = engine.scan
+    monkeypatch.setattr(engine, "scan", lambda start, end: scanned.append(start[:1]) or scan(start, end))
+    writer = etcd_file(engine)
+    pieces = writer.pieces()
+    first = next(pieces)
+    assert b"r" not in scanned
+    assert len(first) + sum(map(len, pieces)) == writer.size <= overhead * store.store.size_in_use
+    assert b"r" in scanned
 
 
 def test_restored_lease_keeps_its_remaining_time(store_of_leases: StoreDriver) -> None:

@@ -7,11 +7,11 @@ from random import Random
 import pytest
 
 from actors.applier.v2_waits import V2Waits
-from actors.runtime.actor import ActorMetrics
+from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.internal_errors import InternalErrors
 from actors.snapshot_export import SnapshotExporter
 from protocol.commands import ReadKind
-from protocol.messages.gateway_applier import BeginV2Wait
+from protocol.messages.gateway_applier import BeginV2Wait, ExportSnapshot
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, Millis
 from protocol.v2 import V2Read, encode_v2_read
@@ -19,7 +19,6 @@ from storage.engine.engine import SLICE_ROWS
 from storage.hash import hash_check_slices, next_hash_check
 from storage.mvcc.reads import ReadJob, begin_read
 from storage.mvcc.status import StatusFields
-from storage.snapshot_dirs import SNAPSHOT_DIR, export_dir
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -81,13 +80,10 @@ def v2_wait(driver: StoreDriver) -> Iterator[object]:
 
 def snapshot_export(driver: StoreDriver) -> Iterator[object]:
     """Write the file for `etcdctl snapshot save`. The watchdog killed the exporter in a slice of 2 GB."""
-    disk = SimDisk(Random(1))
-    disk.make_dir(SNAPSHOT_DIR)
-    disk.make_dir(export_dir("a"))
-    exporter = SnapshotExporter(disk, lambda _path: driver.store.engine, {"name": "a"})
-    yield exporter.start(Millis(0))
-    while exporter.deadline is not None:
-        yield exporter.wake(Millis(0))
+    exporter = SnapshotExporter(lambda _path: driver.store.engine)
+    yield exporter.handle(ExportSnapshot(name="a", pieces=1000), Source("applier"), Millis(0))
+    while pieces := exporter.wake(Millis(0)):
+        yield pieces
 
 
 SCANS: dict[str, Scan] = {
