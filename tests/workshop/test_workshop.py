@@ -88,6 +88,12 @@ def test_output_can_differ_only_in_what_readers_have_of_their_own(page: str, out
     assert (ReadersValues().matched(page, output) is not None) == is_equal
 
 
+def test_outputs_of_the_pages_match_themselves() -> None:
+    """Otherwise `ACCEPTED` lacks something that `VARYING` has, which a run shows only after its time limit."""
+    for step in [step for page in (ROOT / "docs").rglob("*.md") for step in steps_of(page.read_text())]:
+        assert isinstance(step, File) or ReadersValues().matched(step.output, step.output) is not None, step
+
+
 def test_commands_use_printed_ids_and_revisions() -> None:
     """The page has those of its author."""
     values = ReadersValues()

@@ -22,8 +22,9 @@ COMMAND = re.compile(
     r"^(?:\$ ((?:.*\\\n)*.*<<'?EOF'?.*\n(?:.*\n)*?EOF|(?:.*\\\n)*.*)|(\^C))\n",
     re.MULTILINE,
 )
+TOKEN = r"[0-9a-f]{32}\.\d+\.[0-9a-f]{32}"
 VARYING = {
-    "id": r"\b(?:[0-9a-f]{32}\.\d+\.[0-9a-f]{32}|[0-9a-f]{16}|[0-9a-f]{8}|\d{17,20})\b",
+    "id": r"\b(?:" + TOKEN + r"|[0-9a-f]{16}|[0-9a-f]{8}|\d{17,20})\b",
     "revision": r"(?<=evision\" : )\d+|(?<=evision\":\")\d+|(?<=revision )\d+|(?<=Index\":)\d+",
     "term": r"(?<=Term\" : )\d+|(?<=term\":\")\d+",
     "time": r"\d{4}-\d\d-\d\d(?:T[\d:.]+(?:Z|[+-]\d\d:\d\d))?",
@@ -36,7 +37,7 @@ VARYING = {
     "text": r"\.\.\.",
 }
 ACCEPTED = VARYING | {
-    "id": r"\b(?:[0-9a-f]{12,16}|[0-9a-f]{8}|\d{16,20})\b",  # leading zeros are not printed
+    "id": r"\b(?:" + TOKEN + r"|[0-9a-f]{12,16}|[0-9a-f]{8}|\d{16,20})\b",  # leading zeros are not printed
     "revision": r"\d+",
     "term": r"\d+",
     "duration": r"\d+(?:\.\d+)? ?(?:µs|ms|s)",
