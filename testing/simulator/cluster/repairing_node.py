@@ -81,6 +81,12 @@ class SelfRepair:
         node.world.on_joined(node)
         self.has_identity, self.has_had_log, self.refusal = True, False, None
 
+    def note_promises(self) -> None:
+        """Remember what the member has promised, before its log is rolled back."""
+        node = self._node
+        log = node.world.logs.logs[node.name].memory
+        self.promises[node.member] = max(self.promises.get(node.member, (0, 0)), (log.hard_state.term, log.last))
+
     def lacks_promises(self) -> bool:
         """Return whether the log is a rolled back one, and no leader has made up for that yet."""
         node = self._node

@@ -1,5 +1,8 @@
 """Damage the data of machines: flip, cut, remove or roll back one file, or wipe or roll back the whole directory.
 
+A log that loses its end before the kernel has written `wal.end` can equal one that a power cut leaves, byte for byte.
+No member can see such damage, so it counts as a rollback.
+
 Invariant: unless the run is one for a majority, the voters without damage are a quorum when a fault hits.
 """
 
@@ -10,21 +13,27 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
 from protocol.codec import encode
 from protocol.damage import Damaged
+from protocol.errors import Corruption, StartRefused
 from protocol.messages.peer import RepairRequest
 from protocol.node import InitialCluster
 from protocol.types import NO_MEMBER, MemberId, StoreId
+from raft.configuration import founding_configuration
 from raft.quorum import majority
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR
-from testing.simulator.checks.tracked_logs import NodeLogs
+from storage.wal.writer import Wal, WalOwner
+from testing.simulator.checks.tracked_logs import LogImage, NodeLogs, same
 from testing.simulator.cluster.repairing_node import SelfRepair
+from testing.simulator.storage.power_cut_disk import SimDisk
 
 if TYPE_CHECKING:
     from testing.simulator.cluster.node import SimNode
     from testing.simulator.cluster.world import World
 
 OF_FILES: Final = ("flip", "flip", "flip", "zero_end", "truncate", "remove", "old_file")
+CUTS: Final = ("zero_end", "truncate", "old_file")
+"""These can take the end of the log, and leave no other trace."""
 KINDS: Final = (*OF_FILES, "wipe", "wipe", "no_log", "no_store", "no_store", "no_identity", "rollback", "rollback")
 PAUSES_TIMEOUTS: Final = (1.5, 3.0, 6.0)
 """A seed chooses the mean time between two faults from these."""
@@ -126,12 +135,13 @@ class DamageInjector:
         backup = self._backups.get(node.name)
         if not self._can_hit(node, kind, backup):
             return
-        if kind in ("zero_end", "truncate", "old_file"):
-            # A power cut that takes both the log's end and the note of it looks like a torn write.
-            if "wal" in node.processes and node.disk.exists(END_FILE):
+        can_hide = kind in CUTS and self._may_roll_back(node)
+        if kind in CUTS and "wal" in node.processes and node.disk.exists(END_FILE):
+            if not can_hide or self._rng.random() < 0.5:
                 node.disk.open(END_FILE).sync()
-            else:
-                kind = "flip"
+                can_hide = False
+        elif kind in CUTS and not can_hide:
+            kind = "flip"
         if node.powered:
             node.lose_power("damage")
         files, path = node.disk.files(), ""
@@ -139,6 +149,8 @@ class DamageInjector:
         self.damaged_members.add(node.member)
         if kind in OF_FILES:
             path = self._damage_file(files, kind, backup, may_hit_note=node.name not in self._impaired)
+            if can_hide:
+                self._note_hidden_loss(node, repair, files)
         elif kind == "rollback":
             assert backup is not None, "a rollback has a copy"
             files = backup.files
@@ -163,10 +175,33 @@ class DamageInjector:
             )
         return kind not in ("rollback", "old_file") or (backup is not None and not self._hits_majority)
 
+    def _may_roll_back(self, node: "SimNode") -> bool:
+        """A majority that is rolled back forgets silently, and so does a member that was the only voter."""
+        configurations = self._world.logs.configurations
+        was_alone = any(each.configuration.voters == (node.member,) for each in configurations.committed)
+        return not self._hits_majority and node.name in self._bound and not was_alone
+
+    def _note_hidden_loss(self, node: "SimNode", repair: SelfRepair, files: Files) -> None:
+        """Treat the damage as a rollback if the log in `files` looks whole, although it lacks a persisted write."""
+        world, disk = self._world, SimDisk(random.Random(0))
+        disk.replace_files(files)
+        try:
+            wal = Wal.open(
+                disk, WalOwner(world.cluster, node.member, node.store), world.config.storage.wal_segment_bytes
+            )
+        except (Corruption, StartRefused):
+            return
+        found = LogImage(
+            wal.mark.index, wal.last_index, {each.index: each.term for each in wal.recovered}, wal.hard_state
+        )
+        if not any(same(found, candidate) for candidate in world.logs.logs[node.name].possible()):
+            world.counts["damage_looks_like_rollback"] += 1
+            repair.note_promises()
+            founding = founding_configuration(node.initial_members)
+            world.logs.change_log(node.name, node.member, founding, NodeLogs(found.copy(), found))
+
     def _roll_back(self, node: "SimNode", repair: SelfRepair, backup: Backup) -> None:
-        promised = self._world.logs.logs[node.name].memory
-        earlier = repair.promises.get(node.member, (0, 0))
-        repair.promises[node.member] = max(earlier, (promised.hard_state.term, promised.last))
+        repair.note_promises()
         if backup.identity.member != node.member:
             repair.promises[backup.identity.member] = (1 << 62, 0)  # no leader sends anything to a replaced member
         self.damaged_members.add(backup.identity.member)

@@ -12,7 +12,7 @@ from actors.gateway.actor import Gateway
 from actors.runtime.actor import Actor
 from config.cluster import ClusterConfig
 from protocol.node import NodeIdentity
-from protocol.types import NO_MEMBER
+from protocol.types import NO_MEMBER, NO_STORE
 from raft import membership
 from raft.configuration import Configuration
 from raft.quorum import majority
@@ -143,17 +143,20 @@ def finish_changes(world: World, administrator: Administrator, member_list_clien
 def _at_rest(world: World, end_us: int) -> bool:
     """Return whether exactly the members run, and no learner waits for its automatic promotion.
 
-    A removed member stops when a majority of the other voters that it knows confirm its removal. If too few of them are
-    left, the operator decommissions it after `LIVE_WITHIN_TIMEOUTS`.
+    A removed member stops when a majority of the other voters that it knows confirm its removal. They answer only if it
+    knows the ids of their directories, which come with the log. If too few of them are left that it can ask, the
+    operator decommissions it after `LIVE_WITHIN_TIMEOUTS`.
     """
     last = world.logs.configurations.committed[-1].configuration
     if last.joint or any(record.auto_promote for record in last.members.values()):
         return False
     if end_us - world.now_us < time_limit_us(world, LIVE_WITHIN_TIMEOUTS):
         for node in world.nodes:
-            known = world.logs.configurations.latest(node.name).all_voters() if node.member != NO_MEMBER else ()
-            others = [voter for voter in known if voter != node.member]
-            left = [voter for voter in others if voter in last.members]
+            if node.member == NO_MEMBER:
+                continue
+            known = world.logs.configurations.latest(node.name)
+            others = [voter for voter in known.all_voters() if voter != node.member]
+            left = [voter for voter in others if voter in last.members and known.members[voter].store != NO_STORE]
             if node.member not in last.members and others and len(left) < majority(len(others)):
                 world.counts["removal_confirmed_by_too_few"] += 1
                 node.decommission()
