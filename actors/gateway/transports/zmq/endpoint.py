@@ -164,7 +164,7 @@ class ZmqEndpoint:
             socket.close(linger=0)
             raise OSError(error.errno, f"cannot listen on {self._address} for ZeroMQ clients: {error}") from error
         self._socket = socket
-        self._dispatcher.loop.add_reader(int(socket.getsockopt(zmq.FD)), self._dispatcher.run_core, self._receive)
+        self._dispatcher.loop.add_reader(int(socket.getsockopt(zmq.FD)), self._dispatcher.run_core, self._on_readable)
         self._schedule_receive()
         self._dispatcher.loop.call_later(IDLE_CHECK_S, self._forget_idle)
 
@@ -192,6 +192,10 @@ class ZmqEndpoint:
         """Receive again after sending: the descriptor is edge-triggered, and a send can consume the edge."""
         if self._socket is not None and int(self._socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
             self._schedule_receive()
+
+    def _on_readable(self) -> None:
+        if not self._receive_scheduled:  # otherwise this port would get two time slices in one iteration
+            self._receive()
 
     def _run_scheduled_receive(self) -> None:
         self._receive_scheduled = False
