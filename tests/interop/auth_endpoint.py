@@ -36,6 +36,7 @@ class AuthGrpcEndpoint(GrpcEndpoint):
         self.address = address
         self._token_form = token_form
         self.tokens: dict[str, str] = {}
+        self.waits_for_server = True
         for path, (request, response) in AUTH_METHODS.items():
             self._methods[request] = self.channel.unary_unary(
                 f"/etcdserverpb.{path}",
@@ -50,8 +51,8 @@ class AuthGrpcEndpoint(GrpcEndpoint):
     def answer_under(self, token: str, request: Message) -> Answer:
         """Make a call with the given token; "" means none."""
         metadata = [("token", token)] if token else []
-        future = self._methods[type(request)].future(request, timeout=30, wait_for_ready=True, metadata=metadata)
-        return answer_of(future)
+        method = self._methods[type(request)]
+        return answer_of(method.future(request, timeout=30, wait_for_ready=self.waits_for_server, metadata=metadata))
 
     def log_in(self, user: str, password: str) -> Answer:
         status, response = self.answer(rpc.AuthenticateRequest(name=user, password=password))

@@ -83,6 +83,7 @@ class Writer:
     def _run(self) -> None:
         endpoint = self._endpoint
         endpoint.log_in(self._user, "secret")
+        endpoint.waits_for_server = False
         for number in range(10 * WRITES):
             status, _ = endpoint.answer_as(self._user, self._request())
             if status == "UNAVAILABLE":
