@@ -13,8 +13,8 @@ from actd import ActdError, AsyncClient, CallTimedOut, Client, SavedSnapshot, Un
 from actd.snapshot import DIGEST_BYTES, SNAPSHOT_ATTEMPTS_MAX, SnapshotFile, SnapshotQueue
 from actors.snapshot_export import PIECE_BYTES
 
-STORE = b"".join(number.to_bytes(8, "big") for number in range(400_000))
-"""Larger than the flow-control window of a stream."""
+STORE = b"".join(number.to_bytes(8, "big") for number in range(1_000_000))
+"""Larger than the flow-control window of a stream, and the pieces that the gateway requests ahead."""
 DIGEST = hashlib.sha256(STORE).digest()
 
 
