@@ -72,7 +72,6 @@ _COMMON_TABLES: Final = (
 """What Hash covers besides the history."""
 
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
-ROWS_PER_SLICE: Final = 128
 _U64: Final = Struct(">Q")
 
 
@@ -194,7 +193,7 @@ def _extend(
         if main > compacted or (not is_tombstone and _kept(engine, row, main, sub, revision)):
             record = with_value(engine, row)
             crc = google_crc32c.extend(crc, hashed_bytes(record, main, sub, is_tombstone=is_tombstone))
-        if budget.is_spent_by(record):
+        if budget.is_spent_by(record, lookups=int(main <= compacted)):
             yield
     return crc
 
@@ -228,7 +227,7 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
     """Return the hash, or `INCONSISTENT_STORE`. No compaction can write while this runs."""
     crc = 0
     parts: list[bytes] = []
-    budget = SliceBudget(ROWS_PER_SLICE)
+    budget = SliceBudget(SLICE_ROWS)
     for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
         version = trailer(row)
         superseded = 0
@@ -244,7 +243,7 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
             is_live = version.kind != TOMBSTONE and not superseded
             if row not in forms or (is_live and engine.get(KV + record_key(row)) not in forms):
                 return INCONSISTENT_STORE
-        if budget.is_spent_by(record):
+        if budget.is_spent_by(record, lookups=2):
             crc = int(google_crc32c.extend(crc, b"".join(parts)))
             parts.clear()
             yield

@@ -18,6 +18,8 @@ from storage.engine.disk import Disk, DiskFile
 SPOOL_DIR: Final = "spool"
 IN_MEMORY_BYTES_MAX: Final = 2 * 1024 * 1024
 """A response up to this size needs no file. It is above the default size of the largest value."""
+_WRITE_BYTES_MIN: Final = 128 * 1024
+"""Less than a slice, so that no turn writes what several have read."""
 WHOLE_BYTES_MAX: Final = 48 * 1024 * 1024
 FREE_BYTES_MIN: Final = 128 * 1024 * 1024
 """Room for the next file of the log, and for a flush of the store."""
@@ -181,7 +183,7 @@ class Spool:
         if self.size > self._bytes_max:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         self._pieces.append(piece)
-        if self.size - self._written > IN_MEMORY_BYTES_MAX:
+        if self.size - self._written > (IN_MEMORY_BYTES_MAX if self._file is None else _WRITE_BYTES_MIN):
             self._flush()
 
     def finish(self) -> bytes | str:
@@ -201,9 +203,9 @@ class Spool:
 
     def discard(self) -> None:
         """Delete what was written."""
-        self._pieces, self._file = [], None
         if self._path is not None:
-            self._directory.remove(self._path)
+            self._directory.remove(self._path)  # first, so that the file is freed by its close, which does not block
+        self._pieces, self._file = [], None
 
     def _flush(self) -> None:
         directory = self._directory

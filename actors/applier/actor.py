@@ -14,9 +14,10 @@ from typing import Final
 from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.lessor import LeaseRequests, Lessor
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
+from actors.applier.pace import BulkWork, Pace
 from actors.applier.reads import ReadQueue, answered
 from actors.applier.v2_waits import V2Waits
-from actors.runtime.actor import ActorMetrics, Source
+from actors.runtime.actor import ActorMetrics, Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
@@ -48,6 +49,7 @@ from protocol.messages.lifecycle import ActorStarted, StopActor
 from protocol.messages.raft_applier import (
     ApplyEntries,
     CheckpointFlushed,
+    CompactionFlushed,
     EntriesApplied,
     InstallSnapshot,
     OpenStore,
@@ -79,14 +81,16 @@ REPORT_DELAY_MS: Final = 100
 """The applier reports to raft after this many entries or bytes, or after this delay. raft needs the report only for
 its limits, and one wake-up of raft per entry would be the largest cost of a single put."""
 
-CONVERSION_PAUSE_MS: Final = 10
+CONVERSION_PAUSE_MS: Final = 3
 """Time between two slices of a conversion. Without it RocksDB would fall behind, and then stop all writes."""
+COMPACTION_SLICES_PER_FLUSH: Final = 5000
+"""A crash loses this much of a compaction: a few seconds. Its deletions are so small that they fill no memtable."""
 
 SLOW_APPLY_S: Final = 0.1
 """etcd's default of --warning-apply-duration."""
 _ALARM: Final = "etcd_debugging_server_alarms{"
 
-BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointFlushed, TableDefragmented)
+BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointFlushed, CompactionFlushed, TableDefragmented)
 """Results of background jobs; other messages may wait for them."""
 
 
@@ -259,7 +263,7 @@ def _measure_work(store: MvccStore, metrics: ActorMetrics) -> None:
 
 
 class ApplierActor:
-    """Applies entries and serves reads. Long reads and compactions run in `wake`, one slice at a time."""
+    """Applies entries and serves reads. Bulk work runs in `wake`, in slices."""
 
     def __init__(
         self,
@@ -290,13 +294,25 @@ class ApplierActor:
         self._hash_checks = HashChecks(self._errors)
         self._defragmentation = Defragmentation()
         self._checkpoints = Checkpoints(self._require_store, disk)
+        self._pace = Pace(self._bulk_work())
+        self.compaction_slices_per_flush = COMPACTION_SLICES_PER_FLUSH
+        self._unflushed_slices = 0
         self._auth_known_to = Incarnation(0)
         """The incarnation of the gateway that has received the authentication state."""
-        self._conversion_due = Millis(0)
         self._now = Millis(0)
         self._source = Source("none")
         self._handlers: Handlers[[], list[Effect]] = Handlers()
         self._add_handlers(self._handlers)
+
+    def _bulk_work(self) -> list[BulkWork]:
+        hash_checks = self._hash_checks
+        return [
+            BulkWork(self._reads.has_work, self._advance_reads, is_upkeep=False),
+            BulkWork(self._v2_waits.has_work, self._v2_waits.advance, is_upkeep=False),
+            BulkWork(lambda _store: hash_checks.busy, lambda _store: hash_checks.advance(), is_upkeep=True),
+            BulkWork(self._may_compact, self._advance_compaction, is_upkeep=True),
+            BulkWork(self._may_convert, self._advance_conversion, is_upkeep=True, pause_ms=CONVERSION_PAUSE_MS),
+        ]
 
     def _add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
         handlers.add(ApplyEntries, self._on_apply_entries)
@@ -310,6 +326,7 @@ class ApplierActor:
         handlers.add(UpkeepRefused, self._on_upkeep_refused)
         handlers.add(StoreFlushed, self._on_store_flushed)
         handlers.add(CheckpointFlushed, self._on_checkpoint_flushed)
+        handlers.add(CompactionFlushed, self._on_compaction_flushed)
         handlers.add(TableDefragmented, self._on_table_defragmented)
         handlers.add(InstallSnapshot, self._on_install_snapshot)
         handlers.add(SubscribeEvents, self._on_watch_message)
@@ -331,15 +348,8 @@ class ApplierActor:
         store = self.store
         if store is None or self._stopped:
             return None
-        if self._v2_waits.has_work(store):
-            return self._now
-        if self._hash_checks.busy or self._reads.has_work(store) or self._may_compact(store):
-            return self._now
-        due = self._reports.deadline(store.applied)
-        if self._may_convert(store) and (due is None or self._conversion_due < due):
-            due = max(self._conversion_due, self._now)
-        lessor_due = self._leases.deadline
-        return due if lessor_due is None or (due is not None and due <= lessor_due) else lessor_due
+        due = earlier(self._reports.deadline(store.applied), self._leases.deadline)
+        return earlier(due, self._pace.deadline(store, self._now))
 
     def start(self, now: Millis) -> list[Effect]:
         """Return no effects: raft sends `OpenStore` later."""
@@ -369,23 +379,14 @@ class ApplierActor:
         return effects
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Run one slice of each long task."""
+        """Run the bulk work of this turn, and the lessor's timers."""
         if self._stopped or self.store is None:
             return []
         effects: list[Effect] = []
         try:
-            if self._reads.has_work(self.store):
-                effects += self._reads.advance(self.store, self._status_fields())
-            if self._v2_waits.has_work(self.store):
-                effects += self._v2_waits.advance(self.store)
-            if self._hash_checks.busy:
-                effects += self._hash_checks.advance()
+            self._pace.run(self.store, now, effects)
             if self._reads.defragmentations and not self._defragmentation.is_running:
                 effects.append(self._defragment(self.store))
-            if self._may_compact(self.store):
-                self._advance_compaction(self.store, effects)
-            if self._may_convert(self.store) and now >= self._conversion_due:
-                effects += self._advance_conversion(self.store, now)
             if self._leases.deadline is not None and now >= self._leases.deadline:
                 effects += self._leases.advance(self.store, now)
         except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
@@ -397,6 +398,7 @@ class ApplierActor:
         store = self.store
         if store is None or self._stopped:
             return []
+        self._pace.end_turn()
         effects: list[Effect] = []
         if self._event_publisher.active:
             try:
@@ -469,6 +471,7 @@ class ApplierActor:
         effects: list[Effect] = []
         leads = self._leases.lessor.leader_term is not None
         reports, clock = self._reports, store.engine.timings.clock
+        first_began = clock()
         for entry in message.entries:
             began = clock()
             reports.unreported_bytes += len(entry.data)
@@ -499,6 +502,7 @@ class ApplierActor:
                     ),
                 )
             )
+        self._pace.served(self._now, clock() - first_began)
         if store.has_hash_checks:
             effects += self._hash_checks.on_applied(store)
         if self._held_until_applied:
@@ -528,6 +532,7 @@ class ApplierActor:
                 revision=Revision(0),
             )
             return [Send("gateway", nothing)]
+        self._pace.served(self._now, 0.0)
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
         effects = [self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())]
@@ -551,6 +556,9 @@ class ApplierActor:
         self._reads.drop(message.tickets)
         return []
 
+    def _advance_reads(self, store: MvccStore) -> list[Effect]:
+        return self._reads.advance(store, self._status_fields())
+
     def _oldest_needed(self, store: MvccStore) -> int:
         return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._now))
 
@@ -560,18 +568,27 @@ class ApplierActor:
         needed = self._oldest_needed(store)
         return needed == store.compacted or store.cursor <= needed
 
-    def _advance_compaction(self, store: MvccStore, effects: list[Effect]) -> None:
+    def _advance_compaction(self, store: MvccStore) -> list[Effect]:
+        effects: list[Effect] = []
         for wait in store.compact_step(SLICE_ROWS, self._oldest_needed(store)):
             ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
             effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
         if not store.compacting:
             effects.append(Log("info", "compaction_finished", {"revision": store.finished}))
+        self._unflushed_slices += 1
+        if self._unflushed_slices >= self.compaction_slices_per_flush and not self._held_for_job:
+            self._unflushed_slices = 0
+            effects += self._checkpoints.flush(CompactionFlushed())
+        return effects
+
+    def _on_compaction_flushed(self, _message: CompactionFlushed) -> list[Effect]:
+        self._checkpoints.flushing -= 1
+        return self._handle_after_background()
 
     def _may_convert(self, store: MvccStore) -> bool:
         return store.converting and not self._has_job
 
-    def _advance_conversion(self, store: MvccStore, now: Millis) -> list[Effect]:
-        self._conversion_due = Millis(now + CONVERSION_PAUSE_MS)
+    def _advance_conversion(self, store: MvccStore) -> list[Effect]:
         store.conversion.step(SLICE_ROWS)
         if store.converting or not store.conversion.moved_bytes:
             return []

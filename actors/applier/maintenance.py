@@ -85,16 +85,16 @@ class Checkpoints:
         self._store = store
 
     def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
-        handlers.add(FlushStore, lambda _message: self._flush(StoreFlushed(durable=self._store().applied)))
+        handlers.add(FlushStore, lambda _message: self.flush(StoreFlushed(durable=self._store().applied)))
         handlers.add(BuildSnapshot, lambda message: self._begin(message.name))
         handlers.add(DropSnapshot, lambda message: self._delete(message.name))
         handlers.add(CheckpointDeleted, lambda _message: [])
         self.exports.add_handlers(handlers)
 
     def _begin(self, name: str) -> list[Effect]:
-        return self._flush(CheckpointFlushed(name=name), "build_snapshot")
+        return self.flush(CheckpointFlushed(name=name), "build_snapshot")
 
-    def _flush(self, result: Message, label: str = "flush_store") -> list[Effect]:
+    def flush(self, result: Message, label: str = "flush_store") -> list[Effect]:
         """Return the job that makes all applied entries durable, and ends with `result`."""
         store = self._store()
         store.save_counts()

@@ -15,7 +15,7 @@ from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import CallAnswered, ReadsServed, ResumeCall, Ticket
 from protocol.types import Incarnation, Revision
-from storage.engine.engine import RANGE, RANGE_REFUSED
+from storage.engine.engine import RANGE, RANGE_REFUSED, SLICE_BYTES
 from storage.mvcc.apply import Result
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.postponed import ROOM_BYTES
@@ -27,10 +27,11 @@ from storage.spool import IN_MEMORY_BYTES_MAX, Spool, SpoolDirectory
 
 EAGER_JOBS_MAX: Final = 2
 """While fewer jobs run, a new one does not wait for the gateway, so that a lone client loses no time."""
-DISCARDED_READS_MAX: Final = 16
+LARGE_BYTES_MIN: Final = 64 * 1024
+BATCH_SLICES_MAX: Final = 4
 BATCH_S_MAX: Final = 0.05
-"""A read must be tried to find out whether it is short. After this many long ones of a batch, or after this time, only
-gets are tried."""
+"""A read must be tried to find out whether it is short. When the long reads of a batch and its large responses add up
+to this many slices, or after this time, only gets are tried."""
 _PENDING: Final = int(ErrorCode.PENDING)
 _QUEUED: Final = int(ErrorCode.QUEUED)
 
@@ -87,25 +88,25 @@ class ReadQueue:
         """Return the results of a batch of reads."""
         results: list[Result] = []
         header = store.header(store.revision)
-        size = discarded = refused = later = 0
+        size = bulk_bytes = refused = later = 0
         timings = store.engine.timings
         began = timings.clock()
         begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
         for position, (kind, body) in enumerate(commands):
             code = _QUEUED
-            is_tried = (discarded < DISCARDED_READS_MAX and timings.clock() - began < BATCH_S_MAX) or plain_key(body)
-            if is_tried and size <= ROOM_BYTES:
+            has_time = bulk_bytes < BATCH_SLICES_MAX * SLICE_BYTES and timings.clock() - began < BATCH_S_MAX
+            if (has_time or plain_key(body)) and size <= ROOM_BYTES:
                 result = self._first_slice(begin, store, kind, body, header, status)
                 if not isinstance(result, ReadJob) and len(result[1]) <= IN_MEMORY_BYTES_MAX:
                     size += len(result[1])
+                    bulk_bytes += len(result[1]) if len(result[1]) >= LARGE_BYTES_MIN else 0
                     results.append(result)
                     refused += result[0] != 0
                     continue
+                bulk_bytes += SLICE_BYTES
                 if len(self._jobs) < EAGER_JOBS_MAX or (isinstance(result, ReadJob) and result.deferred):
                     self._start_read(store, (incarnation, batch_number, position), (kind, body), result)
                     code = _PENDING
-                else:
-                    discarded += 1
             later += 1
             results.append((code, b""))
         took_s = timings.clock() - began

@@ -18,7 +18,7 @@ from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.gateway_applier import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.v2 import V2_REMOVALS, V2Error, V2ErrorCode, is_root, parent_of
-from storage.engine.engine import SLICE_ROWS
+from storage.engine.engine import LOOKUP_ROWS, SLICE_ROWS
 from storage.mvcc.records import log_key
 from storage.mvcc.store import MvccStore
 from storage.v2.apply import V2Response
@@ -150,7 +150,7 @@ class V2Waits:
             if event is not None and concerns(event, wait.path, recursive=wait.recursive):
                 effects.append(_event_answer((number,), event, store))
                 return
-            if rows == SLICE_ROWS:
+            if rows * LOOKUP_ROWS >= SLICE_ROWS:
                 self._searching[number] = wait._replace(main=main, sub=sub + 1)
                 return
         if not self._parked:
@@ -172,7 +172,7 @@ class V2Waits:
         last_main = self._next_main
         ordered: list[_Group] = []
         for rows, (main, _, event) in enumerate(read_events(store.engine, last_main, 0, store.revision)):
-            if rows >= SLICE_ROWS and main != last_main:
+            if rows * LOOKUP_ROWS >= SLICE_ROWS and main != last_main:
                 self._next_main = main
                 return
             last_main = self._next_main = main

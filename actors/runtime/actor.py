@@ -20,6 +20,11 @@ Sample = tuple[str, dict[str, str], float | Distribution]
 """Name, labels and value of a metric that is collected at a scrape."""
 
 
+def earlier(first: Millis | None, second: Millis | None) -> Millis | None:
+    """Return the earlier of two deadlines, of which each can be missing."""
+    return first if second is None or (first is not None and first < second) else second
+
+
 class ActorMetrics:
     """Counters, gauges and histograms by Prometheus name, with labels if there are any: `name{To="1f"}`.
 

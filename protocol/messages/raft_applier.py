@@ -118,6 +118,10 @@ class CheckpointFlushed(LocalMessage):
     name: str
 
 
+class CompactionFlushed(LocalMessage):
+    """From the applier's background thread to the applier: the progress of the compaction is durable."""
+
+
 class SnapshotBuilt(LocalMessage):
     """The checkpoint `name` has everything up to `index`; None if it failed, and the log says why."""
 

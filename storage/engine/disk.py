@@ -10,6 +10,7 @@ disk.
 import errno
 import os
 import shutil
+from _thread import start_new_thread
 from collections.abc import Callable
 from pathlib import Path
 from time import perf_counter
@@ -17,6 +18,7 @@ from typing import Any, Final, Protocol
 
 from protocol.errors import DiskFailed
 
+_FREED_AT_ONCE_BYTES_MAX: Final = 8 << 20
 DISK_HINTS: Final = {
     errno.ENOSPC: "the disk is full: make room, then start this node again",
     errno.EDQUOT: "the quota of this user is used up: make room, then start this node again",
@@ -177,7 +179,13 @@ class PosixFile:
             self._observe_sync(perf_counter() - began)
 
     def close(self) -> None:
-        os.close(self._descriptor)
+        """Close the file. That frees one without a name, for about 0.1 ms per MB, so a thread closes a large one."""
+        status = os.fstat(self._descriptor)
+        if status.st_nlink == 0 and status.st_size > _FREED_AT_ONCE_BYTES_MAX:
+            # `Thread.start` waits for the thread and takes locks, and the garbage collector can call this anywhere.
+            start_new_thread(os.close, (self._descriptor,))
+        else:
+            os.close(self._descriptor)
 
     def _refuse_after_failed_sync(self) -> None:
         if self._sync_failed:

@@ -12,9 +12,12 @@ last `flush`.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Protocol
+from collections.abc import Callable, Generator, Iterable, Iterator
+from heapq import merge
+from itertools import islice
+from typing import Any, Final, Protocol, TypeVar
 
+T = TypeVar("T")
 ProgressCallback = Callable[[], None]
 """Called while work makes progress."""
 PROGRESS_ROWS: Final = 1000
@@ -35,10 +38,12 @@ OBSERVATIONS_MAX: Final = 10_000
 
 SLICE_ROWS: Final = 500
 """Small rows per slice of a long read or a compaction; about 0.5 ms."""
-SLICE_BYTES: Final = 1000 * 1024
+SLICE_BYTES: Final = 250 * 1024
 """Bytes of large rows per slice."""
 ROW_BYTES: Final = SLICE_BYTES // SLICE_ROWS
 """A row counts as one more for each of this number of bytes."""
+LOOKUP_ROWS: Final = 4
+"""A row for which another one is looked up or deleted counts as this many more."""
 
 
 def no_report() -> None:
@@ -151,17 +156,38 @@ class SliceBudget:
 
     def __init__(self, rows: int) -> None:
         self._rows = rows
-        self._spent = 0
+        self.spent = 0
+        """What the current slice has cost so far, in small rows."""
 
-    def is_spent_by(self, row: bytes | None) -> bool:
-        """Count a row, which is None if it was skipped. Return whether it ends its slice."""
-        self._spent += 1 if row is None else row_cost(len(row))
-        if self._spent < self._rows:
+    def is_spent_by(self, row: bytes | None, lookups: int = 0) -> bool:
+        """Count a row, which is None if it was skipped, and its lookups. Return whether it ends its slice."""
+        self.spent += (1 if row is None else row_cost(len(row))) + lookups * LOOKUP_ROWS
+        if self.spent < self._rows:
             return False
-        self._spent = 0
+        self.spent = 0
         return True
 
 
 def further_steps(size_bytes: int) -> list[None]:
     """Return what a generator yields after a row of this size, if its caller counts each item as a small row."""
     return [None] * (size_bytes // ROW_BYTES)
+
+
+def sorted_in_slices(
+    items: list[T], key: Callable[[T], Any], *, reverse: bool = False, limit: int = 0, item_bytes: int = 0
+) -> Generator[None, None, list[T]]:
+    """Return what `sorted` returns, or its first `limit` items. `key` reads about `item_bytes` of each."""
+    count = max(1, SLICE_ROWS // row_cost(item_bytes))
+    limit = limit or len(items)
+    runs: list[list[T]] = []
+    for at in range(0, len(items), count):
+        runs.append(sorted(items[at : at + count], key=key, reverse=reverse)[:limit])
+        if count >= len(items):
+            return runs[0]
+        yield
+    merged: list[T] = []
+    in_order = islice(merge(*runs, key=key, reverse=reverse), limit)
+    while part := list(islice(in_order, 1 + count // 2)):
+        merged += part
+        yield
+    return merged

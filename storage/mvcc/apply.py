@@ -137,7 +137,7 @@ class CommandHandlers:
 
     def _run(self, origin: Origin, kinds_and_bodies: list[Any], *, encode: bool) -> list[Result]:
         results: list[Result] = []
-        self._room.left = self.room_bytes if encode else 0
+        self._room = Room(self.room_bytes if encode else 0)
         handlers = self._unchecked_commands
         pairs = iter(kinds_and_bodies)
         for kind, body in zip(pairs, pairs, strict=True):

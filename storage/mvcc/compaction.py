@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from protocol.commands import Origin
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Revision
-from storage.engine.engine import Engine, row_cost
+from storage.engine.engine import LOOKUP_ROWS, Engine, row_cost
 from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes
 from storage.mvcc.records import STUB, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.mvcc.stamps import delete_stamps
@@ -82,7 +82,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
         if version.previous_main:
             dropped = _drop(engine, changes, key, version.previous_main, version.previous_sub)
             if dropped is not None:
-                walked += row_cost(len(dropped)) - 1
+                walked += row_cost(len(dropped)) + LOOKUP_ROWS
                 freed_bytes += record_bytes(dropped) + LOG_KEY_BYTES
                 freed_revisions += 1
         if is_tombstone:

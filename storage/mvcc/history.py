@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from protocol.errors import Corruption
-from storage.engine.engine import Engine
+from storage.engine.engine import SLICE_BYTES, SLICE_ROWS, Engine, row_cost
 from storage.key_ranges import KeyRanges
 from storage.mvcc.records import frame, log_key, main_and_sub, parse_log_key, record_key, trailer
 from storage.mvcc.values import with_value
 
-HISTORY_ROWS_MAX: Final = 1000
-"""Limit for the revisions that one slice scans; a few milliseconds."""
-HISTORY_BYTES_MAX: Final = 512 * 1024
+HISTORY_ROWS_MAX: Final = SLICE_ROWS
+"""Limit for the small revisions that one slice scans."""
+HISTORY_BYTES_MAX: Final = SLICE_BYTES
 """A slice ends with the event that reaches this size; the pair that an event replaced counts too."""
 
 
@@ -46,12 +46,13 @@ def read_history(
     """Return the records for `ranges` from the main and sub-revision `begin` up to `revision`, at most one slice."""
     records: list[bytes] = []
     pairs: list[bytes] = []
-    size = last_main = 0
-    for rows, (row_key, record) in enumerate(engine.scan(log_key(*begin), log_key(revision + 1, 0))):
+    rows = size = last_main = 0
+    for row_key, record in engine.scan(log_key(*begin), log_key(revision + 1, 0)):
         row_main, row_sub = parse_log_key(row_key)
         if rows >= HISTORY_ROWS_MAX or size >= HISTORY_BYTES_MAX:
             return HistorySlice(records, pairs, row_main, row_sub if row_main == last_main else 0)
         last_main = row_main
+        rows += row_cost(len(record))
         if ranges.contains(record_key(record)):
             records.append(with_value(engine, record))
             size += len(records[-1])

@@ -13,19 +13,22 @@ from typing import Final
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import RESPONSE_BYTES_MAX
 from protocol.varint import varint
+from storage.engine.engine import SLICE_ROWS
 
 ROOM_BYTES: Final = 4 * 1024 * 1024
 """Bytes of the responses of one entry, or of one txn that only reads, that are made at once."""
+ROOM_ROWS: Final = 2 * SLICE_ROWS
 
 Slices = Generator[bytes | None, None, bytes]
 """A read that pauses after each slice. It yields the next piece of its response or None, and returns the last piece."""
 
 
 class Room:
-    """The bytes that are left for responses which are made at once."""
+    """What is left for responses which are made at once: bytes, and the rows that their ranges can read."""
 
     def __init__(self, size_bytes: int) -> None:
         self.left = size_bytes
+        self.rows_left = ROOM_ROWS
 
     def take(self, size: int) -> bool:
         """Subtract `size` bytes and return True, or return False if there are fewer."""
@@ -52,11 +55,11 @@ class Postponed:
         size = 0
         slices = self.read()
         while True:
+            yield None  # also before the first slice: a txn has many parts, which can each be nearly a slice
             try:
                 size = _checked(size + len(next(slices) or b""))
             except StopIteration as stop:
                 return size + len(stop.value)
-            yield None
 
 
 Encoded = bytes | Postponed

@@ -10,7 +10,7 @@ must not compact beyond that revision; a page is not empty while the range has m
 has.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -18,8 +18,9 @@ from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import RangeRequest
 from protocol.varint import varint
-from storage.engine.engine import SLICE_ROWS, SliceBudget, further_steps
-from storage.mvcc.key_count import KeyCount
+from storage.engine.engine import SLICE_ROWS, SliceBudget, further_steps, sorted_in_slices
+from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount
+from storage.mvcc.listings import Listings
 from storage.mvcc.postponed import Slices
 from storage.mvcc.records import (
     KV,
@@ -52,7 +53,7 @@ SORTED_BYTES_MAX: Final = 64 * 1024 * 1024
 _LOG_COUNT_REVISIONS_MAX: Final = 2_000
 """Up to this many revisions back, a count scans the revisions since then; for older revisions it scans the range."""
 _SERIALIZABLE: Final = b"\x38\x01"
-_TOP_ROWS_SLACK: Final = 1_000
+_TOP_ROWS_SLACK: Final = SLICE_ROWS // 2
 Position = tuple[int, int]
 """The main and sub-revision of the first change that a read does not see."""
 
@@ -67,6 +68,8 @@ class View(NamedTuple):
     keys: KeyCount
     revision: int
     compacted: int
+    listings: Listings | None = None
+    """None within a txn, whose revision is not complete."""
 
 
 def check_range_shape(request: RangeRequest) -> None:
@@ -92,10 +95,13 @@ def check_revision_in_txn(wanted: int, current: int, compacted: int) -> None:
         raise ClientError(ErrorCode.COMPACTED)
 
 
-def range_slices(request: RangeRequest, view: View, header: bytes, before: Position | None = None) -> Slices:
+def range_slices(
+    request: RangeRequest, view: View, header: bytes, before: Position | None = None, budget: SliceBudget | None = None
+) -> Slices:
     """Return the serialized RangeResponse for `request`, in slices.
 
-    A request without a revision reads the present state, or with `before` the state before that change.
+    A request without a revision reads the present state, or with `before` the state before that change. A
+    caller that gives `budget` can see there what a read of one slice has cost.
 
     Raises:
         ClientError: the request is refused.
@@ -107,25 +113,30 @@ def range_slices(request: RangeRequest, view: View, header: bytes, before: Posit
         before = (request.revision + 1, 0)
     if before is not None and before[0] > view.revision:
         before = None
-    if request.count_only:
-        count = yield from _count(view, start, end, before)
-        return header + range_tail(False, count)
     if end is not None and end <= start:
         return header
+    budget = budget or SliceBudget(SLICE_ROWS)
+    if request.count_only:
+        count = yield from _count(view, start, end, before, budget)
+        return header + range_tail(False, count)
     plan = _plan(request, is_present=before is None)
     if before is None:
         records = current_records(view.reader, start, end, reverse=plan.reverse)
     else:
         records = records_at(view.reader, start, end, before)
-    scan = _Scan(view.reader, request, plan, header)
+    scan = _Scan(view.reader, request, plan, header, budget)
     for piece in scan.in_key_order(records) if plan.sort_target < 0 else scan.in_sort_order(records):
         if plan.fetch and before is None and scan.count < 0:
             # Count before the first yield, because the current revision can change afterwards.
-            scan.count = view.keys.count(view.reader, start, end)
+            count = yield from _count(view, start, end, None, budget)
+            scan.count = count
         yield piece
     count = scan.count
     if count < 0:
-        count = yield from _count(view, start, end, before)
+        count = yield from _count(view, start, end, before, budget)
+    if scan.last_row and view.listings is not None and not (plan.filtered or plan.reverse):
+        position = before or (view.revision + 1, 0)
+        view.listings.add(record_key(scan.last_row) + b"\x00", end, position, count - request.limit)
     scan.frames.append(range_tail(scan.more, count))
     return b"".join(scan.frames)
 
@@ -163,12 +174,15 @@ def _plan(request: RangeRequest, *, is_present: bool) -> _Plan:
 class _Scan:
     """Turns the records of a range into the pieces of its response; each method yields after a slice."""
 
-    def __init__(self, reader: Reader, request: RangeRequest, plan: _Plan, header: bytes) -> None:
+    def __init__(self, reader: Reader, request: RangeRequest, plan: _Plan, header: bytes, budget: SliceBudget) -> None:
         self.frames = [header]
         """The part of the response that has not been yielded."""
         self.count = -1
         """The number of pairs in the range; below 0: not known."""
         self.more = False
+        self.last_row = b""
+        """The last one in the response, if more follow in key order."""
+        self._budget = budget
         self._reader = reader
         self._request = request
         self._plan = plan
@@ -178,21 +192,24 @@ class _Scan:
         request, filtered, frames = self._request, self._plan.filtered, self.frames
         keys_only, fetch = request.keys_only, self._plan.fetch
         seen = taken = 0
-        budget = SliceBudget(SLICE_ROWS)
+        last_row = b""
+        is_spent = False
         for row in records:
-            record = row if keys_only or row is None else with_value(self._reader, row)
-            if budget.is_spent_by(record):
-                yield self._piece()
-            if record is None:
-                continue
-            seen += 1
-            if filtered and not _passes(request, record):
-                continue
-            taken += 1
-            if taken == fetch:
-                self.more = True
+            seen += row is not None
+            wanted = row if row is not None and (not filtered or _passes(request, row)) else None
+            if wanted is not None and taken + 1 == fetch:
+                self.more, self.last_row = True, last_row
                 return
-            frames.append(without_value(record) if keys_only else record[:-TRAILER_BYTES])
+            # Only when there is more to do, so that a single large value, or a page of one slice, needs no second turn.
+            if is_spent:
+                yield self._piece()
+            record = row
+            if wanted is not None:
+                taken += 1
+                last_row = wanted
+                record = wanted if keys_only else with_value(self._reader, wanted)
+                frames.append(without_value(record) if keys_only else record[:-TRAILER_BYTES])
+            is_spent = self._budget.is_spent_by(record)
         self.count = seen
 
     def in_sort_order(self, records: Iterator[bytes | None]) -> Iterator[bytes | None]:
@@ -207,25 +224,24 @@ class _Scan:
         rows: list[bytes] = []
         strips = plan.sort_target != RangeRequest.VALUE
         yield from self._fetch(records, rows, strips=strips)
-        rows = sorted_rows(rows, plan.sort_target, descending=plan.descending)
+        yield from self._sort(rows)
         self.more = 0 < request.limit < len(rows)
         if self.more:
             del rows[request.limit :]
-        budget = SliceBudget(SLICE_ROWS)
+        budget = self._budget
         for row in rows:
             if request.keys_only:
                 record = without_value(row)
             else:
                 record = frame(with_value(self._reader, _logged(self._reader, *main_and_sub(row))) if strips else row)
             self.frames.append(record)
-            if budget.is_spent_by(record):
+            if budget.is_spent_by(record, lookups=int(strips and not request.keys_only)):
                 yield self._piece()
 
     def _fetch(self, records: Iterator[bytes | None], rows: list[bytes], *, strips: bool) -> Iterator[None]:
         request, plan = self._request, self._plan
         seen = size = 0
-        budget = SliceBudget(SLICE_ROWS)
-        keep = request.limit + 1 if request.limit > 0 else 0
+        budget, keep = self._budget, self._kept_rows()
         for row in records:
             record = row if strips or row is None else with_value(self._reader, row)
             if budget.is_spent_by(record):
@@ -240,11 +256,22 @@ class _Scan:
             if len(rows) == plan.fetch:
                 return
             if keep and len(rows) >= 2 * keep + (_TOP_ROWS_SLACK if size <= SORTED_BYTES_MAX else 0):
-                rows[:] = sorted_rows(rows, plan.sort_target, descending=plan.descending)[:keep]
+                yield from self._sort(rows)
                 size = sum(map(len, rows)) - len(rows) * TRAILER_BYTES
             if size > SORTED_BYTES_MAX:
                 raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         self.count = seen
+
+    def _kept_rows(self) -> int:
+        """Return how many sorted rows the response needs, or 0 for all."""
+        return self._request.limit + 1 if self._request.limit > 0 else 0
+
+    def _sort(self, rows: list[bytes]) -> Iterator[None]:
+        plan = self._plan
+        size = sum(map(len, rows)) // len(rows) if rows and plan.sort_target == RangeRequest.VALUE else 0
+        key, keep = _sort_key(plan.sort_target), min(self._kept_rows(), len(rows))
+        in_order = yield from sorted_in_slices(rows, key, reverse=plan.descending, limit=keep, item_bytes=size)
+        rows[:] = in_order
 
     def _piece(self) -> bytes:
         piece = b"".join(self.frames)
@@ -267,12 +294,12 @@ def _passes(request: RangeRequest, record: bytes) -> bool:
     )
 
 
-def sorted_rows(rows: list[bytes], target: int, *, descending: bool) -> list[bytes]:
-    """Return records sorted by a `RangeRequest.SortTarget`."""
+def _sort_key(target: int) -> Callable[[bytes], int | bytes]:
+    """Return the function that reads a `RangeRequest.SortTarget` in a record."""
 
     def sort_key(record: bytes) -> int | bytes:
         if target == RangeRequest.MOD:
-            return trailer(record).main
+            return main_and_sub(record)[0]
         if target == RangeRequest.KEY:
             return record_key(record)
         if target == RangeRequest.VALUE:
@@ -280,7 +307,7 @@ def sorted_rows(rows: list[bytes], target: int, *, descending: bool) -> list[byt
         create, version = create_revision_and_version(record)
         return version if target == RangeRequest.VERSION else create
 
-    return sorted(rows, key=sort_key, reverse=descending)
+    return sort_key
 
 
 def current_records(
@@ -389,14 +416,29 @@ def _logged(reader: Reader, main: int, sub: int) -> bytes:
     return record
 
 
-def _count(view: View, start: bytes, end: bytes | None, before: Position | None) -> Generator[None, None, int]:
-    """Return the number of keys in the range that are live now, or were live before a change."""
+def _count(
+    view: View, start: bytes, end: bytes | None, before: Position | None, budget: SliceBudget
+) -> Generator[None, None, int]:
+    """Return the number of keys in the range that are live now, without a pause, or were live before a change."""
+    known = None if view.listings is None else view.listings.nearest(start, end, before or (view.revision + 1, 0))
+    if known is not None and known[0] == start:
+        return known[1]
+    budget.spent += BLOCK_KEYS_MAX  # about what `KeyCount` scans
     if before is None:
         return view.keys.count(view.reader, start, end)
     if view.revision - before[0] < _LOG_COUNT_REVISIONS_MAX:
-        return (yield from _count_by_log(view, start, end, before))
+        return (yield from _count_by_log(view, start, end, before, budget))
+    if known is None:
+        return (yield from _count_by_scan(view, start, end, before, budget))
+    # The pages between were asked of other members.
+    between = yield from _count_by_scan(view, known[0], start, before, budget)
+    return known[1] - between
+
+
+def _count_by_scan(
+    view: View, start: bytes, end: bytes | None, before: Position, budget: SliceBudget
+) -> Generator[None, None, int]:
     count = 0
-    budget = SliceBudget(SLICE_ROWS)
     for record in records_at(view.reader, start, end, before, read=False):
         if budget.is_spent_by(record):
             yield
@@ -404,10 +446,11 @@ def _count(view: View, start: bytes, end: bytes | None, before: Position | None)
     return count
 
 
-def _count_by_log(view: View, start: bytes, end: bytes | None, before: Position) -> Generator[None, None, int]:
+def _count_by_log(
+    view: View, start: bytes, end: bytes | None, before: Position, budget: SliceBudget
+) -> Generator[None, None, int]:
     """Return the current count minus the creations and plus the deletions from a change on."""
     count = view.keys.count(view.reader, start, end)
-    budget = SliceBudget(SLICE_ROWS)
     for _, record in view.reader.scan(log_key(*before), LOG_END):
         if budget.is_spent_by(record):
             yield
@@ -479,7 +522,7 @@ def page_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
         rows.append(without_value(record) + record[-TRAILER_BYTES:] if strip else record)
         size += len(rows[-1]) - TRAILER_BYTES
     if request.sort_target != RangeRequest.KEY:
-        rows = sorted_rows(rows, request.sort_target, descending=False)
+        rows = yield from sorted_in_slices(rows, _sort_key(request.sort_target))
     if request.keys_only and sorts_by_value:
         frames = [without_value(row) for row in rows]
     else:

@@ -32,7 +32,7 @@ from protocol.types import LeaseId
 from protocol.varint import varint
 from storage.alarms import READS_REFUSED_IF_CORRUPT
 from storage.auth.apply import AUTH_READS, credentials, users_and_roles
-from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget
+from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, sorted_in_slices
 from storage.hash import hash_kv_response_slices, hash_response_slices
 from storage.leases import lease_record
 from storage.mvcc.apply import Result
@@ -71,7 +71,7 @@ def lease_list_slices(store: MvccStore, header: bytes, identity: Identity) -> Sl
             store.permissions.require_read_attached(identity, store.engine, found[-1])
         if len(found) % SLICE_ROWS == 0:
             yield None
-    found.sort(key=store.leases.order)
+    found = yield from sorted_in_slices(found, store.leases.order)
     piece = header
     for at in range(0, len(found), SLICE_ROWS):
         if at:
@@ -242,6 +242,6 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
     if kind in (ReadKind.RANGE, ReadKind.RANGE_PAGE):
         request = RangeRequest.FromString(body)
         read = range_slices if kind == ReadKind.RANGE else page_slices
-        slices = read(request, View(store.engine, store.keys, store.revision, store.compacted), header)
+        slices = read(request, View(store.engine, store.keys, store.revision, store.compacted, store.listings), header)
         return slices, request.revision if request.revision > 0 else store.revision
     raise ClientError(ErrorCode.UNIMPLEMENTED)

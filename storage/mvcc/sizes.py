@@ -77,14 +77,14 @@ def _live_versions(
 
 def _old_versions(store: MvccStore, start: bytes, end: bytes, rows: _Rows) -> Generator[None, None, bytes | None]:
     """Add a page of old versions to `rows`; return the next row, if there is one."""
-    budget, slices = SliceBudget(SLICE_ROWS // 4), 0  # each needs a lookup
+    budget, slices = SliceBudget(SLICE_ROWS), 0
     for row_key in store.engine.scan_keys(start, end):
         if slices == 4 * PAGE_SLICES:
             return row_key
         record = store.engine.get(log_key(*parse_old_key(row_key)))
         if record is not None:  # otherwise it was compacted between two slices
             rows.append((_key_of(row_key), 0, record_bytes(record) + LOG_KEY_BYTES))
-        if budget.is_spent_by(record):
+        if budget.is_spent_by(record, lookups=1):
             slices += 1
             yield None
     return None

@@ -19,6 +19,7 @@ from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
 from storage.mvcc.apply import CommandHandlers, Result
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
+from storage.mvcc.listings import Listings
 from storage.mvcc.postponed import Postponed
 from storage.mvcc.records import (
     STATE_KEY,
@@ -72,6 +73,7 @@ class MvccStore(CommandHandlers):
         for key, data in engine.scan(WINDOW_PREFIX, WINDOW_END):
             self._windows.load(key, data)
         self._counts_revision = writer.keys.restore(engine)
+        self.listings = Listings()
         self._to_skip = rows_to_skip(engine)
         self.conversion = Conversion(engine, self.revision)
         writer.writes_stubs = self.version >= V0_3

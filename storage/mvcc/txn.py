@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, Protocol
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
+from storage.engine.engine import SLICE_ROWS, SliceBudget
 from storage.mvcc.compare import SCANNED_PAIRS_MIN, Compares
 from storage.mvcc.encoding import inner_header_bytes
 from storage.mvcc.key_count import KeyCount
@@ -19,10 +20,8 @@ from storage.mvcc.range import Position, View, check_range_shape, check_revision
 from storage.mvcc.write_batch import Reader
 from storage.mvcc.writer import KeyWriter, check_put_key, check_put_lease, check_put_shape, do_delete, do_put
 
-RANGE_COST_BYTES: Final = 16 * 1024
-"""What a range of several keys takes of the `Room` besides its response, so that an entry's time is limited too."""
-LONG_RANGE_COST_BYTES: Final = 256 * 1024
-"""The same for a range that is postponed after its first slice."""
+SEEK_ROWS: Final = 8
+"""The start of a range of several keys costs as much as this number of rows."""
 
 
 class TxnPath(NamedTuple):
@@ -144,18 +143,21 @@ class TxnRun:
         writer, store, room = self._writer, self._store, self._room
         revision = self._revision()
         header = inner_header_bytes(revision)
-        if room.take(RANGE_COST_BYTES if request.range_end else 1):
-            slices = range_slices(request, View(writer.unwritten, writer.keys, revision, store.compacted), header)
+        if (room.rows_left > 0 or not request.range_end) and room.take(1):
+            budget = SliceBudget(SLICE_ROWS)
+            view = View(writer.unwritten, writer.keys, revision, store.compacted)
+            slices = range_slices(request, view, header, None, budget)
             try:
                 next(slices)
             except StopIteration as stop:
                 response: bytes = stop.value
                 room.left -= len(response)
+                room.rows_left -= SEEK_ROWS + budget.spent if request.range_end else 0
                 return response
             except Exception:  # noqa: BLE001 - the postponed read meets it again, and fails only this response
                 room.left = 0
             slices.close()
-            room.left -= LONG_RANGE_COST_BYTES
+            room.rows_left = 0
         return Postponed(partial(self._read_later, request, header, (store.revision + 1, self._changes_made)))
 
     def _read_later(self, request: RangeRequest, header: bytes, before: Position) -> Slices:

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Index, Term
 from protocol.v2 import PATH_PARTS_MAX, V2Error, V2Read, decode_v2_read, parent_of
-from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, further_steps
+from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, further_steps, sorted_in_slices
 from storage.mvcc.postponed import Slices
 from storage.mvcc.range import SORTED_BYTES_MAX
 from storage.mvcc.records import KV
@@ -78,7 +78,7 @@ def _listing_slices(engine: Engine, revision: int, node: Node, read: V2Read, hea
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         if rows % SLICE_ROWS == 0:
             yield None
-    below.sort(key=_place_in_tree, reverse=True)
+    below = yield from sorted_in_slices(below, _place_in_tree, reverse=True)
     pieces = [head]
     budget = SliceBudget(SLICE_ROWS)
     for piece in read_pieces(node, below, read.now_ns):

@@ -3,6 +3,8 @@
 import os
 import random
 from pathlib import Path
+from queue import SimpleQueue
+from threading import get_ident
 
 import pytest
 
@@ -273,3 +275,26 @@ def test_removed_and_truncated_files_free_their_space() -> None:
         disk.open("g", create=True).write_at(0, b"x" * 900)
         disk.remove("g")
         disk.make_dir("d")
+
+
+@pytest.mark.parametrize(("size", "is_removed"), [(1 << 30, True), (1 << 30, False), (1000, True)])
+def test_only_a_large_file_without_a_name_is_closed_by_another_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, is_removed: bool
+) -> None:
+    """The gateway stood still for 15 ms when a client had read a spool of 120 MB."""
+    disk = PosixDisk(tmp_path)
+    file = disk.open("f", create=True)
+    file.truncate(size)
+    if is_removed:
+        disk.remove("f")
+    closers: SimpleQueue[int] = SimpleQueue()
+    close = os.close
+
+    def noted_close(descriptor: int) -> None:
+        close(descriptor)
+        closers.put(get_ident())
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "close", noted_close)
+        file.close()
+    assert (closers.get(timeout=60) != get_ident()) == (is_removed and size > 1000)

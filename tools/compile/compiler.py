@@ -30,7 +30,7 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors": ("wal"),
-    "actors/applier": ("actor events lessor maintenance reads"),
+    "actors/applier": ("actor events lessor maintenance pace reads"),
     "actors/gateway": ("actor loop"),
     "actors/gateway/apis": ("rpc"),
     "actors/gateway/core": (
@@ -56,7 +56,7 @@ COMPILED_MODULES: Final = {
     "storage": ("alarms dedup key_ranges leases"),
     "storage/engine": ("disk engine rocksdb"),
     "storage/mvcc": (
-        "apply compare encoding guarded_put history key_count postponed range reads records stamps store txn "
+        "apply compare encoding guarded_put history key_count listings postponed range reads records stamps store txn "
         "values write_batch writer"
     ),
     "storage/v2": ("apply json nodes reads records writes"),

@@ -7,7 +7,8 @@ written to, so that each connection writes once, however many answers it gets.
 Invariants:
 * the callback of a call runs exactly once, unless the call is cancelled before, and never within `submit`;
 * an exception in a step of `run_core` ends the gateway, and any other only its call or connection;
-* a step that takes longer than `SLICE_MS_MAX` continues in the next iteration, after other sockets.
+* a step that takes longer than `SLICE_MS_MAX` continues in the next iteration, after other sockets;
+* of the connections that have much to write, one writes in each turn, after all that have little.
 """
 
 import asyncio
@@ -90,6 +91,7 @@ class Dispatcher:
         self._streams: dict[int, OnStream] = {}
         self._answers: deque[tuple[int, int, Body]] = deque()
         self._dirty: list[Flushable] = []
+        self._bulk_writers: deque[Flushable] = deque()
         self._receivers: FairQueue[Receiver] = FairQueue()
         self._is_turn_planned = False
         self._slice_ends: float | None = None
@@ -229,9 +231,12 @@ class Dispatcher:
         if receivers:
             self.loop.call_soon(self._receive_pieces)
 
-    def mark_dirty(self, connection: Flushable) -> None:
-        """Schedule `connection.flush()` for the end of this turn; call this at most once a turn for a connection."""
-        self._dirty.append(connection)
+    def mark_dirty(self, connection: Flushable, *, is_bulk: bool = False) -> None:
+        """Schedule one call of `connection.flush()`: for the end of this turn, or if `is_bulk` for its turn."""
+        if is_bulk:
+            self._bulk_writers.append(connection)
+        else:
+            self._dirty.append(connection)
         self.plan_turn()
 
     # --- the end of a turn ------------------------------------------------------------------------
@@ -305,6 +310,10 @@ class Dispatcher:
 
     def flush_connections(self) -> None:
         dirty, self._dirty = self._dirty, []
+        if self._bulk_writers:
+            dirty.append(self._bulk_writers.popleft())
+            if self._bulk_writers:
+                self.plan_turn()
         for connection in dirty:
             try:
                 connection.flush()

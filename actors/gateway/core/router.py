@@ -29,12 +29,12 @@ from actors.gateway.core.methods import (
 )
 from actors.gateway.core.quota import Quota
 from actors.gateway.core.reads import Reads
-from actors.gateway.core.scheduler import Scheduler, earlier
+from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.streams import StreamTable
 from actors.gateway.core.watermark import Watermark
 from actors.gateway.core.writes import Writes
-from actors.runtime.actor import ActorMetrics, Source
+from actors.runtime.actor import ActorMetrics, Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt
 from config.cluster import ClusterConfig

@@ -5,14 +5,10 @@ A part with nothing to do has no timer set and no hook planned, so it costs a re
 
 from collections.abc import Callable
 
+from actors.runtime.actor import earlier
 from actors.runtime.effects import Effect, Send
 from protocol.message import LocalMessage
 from protocol.types import Millis
-
-
-def earlier(first: Millis | None, second: Millis | None) -> Millis | None:
-    """Return the earlier of two deadlines, of which each can be missing."""
-    return first if second is None or (first is not None and first < second) else second
 
 
 class Scheduler:

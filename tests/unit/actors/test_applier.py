@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from actors.applier.actor import CONVERSION_PAUSE_MS, REPORT_DELAY_MS, REPORT_ENTRIES, ApplierActor
+from actors.applier.pace import BUSY_MS
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SpawnHelper
 from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
@@ -121,7 +122,9 @@ class Node:
         return self.turn(self.background.pop(0).job())
 
     def work(self) -> list[Effect]:
-        """Call `wake` until its deadline is in the future."""
+        """Call `wake` until its deadline is in the future. The time passes in which a compaction would rest."""
+        if self.actor.store is not None and self.actor.store.compacting:
+            self.now = Millis(self.now + BUSY_MS)
         effects: list[Effect] = []
         for _ in range(100_000):
             if self.actor.deadline is None or self.actor.deadline > self.now:

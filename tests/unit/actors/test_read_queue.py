@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from actors.applier.reads import DISCARDED_READS_MAX, EAGER_JOBS_MAX, ReadQueue
+from actors.applier.reads import BATCH_SLICES_MAX, EAGER_JOBS_MAX, ReadQueue
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
@@ -198,7 +198,7 @@ def test_response_without_room_fails_a_read_and_leaves_the_outcome_of_a_write_op
 def test_short_reads_pass_long_ones_of_their_batch(reader: Reader) -> None:
     """Only a few long reads begin without the gateway, and only a few more are tried."""
     short = rpc.RangeRequest(**BIG, limit=1)
-    long_count = EAGER_JOBS_MAX + DISCARDED_READS_MAX - 1
+    long_count = BATCH_SLICES_MAX - 1
     tickets = reader.read(*[ALL] * long_count, short, ALL, short, rpc.RangeRequest(key=b"big/001"))
     assert reader.queue.in_progress == EAGER_JOBS_MAX
     assert list(reader.answers) == [tickets[long_count], tickets[-1]]

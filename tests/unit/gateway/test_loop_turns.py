@@ -128,6 +128,31 @@ def test_deadline_wakes_the_core(node: Node) -> None:
     assert recent_events[0] == ("early", ErrorCode.DEADLINE_EXCEEDED)
 
 
+def test_one_bulk_writer_is_flushed_in_each_turn_after_the_others(node: Node) -> None:
+    written: list[str] = []
+    dispatcher = node.loop.dispatcher
+
+    class Connection:
+        def __init__(self, name: str) -> None:
+            self.name = name
+
+        def flush(self) -> None:
+            written.append(self.name)
+            if self.name == "list 1":
+                dispatcher.mark_dirty(Connection("get 2"))
+            if self.name == "list 3":
+                node.loop.stop()
+
+    def ask() -> None:
+        for number in (1, 2, 3):
+            dispatcher.mark_dirty(Connection(f"list {number}"), is_bulk=True)
+        dispatcher.mark_dirty(Connection("get 1"))
+
+    node.run(ask)
+
+    assert written == ["get 1", "list 1", "get 2", "list 2", "list 3"]
+
+
 def test_connection_is_flushed_once_after_all_answers_of_a_turn(node: Node) -> None:
     answered: list[int] = []
     written: list[int] = []

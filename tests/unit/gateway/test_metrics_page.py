@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from actors.gateway.apis.pages.metrics import DESCRIPTIONS, MetricsPage, parse_key
+from actors.gateway.apis.pages.metrics import DESCRIPTIONS, PIECE_LINES, MetricsPage, parse_key
 from actors.gateway.apis.pages.node import node_pids, read_processes
 from actors.runtime.actor import ActorMetrics, Sample
 from protocol.histograms import HISTOGRAM_BOUNDS
@@ -31,7 +31,7 @@ def samples(page: MetricsPage) -> dict[tuple[str, tuple[tuple[str, str], ...]], 
     """Return every sample of the page, parsed as by a Prometheus server."""
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(page.render().decode())
+        for family in text_string_to_metric_families(b"".join(page.render()).decode())
         for sample in family.samples
     }
 
@@ -160,6 +160,20 @@ def test_samples_of_gateway_ports_are_included() -> None:
         yield "grpc_server_started_total", {"grpc_method": "Put"}, 3
 
     assert samples(MetricsPage(ActorMetrics(), collect))["grpc_server_started_total", (("grpc_method", "Put"),)] == 3
+
+
+def test_page_comes_in_short_pieces_with_one_head_for_each_metric() -> None:
+    def collect() -> Iterator[Sample]:
+        for number in range(300):
+            yield "grpc_server_started_total", {"grpc_method": str(number)}, 3
+            yield FSYNC, {"disk": str(number)}, (0.0, [0] * (len(HISTOGRAM_BOUNDS[FSYNC]) + 1))
+
+    pieces = list(MetricsPage(ActorMetrics(), collect).render())
+
+    assert max(piece.count(b"\n") for piece in pieces) <= 2 * PIECE_LINES
+    lines = b"".join(pieces).splitlines()
+    assert len(lines) == len(set(lines))
+    assert sum(line.startswith((b"grpc_server_started_total", f"{FSYNC}_sum".encode())) for line in lines) == 600
 
 
 def test_process_metrics_of_this_process_are_read() -> None:

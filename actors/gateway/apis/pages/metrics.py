@@ -11,7 +11,7 @@ Invariants:
 
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -26,6 +26,9 @@ from protocol.messages.lifecycle import MetricsReported
 
 LABELLED_SERIES_MAX: Final = 10_000
 """The limit of series in one report; a larger report is an error and is ignored."""
+PIECE_LINES: Final = 50
+"""About 0.5 ms; the whole page takes 20."""
+_Series = tuple[dict[str, str], float | Distribution]
 _COMPACTED: Final = "etcd_debugging_mvcc_compact_revision"
 _KEY: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{(.*)\})?", re.DOTALL)
 _LABEL: Final = re.compile(r'([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\]|\\.)*)",?')
@@ -338,21 +341,28 @@ class MetricsPage:
             _add_histograms(total, report.histograms)
         return total
 
-    def render(self, processes: Iterable[Sample] = ()) -> bytes:
-        """Return the page in Prometheus text format; `processes` are the metrics of the node's processes."""
-        page = _Families()
+    def render(self, processes: Iterable[Sample] = ()) -> Iterator[bytes]:
+        """Yield the page in Prometheus text format, in pieces of at most about `PIECE_LINES` lines.
+
+        The first step takes all values. `processes` are the metrics of the node's processes.
+        """
+        families: dict[str, tuple[str, list[_Series]]] = {}
         for kind, values in (("counter", self.counters()), ("gauge", self.gauges()), ("histogram", self.histograms())):
             for key, value in values.items():
-                page.add(kind, *parse_key(key), value)
+                name, labels = parse_key(key)
+                families.setdefault(name, (kind, []))[1].append((labels, value))
         for name, labels, measured in (*self._collect_own(), *processes):
-            page.add("histogram" if isinstance(measured, tuple) else "gauge", name, labels, measured)
+            kind = "histogram" if isinstance(measured, tuple) else "gauge"
+            families.setdefault(name, (kind, []))[1].append((labels, measured))
         for name, described in DESCRIPTIONS.items():
-            if described.from_start and name not in page.by_name:
-                is_histogram = described.kind == "histogram"
-                page.add(
-                    described.kind, name, {}, (0.0, [0] * (len(HISTOGRAM_BOUNDS[name]) + 1)) if is_histogram else 0
-                )
-        return generate_latest(page)
+            if described.from_start and name not in families:
+                zero = (0.0, [0] * (len(HISTOGRAM_BOUNDS[name]) + 1)) if described.kind == "histogram" else 0
+                families[name] = described.kind, [({}, zero)]
+        for name, (kind, series) in families.items():
+            count = 1 + PIECE_LINES // (1 + len(HISTOGRAM_BOUNDS.get(name, ())))
+            for at in range(0, len(series), count):
+                text = generate_latest(_Family(kind, name, series[at : at + count]))
+                yield text.split(b"\n", 2)[2] if at else text  # HELP and TYPE come once
 
 
 def _add_counters(total: dict[str, float], more: Mapping[str, float]) -> None:
@@ -369,29 +379,24 @@ def _add_histograms(total: dict[str, Distribution], more: Mapping[str, tuple[flo
             total[key] = amount_before + amount, [old + new for old, new in zip(before, counts, strict=True)]
 
 
-class _Families(Collector):
-    """The metrics of one scrape, as prometheus-client wants them."""
+class _Family(Collector):
+    """Series of one metric, as prometheus-client wants them. The kind in `DESCRIPTIONS` takes precedence."""
 
-    def __init__(self) -> None:
-        self.by_name: dict[str, Metric] = {}
-
-    def add(self, kind: str, name: str, labels: dict[str, str], value: float | Distribution) -> None:
-        """Add a sample to its family; the kind in `DESCRIPTIONS` takes precedence."""
-        if name not in self.by_name:
-            kind, help_text, *_ = DESCRIPTIONS.get(name) or Description(kind, name.replace("_", " "))
-            if kind == "counter" and not name.endswith("_total"):
-                kind = "unknown"  # for a counter the library would append _total to etcd's name
-            self.by_name[name] = Metric(name.removesuffix("_total") if kind == "counter" else name, help_text, kind)
-        metric = self.by_name[name]
-        if not isinstance(value, tuple):
-            metric.add_sample(name, labels, value)
-            return
-        total, counts = value
-        for bound, running in zip((*HISTOGRAM_BOUNDS[name], float("inf")), accumulate(counts), strict=True):
-            le = str(floatToGoString(bound))  # type: ignore[no-untyped-call]
-            metric.add_sample(f"{name}_bucket", labels | {"le": le}, running)
-        metric.add_sample(f"{name}_count", labels, sum(counts))
-        metric.add_sample(f"{name}_sum", labels, total)
+    def __init__(self, kind: str, name: str, series: list[_Series]) -> None:
+        kind, help_text, *_ = DESCRIPTIONS.get(name) or Description(kind, name.replace("_", " "))
+        if kind == "counter" and not name.endswith("_total"):
+            kind = "unknown"  # for a counter the library would append _total to etcd's name
+        metric = self._metric = Metric(name.removesuffix("_total") if kind == "counter" else name, help_text, kind)
+        for labels, value in series:
+            if not isinstance(value, tuple):
+                metric.add_sample(name, labels, value)
+                continue
+            total, counts = value
+            for bound, running in zip((*HISTOGRAM_BOUNDS[name], float("inf")), accumulate(counts), strict=True):
+                le = str(floatToGoString(bound))  # type: ignore[no-untyped-call]
+                metric.add_sample(f"{name}_bucket", labels | {"le": le}, running)
+            metric.add_sample(f"{name}_count", labels, sum(counts))
+            metric.add_sample(f"{name}_sum", labels, total)
 
     def collect(self) -> Iterable[Metric]:
-        return self.by_name.values()
+        return [self._metric]

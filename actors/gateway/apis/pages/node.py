@@ -10,6 +10,7 @@ import os
 import platform
 import resource
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Protocol
@@ -32,6 +33,8 @@ _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 REPORTS_S_MAX: Final = 1.0
 """A scrape waits this long for the metrics of an actor that is busy or has ended."""
+RENDER_SLICE_S: Final = 0.0005
+"""After this time a scrape lets the gateway serve requests. A thread would keep the interpreter lock for 5 ms."""
 
 
 def node_pids() -> list[int]:
@@ -216,6 +219,12 @@ class NodeView:
         await self._update_metrics()
         self._core.measure()
         processes = await asyncio.to_thread(lambda: [*read_processes(node_pids()), *self.read_setup()])
-        page = self._page.render(processes)
+        pieces = []
+        slice_ends = time.monotonic() + RENDER_SLICE_S
+        for piece in self._page.render(processes):
+            pieces.append(piece)
+            if time.monotonic() > slice_ends:
+                await asyncio.sleep(0)
+                slice_ends = time.monotonic() + RENDER_SLICE_S
         self._scrapes += 1
-        return page
+        return b"".join(pieces)

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from actors.gateway.core.methods import AtLearner, StreamMethod, internal, serializable
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer, TurnHook, earlier
+from actors.gateway.core.scheduler import Timer, TurnHook
 from actors.gateway.core.sharing import FairQueue
 from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.watch.hub import WATCHER_COST, Task, Watcher, WatcherState, WatchHub
@@ -32,6 +32,7 @@ from actors.gateway.services.watch.responses import (
     fragments,
     watch_id_field,
 )
+from actors.runtime.actor import earlier
 from protocol.commands import ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.gateway_applier import EventsApplied, EventsRead, EventsSubscribed, EventsUnreadable

@@ -694,6 +694,13 @@ class Http2Connection:
         return bool(self._out) or (bool(self._sendable) and self._send_window > 0)
 
     @property
+    def has_bulk_output(self) -> bool:
+        """Whether the stream that is next could send more than one turn allows."""
+        if not self._sendable:
+            return False
+        return next(iter(self._sendable.values())).queued_bytes > self._limits.output_bytes_per_turn
+
+    @property
     def needs_flush(self) -> bool:
         """Whether `take_output` has something to return or to clean up."""
         return self.has_more_output or bool(self._finished) or self.closed or self._drain_acknowledged

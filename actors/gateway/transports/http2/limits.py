@@ -39,7 +39,7 @@ class Http2Limits(NamedTuple):
     """How long a response may wait for a window update; then its stream is reset."""
     unsent_bytes_max: int = 192 * 1024 * 1024
     """Unread responses of one client; with more the connection is closed."""
-    output_bytes_per_turn: int = 512 * 1024
+    output_bytes_per_turn: int = 256 * 1024
     """Response bytes written per turn, so that one client cannot block the loop."""
     preface_ms_max: int = 10_000
     """How long a client may take for its preface and SETTINGS, and for each header block."""

@@ -112,7 +112,7 @@ class Http2Socket:
     def _schedule_flush(self) -> None:
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._dispatcher.mark_dirty(self)
+            self._dispatcher.mark_dirty(self, is_bulk=self._http2.has_bulk_output)
 
     def flush(self) -> None:
         """Write the pending output, unless the client does not read."""

@@ -1,0 +1,98 @@
+"""When the applier does bulk work, and how much of it in one turn.
+
+All bulk work is cut into slices (`storage.engine.engine.SLICE_ROWS`), and one rule covers every kind: requests come
+first, and a turn has one slice, of each kind in turn. Upkeep, for which no reader waits, also rests between its slices
+while there are requests, because all members do it at the same moment, and it would take their cores.
+
+Writes are what makes work for a compaction, so they earn it time. Otherwise a busy store would only grow.
+Invariant: a kind that has work gets a slice after a bounded number of turns, however many requests arrive.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from actors.runtime.actor import earlier
+from actors.runtime.effects import Effect
+from protocol.types import Millis
+from storage.mvcc.store import MvccStore
+
+BUSY_MS: Final = 20
+"""Upkeep rests only within this time after a request."""
+UPKEEP_PERIOD_FACTOR: Final = 4
+"""It then begins a slice after this many times the duration of the last one, not counting earned time."""
+EARNED_FACTOR: Final = 2
+"""Seconds of bulk work that one second of applying entries earns."""
+EARNED_S_MAX: Final = 0.003
+REST_MS_MAX: Final = 100
+
+
+class BulkWork:
+    """One kind of bulk work."""
+
+    def __init__(
+        self,
+        has_work: Callable[[MvccStore], bool],
+        run_slice: Callable[[MvccStore], list[Effect]],
+        *,
+        is_upkeep: bool,
+        pause_ms: int = 0,
+    ) -> None:
+        """Its slices are at least `pause_ms` apart, also without requests."""
+        self.has_work = has_work
+        self.run_slice = run_slice
+        self.is_upkeep = is_upkeep
+        self.pause_ms = pause_ms
+        self.due = Millis(0)
+
+
+class Pace:
+    """The turns of the kinds of bulk work."""
+
+    def __init__(self, kinds: list[BulkWork]) -> None:
+        self._kinds = kinds
+        """The one whose turn is next comes first."""
+        self._has_answers = False
+        """Whether this turn has served requests. Their answers leave only at its end."""
+        self._has_given_way = False
+        self._earned_s = 0.0
+        self._busy_until = Millis(0)
+
+    def served(self, now: Millis, applied_s: float) -> None:
+        """Note that this turn has served requests, and has spent `applied_s` on applying entries."""
+        self._has_answers = True
+        self._busy_until = Millis(now + BUSY_MS)
+        self._earned_s = min(self._earned_s + EARNED_FACTOR * applied_s, EARNED_S_MAX)
+
+    def end_turn(self) -> None:
+        self._has_answers = False
+
+    def deadline(self, store: MvccStore, now: Millis) -> Millis | None:
+        """Return when the next slice is due, or None if there is no work."""
+        due: Millis | None = None
+        for kind in self._kinds:
+            if kind.has_work(store):
+                due = earlier(due, max(now, kind.due))
+        return due
+
+    def run(self, store: MvccStore, now: Millis, effects: list[Effect]) -> None:
+        """Run the slices of this turn, and add their effects to `effects`."""
+        self._has_given_way = self._has_answers and not self._has_given_way
+        if self._has_given_way:
+            return
+        earned_s, self._earned_s = self._earned_s, 0.0
+        began = store.clock()
+        while (kind := self._next_kind(store, now)) is not None:
+            effects += kind.run_slice(store)
+            unearned_s = store.clock() - began - earned_s
+            rests = kind.is_upkeep and now < self._busy_until
+            rest_ms = min(int(UPKEEP_PERIOD_FACTOR * 1000 * unearned_s), REST_MS_MAX) if rests else 0
+            kind.due = Millis(now + max(kind.pause_ms, rest_ms))
+            if unearned_s >= 0:
+                return
+
+    def _next_kind(self, store: MvccStore, now: Millis) -> BulkWork | None:
+        for position, kind in enumerate(self._kinds):
+            if now >= kind.due and kind.has_work(store):
+                self._kinds.append(self._kinds.pop(position))
+                return kind
+        return None

@@ -1,0 +1,347 @@
+"""No turn of the applier is long, whatever bulk work it has. The engine's work is what advances the clock."""
+
+from collections.abc import Callable, Iterable, Iterator
+from random import Random
+from typing import Any
+
+import msgpack
+import pytest
+
+from actors.applier.actor import ApplierActor
+from actors.runtime.actor import Source
+from actors.runtime.effects import Effect, RunInBackground, Send
+from config.cluster import ClusterConfig
+from config.node import NodeConfig
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.documents.history import ChangesRequest
+from protocol.documents.rpc import encode
+from protocol.entries import Entry, EntryKind, LogMark, encode_hash_check
+from protocol.errors import ErrorCode
+from protocol.message import Message
+from protocol.messages.gateway_applier import BeginV2Wait, CallAnswered, ReadEvents, ReadsServed
+from protocol.messages.raft_applier import ApplyEntries, OpenStore, ServeReads
+from protocol.node import NodeIdentity
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
+from protocol.v2 import V2Read, encode_v2_read
+from protocol.versions import NEWEST, V0_2
+from raft.configuration import Configuration
+from storage.engine.engine import SLICE_ROWS, Timings, sorted_in_slices
+from storage.mvcc.sizes import SizesRequest
+from storage.mvcc.store import MvccStore
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+
+TURN_US_MAX = 3000
+"""Of the engine's work. One slice has 500 to 1,500; a turn that begins a read can also count keys."""
+ROW_US, LOOKUP_US, BYTES_PER_US = 1, 2, 500
+"""About what RocksDB takes for what is in memory."""
+IDENTITY = NodeIdentity(ClusterId(7), MemberId(1), "n1", StoreId(1), Incarnation(1), ())
+CONFIG = ClusterConfig(nodes=(NodeConfig(name="n1", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3"),))
+STORES = {"small values": (4000, 10, NEWEST), "pods": (400, 6000, NEWEST), "pods of 0.2": (400, 6000, V0_2)}
+"""The number of keys, of which each has two versions, the size of their values, and the cluster version."""
+ALL: dict[str, Any] = {"key": b"/", "range_end": b"0"}
+LEASE = 1
+
+
+class MeteredEngine(SimEngine):
+    """Its clock shows the work that it has done."""
+
+    def __init__(self, disk: SimDisk, path: str) -> None:
+        super().__init__(disk, path)
+        self.work_us = 0
+        self.timings = Timings(lambda: self.work_us / 1e6)
+
+    def get(self, key: bytes) -> bytes | None:
+        value = super().get(key)
+        self.work_us += LOOKUP_US + len(value or b"") // BYTES_PER_US
+        return value
+
+    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        return map(self._metered, super().scan(start, end, reverse=reverse))
+
+    def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
+        return (self._metered((key, b""))[0] for key in super().scan_keys(start, end))
+
+    def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
+        super().write(map(self._metered, changes))
+
+    def _metered(self, pair: Any) -> Any:
+        self.work_us += ROW_US + len(pair[1] or b"") // BYTES_PER_US
+        return pair
+
+
+class Applier:
+    """An applier in a loop like the real one."""
+
+    def __init__(self, disk: SimDisk) -> None:
+        self.disk = disk
+        self.engine = MeteredEngine(disk, "store")
+        self.actor = ApplierActor(IDENTITY, disk, lambda _path: self.engine, CONFIG)
+        self.now = Millis(0)
+        self.sent: list[Message] = []
+        self.longest_turn_us = self.jobs = 0
+        self.turn(OpenStore(mark=LogMark(Index(0), Term(0), b"", "")))
+        self.longest_turn_us = 0
+
+    @property
+    def store(self) -> MvccStore:
+        assert self.actor.store is not None
+        return self.actor.store
+
+    def turn(self, *messages: Message) -> int:
+        """Return the engine's work in this turn. Background jobs end at once."""
+        began, deadline = self.engine.work_us, self.actor.deadline
+        effects: list[Effect] = []
+        for message in messages:
+            effects += self.actor.handle(message, Source("raft"), self.now)
+        if deadline is not None and self.now >= deadline:
+            effects += self.actor.wake(self.now)
+        effects += self.actor.end_turn(self.now)
+        took_us = self.engine.work_us - began
+        self.longest_turn_us = max(self.longest_turn_us, took_us)
+        self.sent += [effect.message for effect in effects if isinstance(effect, Send)]
+        for effect in effects:
+            if isinstance(effect, RunInBackground):
+                self.jobs += 1
+                self.actor.handle(effect.job(), Source("applier"), self.now)
+        return took_us
+
+    def finish(self) -> None:
+        while (deadline := self.actor.deadline) is not None:
+            self.now = max(self.now, deadline)
+            self.turn()
+
+    def write(self, kind: CommandKind, *requests: Any) -> int:
+        index = Index(self.store.applied + 1)
+        data = encode_batch(Origin(IDENTITY.member, Incarnation(1), index), _flat(kind, requests))
+        return self.turn(ApplyEntries(entries=(Entry(Term(1), index, EntryKind.COMMANDS, data),), commit=index))
+
+    def read(self, kind: ReadKind, *requests: Any) -> int:
+        data = encode_batch(Origin(IDENTITY.member, Incarnation(1), 1), _flat(kind, requests))
+        return self.turn(ServeReads(batch_number=1, data=data))
+
+    def answer(self, kind: ReadKind, request: Any) -> bytes:
+        """Return the response to a read, which must succeed; b"" if it is in a spool."""
+        self.sent = []
+        self.read(kind, request)
+        self.finish()
+        results = [message.results[0] for message in self.sent if isinstance(message, ReadsServed)]
+        results += [(message.code, message.body) for message in self.sent if isinstance(message, CallAnswered)]
+        assert results[-1][0] == ErrorCode.OK, request
+        return results[-1][1]
+
+    def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
+        return rpc.RangeResponse.FromString(self.answer(ReadKind.RANGE, request))
+
+    def compact(self) -> None:
+        self.write(CommandKind.COMPACT, rpc.CompactionRequest(revision=self.store.revision))
+
+
+def _flat(kind: int, requests: Iterable[Any]) -> list[Any]:
+    return [part for each in requests for part in (kind, each if isinstance(each, bytes) else each.SerializeToString())]
+
+
+@pytest.fixture(scope="module")
+def images() -> dict[str, dict[str, bytes | None]]:
+    """The files of each of `STORES`."""
+    images = {}
+    for name, (keys, value_bytes, version) in STORES.items():
+        applier = Applier(SimDisk(Random(1)))
+        voters = Configuration((IDENTITY.member,), version=version).encode()
+        applier.turn(
+            ApplyEntries(entries=(Entry(Term(1), Index(1), EntryKind.CONFIGURATION, voters),), commit=Index(1))
+        )
+        applier.write(CommandKind.LEASE_GRANT, *[rpc.LeaseGrantRequest(ID=LEASE + n, TTL=60) for n in range(keys)])
+        numbers = Random(1).sample(range(keys), keys)
+        puts = [rpc.PutRequest(key=b"/%04d" % number, value=bytes(value_bytes), lease=LEASE) for number in numbers]
+        applier.write(CommandKind.PUT, *puts, *puts)
+        applier.finish()
+        applier.store.save_counts()
+        applier.engine.flush()
+        images[name] = applier.disk.files()
+    return images
+
+
+def opened(image: dict[str, bytes | None]) -> Applier:
+    disk = SimDisk(Random(1))
+    disk.replace_files(image)
+    return Applier(disk)
+
+
+def ranges_in_a_txn(count: int, **fields: Any) -> rpc.TxnRequest:
+    return rpc.TxnRequest(success=[rpc.RequestOp(request_range=rpc.RangeRequest(**ALL, **fields))] * count)
+
+
+def _sorted_by(target: Any, **fields: Any) -> rpc.RangeRequest:
+    return rpc.RangeRequest(**ALL, sort_target=target, sort_order=rpc.RangeRequest.DESCEND, **fields)
+
+
+LONG_READS: dict[str, tuple[ReadKind, Any]] = {
+    "list": (ReadKind.RANGE, rpc.RangeRequest(**ALL)),
+    "keys": (ReadKind.RANGE, rpc.RangeRequest(**ALL, keys_only=True)),
+    "filter": (ReadKind.RANGE, rpc.RangeRequest(**ALL, max_mod_revision=2)),
+    "old list": (ReadKind.RANGE, rpc.RangeRequest(**ALL, revision=400)),
+    "old count": (ReadKind.RANGE, rpc.RangeRequest(**ALL, revision=2, count_only=True)),
+    "sorted by revision": (ReadKind.RANGE, _sorted_by(rpc.RangeRequest.MOD)),
+    "first by value": (ReadKind.RANGE, _sorted_by(rpc.RangeRequest.VALUE, limit=1)),
+    "page": (ReadKind.RANGE_PAGE, rpc.RangeRequest(**ALL)),
+    "long ranges in a txn": (ReadKind.TXN, ranges_in_a_txn(2)),
+    "short ranges in a txn": (ReadKind.TXN, ranges_in_a_txn(40, limit=30)),
+    "hash": (ReadKind.HASH, b""),
+    "hash of the history": (ReadKind.HASH_KV, b""),
+    "leases": (ReadKind.LEASES, b""),
+    "keys of a lease": (ReadKind.LEASE_KEYS, rpc.LeaseTimeToLiveResponse(ID=LEASE)),
+    "du": (ReadKind.SIZES, msgpack.packb(SizesRequest(b"/", b"", None, 1, b"/"))),
+    "changes": (ReadKind.CHANGES, encode(ChangesRequest(key=b"a", range_end=b"b"))),
+    "v2 directory": (ReadKind.V2, encode_v2_read(V2Read(b"/", True, 0))),
+}
+SHORT_READS = (
+    "STATUS BARRIER LEASE_KEEP_ALIVE LEASE_TIME_TO_LIVE AS_USER AUTH_STATUS USER_GET USER_LIST ROLE_GET ROLE_LIST "
+    "CREDENTIALS PERMIT_ROOT PERMIT_RANGE USERS_AND_ROLES READABLE_RANGES ALARMS DEFRAGMENT DOWNGRADE_VALIDATE "
+    "REVISION_AT PERMIT_V2_WAIT PERMIT_V2_COMMAND"
+)
+"""The kinds whose work in the applier's thread does not grow with the keys."""
+
+
+def _check_hashes(applier: Applier) -> None:
+    applier.write(CommandKind.AS_NODE, bytes([CommandKind.HASH_CHECK]) + encode_hash_check(10_000))
+
+
+def _catch_up(key: bytes, range_end: bytes) -> Callable[[Applier], object]:
+    read = ReadEvents(read_number=1, main=Revision(400), sub=0, ranges=((key, range_end),), previous=True)
+    return lambda applier: applier.turn(read)
+
+
+def _everything(applier: Applier) -> None:
+    applier.read(ReadKind.RANGE, rpc.RangeRequest(**ALL))
+    applier.read(ReadKind.LEASES, b"")
+    applier.compact()
+    applier.turn(BeginV2Wait(wait_number=1, path=b"/none", recursive=False, first_index=2000))
+
+
+OTHER_WORK: dict[str, Callable[[Applier], object]] = {
+    "compaction": Applier.compact,
+    "hash check": _check_hashes,
+    "watcher of all keys": _catch_up(b"/", b"0"),
+    "watcher of no key": _catch_up(b"none", b""),
+    "v2 wait": lambda applier: applier.turn(BeginV2Wait(wait_number=1, path=b"/no", recursive=False, first_index=2000)),
+    "batch of lists": lambda applier: applier.read(ReadKind.RANGE, *[rpc.RangeRequest(**ALL)] * 50),
+    "lists in an entry": lambda applier: applier.write(CommandKind.TXN, *[ranges_in_a_txn(4, limit=300)] * 2),
+    "several kinds": _everything,
+}
+
+
+def test_every_kind_of_read_is_measured_or_known_to_be_short() -> None:
+    assert {kind.name for kind, _ in LONG_READS.values()} | set(SHORT_READS.split()) == set(ReadKind.__members__)
+
+
+@pytest.mark.parametrize("store", STORES)
+def test_no_read_makes_a_long_turn(images: dict[str, Any], store: str) -> None:
+    applier, turns_us = opened(images[store]), {}
+    for name, (kind, request) in LONG_READS.items():
+        applier.longest_turn_us = 0
+        applier.answer(kind, request)
+        turns_us[name] = applier.longest_turn_us
+    assert {name: us for name, us in turns_us.items() if us > TURN_US_MAX} == {}
+
+
+@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("name", OTHER_WORK)
+def test_no_other_work_makes_a_long_turn(images: dict[str, Any], store: str, name: str) -> None:
+    applier = opened(images[store])
+    OTHER_WORK[name](applier)
+    applier.finish()
+    assert 100 < applier.longest_turn_us <= TURN_US_MAX
+
+
+def test_answer_leaves_before_the_next_slice_and_requests_do_not_starve_a_list(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    applier.read(ReadKind.RANGE, rpc.RangeRequest(**ALL))
+    applier.turn()
+    turns_us = [applier.read(ReadKind.RANGE, rpc.RangeRequest(key=b"/0001")) for _ in range(20)]
+    assert turns_us[::2] == [LOOKUP_US] * 10
+    assert any(isinstance(message, CallAnswered) for message in applier.sent)
+
+
+def test_compaction_takes_a_quarter_of_the_time_beside_requests_and_all_without_them(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    applier.compact()
+    began_us = applier.engine.work_us
+    for now in range(16):
+        applier.now = Millis(now)
+        applier.read(ReadKind.RANGE, rpc.RangeRequest(key=b"/0001"))
+        for _ in range(3):
+            applier.turn()
+    assert 3000 < applier.engine.work_us - began_us < 8000
+    applier.now = Millis(1000)
+    while applier.store.compacting:
+        assert applier.actor.deadline is not None
+        assert applier.actor.deadline <= applier.now
+        applier.turn()
+
+
+def test_compaction_is_faster_than_writes_that_never_pause(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    applier.compact()
+    revision, began_us = applier.store.revision, applier.engine.work_us
+    while applier.store.compacting:
+        applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"/%04d" % number) for number in range(200)])
+        applier.now = Millis((applier.engine.work_us - began_us) // 1000)
+    assert applier.store.revision - revision < revision
+
+
+def test_compaction_continues_after_a_crash_and_the_first_read_does_not_wait(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    applier.actor.compaction_slices_per_flush = 10
+    applier.compact()
+    flushed_cursor = 0
+    while not flushed_cursor or applier.store.cursor == flushed_cursor:
+        applier.now = Millis(applier.now + 100)
+        applier.turn()
+        flushed_cursor = flushed_cursor or (applier.store.cursor if applier.jobs else 0)
+        assert applier.store.compacting
+    applier.disk.crash()
+    restarted = Applier(applier.disk)
+    assert restarted.store.cursor == flushed_cursor
+    assert restarted.read(ReadKind.RANGE, rpc.RangeRequest(key=b"/0001")) == LOOKUP_US
+    assert restarted.store.compacting
+    restarted.finish()
+    applier.finish()
+    assert restarted.store.state() == applier.store.state()
+    assert list(restarted.engine.scan(b"r", b"z")) == list(applier.engine.scan(b"r", b"z"))
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_pages_of_an_old_revision_count_without_scanning_the_rest(images: dict[str, Any], members: int) -> None:
+    """The client asks the members in turn, and this one gets its share of the pages."""
+    applier = opened(images["small values"])
+    revision, pages_us = applier.store.revision, []
+    applier.write(CommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"/1000", range_end=b"/3100"))
+    applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"other")] * 2100)
+    for first in range(0, 4000, 100 * members):
+        began_us = applier.engine.work_us
+        key = b"/%04d\0" % (first - 1) if first else b"/"
+        page = applier.range(rpc.RangeRequest(key=key, range_end=b"0", limit=100, revision=revision))
+        assert (page.kvs[0].key, page.count) == (b"/%04d" % first, 4000 - first)
+        pages_us.append(applier.engine.work_us - began_us)
+    assert sorted(pages_us)[len(pages_us) // 2] < pages_us[0] / 5
+    assert applier.range(rpc.RangeRequest(key=b"/3899\0", range_end=b"0", count_only=True, revision=2000)).count < 100
+    assert applier.range(rpc.RangeRequest(key=b"z", range_end=b"0", count_only=True, revision=revision)).count == 0
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(("count", "limit"), [(0, 0), (SLICE_ROWS, 7), (5000, 0), (5000, 700)])
+def test_sort_in_slices_is_stable_and_reads_few_keys_in_each(count: int, limit: int, reverse: bool) -> None:
+    items, read, result = Random(1).sample(range(count), count), [0], []
+
+    def key(item: int) -> int:
+        read[-1] += 1
+        return item % 10
+
+    def run() -> Iterator[None]:
+        result.extend((yield from sorted_in_slices(items, key, reverse=reverse, limit=limit)))
+
+    read.extend(0 for _ in run())
+    assert max(read) <= SLICE_ROWS
+    assert result == sorted(items, key=key, reverse=reverse)[: limit or None]
