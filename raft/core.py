@@ -31,7 +31,7 @@ from raft.membership import MembershipChangeQueue
 from raft.pending_writes import NOTHING_READY, Ready
 from raft.proposals import ProposalQueue
 from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
-from raft.roles import Cause
+from raft.roles import Cause, Role
 from raft.settings import RaftConfig
 from raft.state import MemberState, RecoveredState
 from raft.transfer import LeadershipTransfer
@@ -118,6 +118,18 @@ class Raft(MemberState):
                 due = min(due, table.due)
         return due
 
+    def can_defer_persisted(self) -> bool:
+        """Whether writes are in progress whose `persisted` would only be recorded, until a peer's message arrives."""
+        if self.pending_writes.acknowledged == self.pending_writes.ticket or self.pending_writes.mark_in_flight:
+            return False
+        leading, durable = self.leading, self.log.durable
+        if leading is None:
+            return self.role is Role.FOLLOWER and self.commit <= durable
+        for progress in leading.progress.values():
+            if progress.matched > durable:
+                return False
+        return len(self.configuration.voters) > 1
+
     # --- events -----------------------------------------------------------------------------------
 
     def step(self, sender: MemberId, message: PeerMessage, now: Millis) -> None:
@@ -155,10 +167,15 @@ class Raft(MemberState):
         self._advance(now)
         self.lease_requests.submit(batch_number, data)
 
-    def lease_requests_served(self, requester: MemberId | None, context: int, results: Results, now: Millis) -> None:
-        """Process the results that this node's lessor has for a batch of `take_lease_requests`."""
+    def lease_requests_served(self, requester: MemberId, context: int, results: Results, now: Millis) -> None:
+        """Process the results that this node's lessor has for a follower's batch of `take_lease_requests`."""
         self._advance(now)
         self.lease_requests.served(requester, context, results)
+
+    def confirm_lease_requests(self, requester: MemberId | None, context: int, data: bytes, now: Millis) -> None:
+        """Let `take_lease_requests` return one of its batches again, after a round."""
+        self._advance(now)
+        self.lease_requests.confirm(requester, context, data)
 
     def propose_upkeep(self, term: Term, data: bytes, now: Millis) -> ErrorCode:
         """Append the lessor's lease upkeep if this member still leads `term`; return OK or the reason for a refusal."""
@@ -290,4 +307,4 @@ class Raft(MemberState):
 
     def take_lease_requests(self) -> list[ReleasedLeaseRequests]:
         """Return the lease requests that this leader's applier can answer after the entries it has received."""
-        return self.reads.take_released_lease_requests(self.applying)
+        return self.lease_requests.take_released(self.applying)

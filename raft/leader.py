@@ -62,6 +62,7 @@ class Replication:
             state.log_event("quorum_inactive", {"term": state.term})
             self._elections.become_follower(state.term, NO_MEMBER, Cause.STEPPED_DOWN)
             return
+        self._reads.begin_regular_round(leading)
         self._send_heartbeats(leading, to_lazy_followers=True)
         for progress in leading.progress.values():
             progress.unanswered_heartbeats += 1

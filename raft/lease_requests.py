@@ -1,18 +1,18 @@
 """Lease requests that only the leader's lessor can answer: keep-alive and time-to-live.
 
-Source: docs/reference/etcd-semantics.md, rules 46, 47. They write no log entry. Like a read, a request waits until a
-heartbeat round that started after its arrival confirms the leader, and until the applier has all entries committed by
-then. Unlike a read, the leader's applier serves the requests of all members.
+Source: docs/reference/etcd-semantics.md, rules 46, 47. They write no log entry. The leader's applier serves the
+requests of all members, when it has all entries that were committed at their arrival. A recent confirmation of the
+leader is enough to renew a lease. For any other answer the applier returns the batch, which then waits, like a read,
+for a heartbeat round that starts after its arrival (docs/decisions/0050).
 
-Invariants: the applier gets a request only after the leader was confirmed since its arrival; every batch is answered
-or refused. A request may be served twice: a second keep-alive does no harm.
+Invariant: every batch is answered or refused. A request may be served twice: a second keep-alive does no harm.
 """
 
 from protocol.errors import ErrorCode
 from protocol.messages.peer import ForwardLeaseRequests, ForwardLeaseRequestsReply
-from protocol.types import MemberId
+from protocol.types import Index, MemberId
 from raft.forwarding import Request, RequestTable
-from raft.read_index import LeaseRequests, ReadIndexQueue
+from raft.read_index import LeaseRequests, ReadIndexQueue, ReleasedLeaseRequests
 from raft.state import MemberState
 
 LEASE_REQUESTS_QUEUED_MAX = 10_000
@@ -56,7 +56,7 @@ class LeaseRequestQueue(RequestTable[bytes]):
         if self._admits(batch_number, is_full=len(self.pending) >= LEASE_REQUESTS_QUEUED_MAX):
             context = self._add([batch_number], data)
             if self._state.leading is not None:
-                self._reads.confirm(LeaseRequests(None, context, data))
+                self._reads.release_lease_requests(LeaseRequests(None, context, data))
 
     def _send(self, request: Request[bytes]) -> None:
         state = self._state
@@ -69,15 +69,12 @@ class LeaseRequestQueue(RequestTable[bytes]):
         if message.code:
             self._refuse(message.context, ErrorCode(message.code))
         else:
-            self._answer(message.context, message.results)
-
-    def _answer(self, context: int, results: Results) -> None:
-        self.answered += [(batch_number, results) for batch_number in self._end(context)]
+            self.answered += [(batch_number, message.results) for batch_number in self._end(message.context)]
 
     # --- requests at the leader -------------------------------------------------------------------
 
     def on_forward_lease_requests(self, sender: MemberId, message: ForwardLeaseRequests) -> None:
-        """Queue a follower's batch until a round has confirmed this leader.
+        """Queue a follower's batch for the lessor.
 
         The follower repeats its request until it gets the reply, so copies are dropped: a slow applier must not get one
         for each retry.
@@ -88,15 +85,35 @@ class LeaseRequestQueue(RequestTable[bytes]):
         batch = (sender, message.context)
         if batch not in self.forwarded and len(self.forwarded) < LEASE_REQUESTS_QUEUED_MAX:
             self.forwarded.add(batch)
-            self._reads.confirm(LeaseRequests(sender, message.context, message.data))
+            self._reads.release_lease_requests(LeaseRequests(sender, message.context, message.data))
 
-    def served(self, requester: MemberId | None, context: int, results: Results) -> None:
-        """Return the results of this node's lessor to the member that sent the batch; None: to this one."""
-        if requester is None:
-            self._answer(context, results)
+    def take_released(self, applying: Index) -> list[ReleasedLeaseRequests]:
+        """Return the batches for a lessor that has received the entries up to `applying`.
+
+        It answers those of this member directly, so they end here, and their context becomes their batch number.
+        """
+        taken: list[ReleasedLeaseRequests] = []
+        for released in self._reads.take_released_lease_requests(applying):
+            if released.requester is None:
+                taken += [released._replace(context=batch_number) for batch_number in self._end(released.context)]
+            else:
+                taken.append(released)
+        return taken
+
+    def confirm(self, requester: MemberId | None, context: int, data: bytes) -> None:
+        """Start a round for a batch of `take_released` that the lessor has returned."""
+        if requester is not None:
+            if (requester, context) in self.forwarded:  # otherwise the leader has changed, and the follower asks again
+                self._reads.confirm(LeaseRequests(requester, context, data))
+        elif self._state.leading is None:
+            self.refused.append((context, ErrorCode.LEADER_CHANGED))
         else:
-            self.forwarded.discard((requester, context))
-            self._reply(requester, context, ErrorCode.OK, results)
+            self._reads.confirm(LeaseRequests(None, self._add([context], data), data))
+
+    def served(self, requester: MemberId, context: int, results: Results) -> None:
+        """Return the results of this node's lessor to the follower that sent the batch."""
+        self.forwarded.discard((requester, context))
+        self._reply(requester, context, ErrorCode.OK, results)
 
     def _reply(self, to: MemberId, context: int, code: ErrorCode, results: Results) -> None:
         reply = ForwardLeaseRequestsReply(term=self._state.term, context=context, code=code, results=results)

@@ -3,6 +3,8 @@
 A read is served when an entry of the leader's own term is committed, a majority has answered a heartbeat round that
 started after the read arrived, and the applier has received all entries that were committed when it arrived.
 
+Lease requests need no round of their own if a majority has answered a recent one (docs/decisions/0050).
+
 Invariants: a round number is used once in a term, so an old heartbeat reply confirms no new read (etcd#20418); all
 reads of a turn share one round or one request; every read is released or refused.
 """
@@ -19,6 +21,9 @@ from raft.state import LeaderState, MemberState
 
 READS_QUEUED_MAX = 10_000
 """Limit of read batches queued here. The owner limits its own requests, but can forget them."""
+RECENT_ELECTION_TIMEOUTS = 0.25
+"""How long after its start a round is recent. It must stay below the election timeout that a new leader adds to every
+lease; the rest is the margin for clocks that differ."""
 
 
 class ReleasedRead(NamedTuple):
@@ -55,13 +60,14 @@ class LeaseRequests:
 
 
 class ReleasedLeaseRequests(NamedTuple):
-    """A batch that this leader's lessor can answer once entry `index` is applied."""
+    """A batch for `ServeLeaseRequests`, which this leader's lessor can answer once entry `index` is applied."""
 
     index: Index  # type: ignore[assignment]  # hides tuple.index
     requester: MemberId | None
     context: int
     data: bytes
     confirmed_at: Millis
+    had_round: bool
 
 
 @dataclass(slots=True)
@@ -163,6 +169,32 @@ class ReadIndexQueue(RequestTable[list[bytes]]):
         if index is not None and self._is_confirmed(number):
             self.round_acknowledged()
 
+    def release_lease_requests(self, request: LeaseRequests) -> None:
+        """Release a batch at once if a recent round has confirmed this leader; otherwise as `confirm`."""
+        state = self._state
+        leading = state.leading
+        assert leading is not None, "only a leader has a lessor"
+        at, recent_ms = leading.confirmed_at, RECENT_ELECTION_TIMEOUTS * state.config.election_timeout_ms
+        if at is None or state.now - at > recent_ms or state.commit < leading.first_own_index:
+            self.confirm(request)
+        else:
+            self._release_to_lessor(request, state.commit, at, had_round=False)
+
+    def _release_to_lessor(self, request: LeaseRequests, index: Index, at: Millis, *, had_round: bool) -> None:
+        released = ReleasedLeaseRequests(index, request.requester, request.context, request.data, at, had_round)
+        self.released_lease_requests.append(released)
+
+    def begin_regular_round(self, leading: LeaderState) -> None:
+        """Let the regular heartbeats that leave now be a new round, unless the last such round is unconfirmed."""
+        if leading.regular_round is None:
+            leading.regular_round = (leading.request_round(), self._state.now)
+        self._confirm_regular_round(leading)  # a single voter gets no reply
+
+    def _confirm_regular_round(self, leading: LeaderState) -> None:
+        regular = leading.regular_round
+        if regular is not None and self._is_confirmed(regular[0]):
+            leading.regular_round, leading.confirmed_at = None, regular[1]
+
     def own_term_committed(self) -> None:
         """Set the index of reads that arrived before the first commit of this term."""
         early = [waiting for waiting in self._unconfirmed if waiting.index is None]
@@ -175,8 +207,9 @@ class ReadIndexQueue(RequestTable[list[bytes]]):
         """Release every read whose round a majority has answered; return whether there was one."""
         state = self._state
         leading = state.leading
-        if leading is None or not self._unconfirmed:
+        if leading is None:
             return False
+        self._confirm_regular_round(leading)
         kept: list[Unconfirmed] = []
         confirmed: dict[int, bool] = {}
         for waiting in self._unconfirmed:
@@ -190,8 +223,7 @@ class ReadIndexQueue(RequestTable[list[bytes]]):
             elif isinstance(request, FollowerReads):
                 self._reply(leading, request.requester, request.context, index)
             else:
-                released = ReleasedLeaseRequests(index, request.requester, request.context, request.data, state.now)
-                self.released_lease_requests.append(released)
+                self._release_to_lessor(request, index, state.now, had_round=True)
         has_released = len(kept) < len(self._unconfirmed)
         self._unconfirmed = kept
         return has_released

@@ -41,6 +41,10 @@ class LeaderState:
     round: int = 0
     round_wanted: bool = False
     """A read has arrived since the last heartbeats: a new round starts at the end of the turn."""
+    regular_round: tuple[int, Millis] | None = None
+    """Number and start of the round of regular heartbeats that a majority has not answered yet."""
+    confirmed_at: Millis | None = None
+    """The start of the last one that it has answered: no later leader was elected before."""
     more_to_send: bool = False
     """A follower can take another append: the next turn must follow immediately."""
     commit_update_due: Millis | None = None

@@ -7,7 +7,8 @@ leases of earlier leaders. Time is an argument; the store is read through a `Rea
 How it works:
 * A grant or a keep-alive sets the timer to the full TTL.
 * A new leader does not know the last keep-alive. It starts each timer with the checkpointed remaining TTL, or with the
-  full TTL if there is no checkpoint, and adds one election timeout. So a lease never expires early.
+  full TTL if there is no checkpoint, and adds one election timeout. So a lease never expires early, even if the former
+  leader has renewed it shortly after the election (docs/decisions/0050).
 * The leader checkpoints the remaining TTL of leases longer than `checkpoint_interval_ms`, so that a new leader does not
   extend them by much. A keep-alive makes the checkpoint wrong: an entry clears it before the keep-alive is answered.
   Leases that are renewed more often than they are checkpointed need no entry.
@@ -34,7 +35,9 @@ from protocol.caller import NO_IDENTITY, decode_with_identity
 from protocol.commands import ReadKind, decode_batch
 from protocol.entries import UPKEEP_ITEMS_MAX, Entry, EntryKind, GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep
 from protocol.errors import ClientError, ErrorCode
+from protocol.messages.gateway_raft import LeaseRequestsAnswered
 from protocol.messages.raft_applier import (
+    ConfirmLeaseRequests,
     LeaseRequestsServed,
     OwnLeadershipChanged,
     ProposeUpkeep,
@@ -143,7 +146,7 @@ class Lessor:
         Args:
             lease: the lease id.
             reader: the store.
-            confirmed_at: when leadership was last confirmed, after the client's request.
+            confirmed_at: when leadership was last confirmed.
             now: the current time.
 
         Returns:
@@ -469,9 +472,10 @@ class LeaseRequests:
         return None
 
     def on_serve_calls(self, message: ServeLeaseRequests, store: MvccStore, now: Millis) -> Effect:
-        """Return the answers to a batch of keep-alive and time-to-live requests."""
-        _, commands = decode_batch(message.data)
-        confirmed_at = message.confirmed_at
+        """Return the answers to a batch of keep-alive and time-to-live requests, or raft's order to confirm it."""
+        origin, commands = decode_batch(message.data)
+        requester, context, confirmed_at = message.requester, message.context, message.confirmed_at
+        renewed_before = self.lessor.renewed
         results: list[Result] = []
         for command_kind, command_body in commands:
             kind, body = command_kind, command_body
@@ -494,8 +498,14 @@ class LeaseRequests:
             except Exception as error:  # noqa: BLE001 - only this request fails
                 self._errors.report(error, "lease request")
                 results.append((int(ErrorCode.INTERNAL), b""))
-        served = LeaseRequestsServed(requester=message.requester, context=message.context, results=tuple(results))
-        return Send("raft", served)
+        if not message.had_round and self.lessor.renewed - renewed_before < len(commands):
+            # There may be a new leader, with leases, times and permissions that this one does not know.
+            self.lessor.renewed = renewed_before
+            return Send("raft", ConfirmLeaseRequests(requester=requester, context=context, data=message.data))
+        if requester is not None:
+            return Send("raft", LeaseRequestsServed.make(requester=requester, context=context, results=tuple(results)))
+        own = LeaseRequestsAnswered.make(batch_number=context, results=tuple(results), incarnation=origin.incarnation)
+        return Send("gateway", own)
 
     def on_upkeep_refused(self, message: UpkeepRefused, now: Millis) -> None:
         self.lessor.upkeep_refused(message.term, now)

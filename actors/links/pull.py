@@ -37,6 +37,7 @@ class _Sender:
         self.parser = parser
         self.known = False
         """Whether it has sent a trusted message."""
+        self.name = ""
         self.buffered_bytes = 0
         """Its share in the socket's `_unfinished_bytes`."""
 
@@ -56,6 +57,7 @@ class PullSocket:
             senders. Above a limit, the connection that uses most memory is closed.
         accept_tls: accepts the connections of a listener in other threads, and passes them on after their TLS
             handshake; returns the function that closes the listener. Only for addresses with the scheme `tls`.
+        sender_of: returns a name for `mute` from the first trusted message of a connection.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class PullSocket:
         is_trusted: Callable[[bytes], bool] = lambda _message: True,
         unfinished_bytes_max: tuple[int, int] = (sys.maxsize, sys.maxsize),
         accept_tls: AcceptTls | None = None,
+        sender_of: Callable[[bytes], str] = lambda _message: "",
     ) -> None:
         self._sockets = sockets
         self._message_bytes_max = message_bytes_max
@@ -78,6 +81,8 @@ class PullSocket:
         self._unfinished_bytes = [0, 0]
         self._on_fault = on_fault
         self._accept_tls = accept_tls
+        self._sender_of = sender_of
+        self._muted: _Sender | None = None
         self._listeners: list[socket.socket] = []
         self._close_tls_listeners: list[Callable[[], None]] = []
         self._senders: dict[int, _Sender] = {}
@@ -110,11 +115,24 @@ class PullSocket:
         self._sockets.register(listener, _IN, partial(self._accept, listener))
 
     def take(self) -> list[bytes]:
-        """Return the messages that `SocketPoller.wait` has read since the last call."""
+        """Return the messages that `SocketPoller.wait` has read since the last call, and those of a muted sender."""
+        if self._muted is not None:
+            self._read(self._muted, _IN)
         arrived = self.arrived
         if arrived:
             self.arrived = []
         return arrived
+
+    def mute(self, name: str | None) -> None:
+        """Let the messages of this sender, if it is connected, end no `SocketPoller.wait`; those of all others do."""
+        if self._muted is not None:
+            self._sockets.modify(self._muted.connection.fileno(), _IN)
+        self._muted = None
+        for descriptor, sender in self._senders.items():
+            if sender.name == name:
+                self._muted = sender
+                self._sockets.modify(descriptor, 0)
+                return
 
     def _accept(self, listener: socket.socket, _events: int) -> None:
         try:
@@ -195,6 +213,7 @@ class PullSocket:
                 if self._is_trusted(messages[0]):
                     self._count_buffered(sender, 0)
                     sender.known = True
+                    sender.name = self._sender_of(messages[0])
             if parser.buffered_bytes != sender.buffered_bytes:
                 self._count_buffered(sender, parser.buffered_bytes)
                 if sender.connection.fileno() < 0:
@@ -222,6 +241,8 @@ class PullSocket:
     def _disconnect(self, sender: _Sender) -> None:
         self._unfinished_bytes[sender.known] -= sender.buffered_bytes
         sender.buffered_bytes = 0
+        if sender is self._muted:
+            self._muted = None
         descriptor = sender.connection.fileno()
         self._sockets.unregister(descriptor)
         del self._senders[descriptor]

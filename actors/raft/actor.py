@@ -28,7 +28,7 @@ from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Effect, Halt, Send, SendOperator, SendPeer
+from actors.runtime.effects import Effect, Halt, Mute, Send, SendOperator, SendPeer
 from config.cluster import RaftConfig
 from protocol import codec
 from protocol.damage import Damage
@@ -190,6 +190,7 @@ class RaftActor(ActorEffects):
         self._last_leadership: tuple[int, MemberId, Configuration] | None = None
         self._early_reply: BatchCommitted | None = None
         """To be sent if the next entry for the applier has this index and term."""
+        self._is_wal_muted = False
         self._previous_leader = NO_MEMBER
         self._transfer_batch_number: int | None = None
         self._stopping_until: Millis | None = None
@@ -200,6 +201,7 @@ class RaftActor(ActorEffects):
         handlers.add(raft_wal.EntriesPersisted, self._on_persisted)
         handlers.add(raft_applier.EntriesApplied, self._on_applied)
         handlers.add(raft_applier.LeaseRequestsServed, self._on_lease_requests_served)
+        handlers.add(raft_applier.ConfirmLeaseRequests, self._on_confirm_lease_requests)
         handlers.add(raft_applier.ProposeUpkeep, self._on_propose_upkeep)
         handlers.add(gateway_raft.ProposeBatch, self._on_propose)
         handlers.add(gateway_raft.RequestReads, self._on_request_reads)
@@ -308,6 +310,9 @@ class RaftActor(ActorEffects):
         self.snapshots.end_turn(core, now)
         if self.backup.points:
             self.backup.end_turn(core, now)
+        if core.can_defer_persisted() != self._is_wal_muted:
+            self._is_wal_muted = not self._is_wal_muted
+            self.emit(Mute("wal" if self._is_wal_muted else None))
         if self._stopping_until is not None and core.leading is None:
             self.halt(Halt("stopped"))
         return self._take_effects()
@@ -468,6 +473,9 @@ class RaftActor(ActorEffects):
     def _on_lease_requests_served(self, message: raft_applier.LeaseRequestsServed, core: Raft, now: Millis) -> None:
         core.lease_requests_served(message.requester, message.context, message.results, now)
 
+    def _on_confirm_lease_requests(self, message: raft_applier.ConfirmLeaseRequests, core: Raft, now: Millis) -> None:
+        core.confirm_lease_requests(message.requester, message.context, message.data, now)
+
     def _on_actor_started(self, message: lifecycle.ActorStarted, core: Raft, _now: Millis) -> None:
         """Drop the requests of the previous gateway process; the new one gets the current leadership."""
         if message.actor == "gateway":
@@ -551,8 +559,14 @@ class RaftActor(ActorEffects):
             self.emit(Send("applier", apply))
         for _, number, data in core.take_reads() if core.reads.released else ():
             self.emit(Send("applier", raft_applier.ServeReads.make(batch_number=number, data=data)))
-        for _, requester, context, data, at in core.take_lease_requests() if core.reads.released_lease_requests else ():
-            serve = raft_applier.ServeLeaseRequests(requester=requester, context=context, data=data, confirmed_at=at)
+        for each in core.take_lease_requests() if core.reads.released_lease_requests else ():
+            serve = raft_applier.ServeLeaseRequests.make(
+                requester=each.requester,
+                context=each.context,
+                data=each.data,
+                confirmed_at=each.confirmed_at,
+                had_round=each.had_round,
+            )
             self.emit(Send("applier", serve))
 
     def _send_own_leadership(self, core: Raft, leading_term: Term | None) -> None:

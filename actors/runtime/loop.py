@@ -25,6 +25,7 @@ from actors.runtime.effects import (
     Effect,
     Halt,
     Log,
+    Mute,
     RunInBackground,
     Send,
     SendOperator,
@@ -115,6 +116,9 @@ class BaseActorLoop:
                         text = f"{effect.message.kind} to {effect.to} has {len(body)} bytes, and no limit or spool"
                         self._contain(InvariantViolation(text), "message")
                     self._links.stage(effect.to, body)
+            elif isinstance(effect, Mute):
+                if self._links is not None:
+                    self._links.mute(effect.sender)
             elif isinstance(effect, Log):
                 self._recent_events.append(("log", effect.event, effect.fields))
                 getattr(self._log, effect.level)(effect.event, **effect.fields)
@@ -238,10 +242,11 @@ class ActorLoop(BaseActorLoop):
         deadline = actor.deadline
         due = self._metrics_due if deadline is None or deadline > self._metrics_due else deadline
         ready = self._sockets.wait(max(0, due - self._now()))
-        now = self._now()
         # The supervisor first: it announces a new actor before that actor sends. `StopActor` is handled last.
-        stop = self._receive_supervisor(now) if self._supervisor_link_fileno in ready else None
-        for source, bodies in self._receive_packets():
+        stop = self._receive_supervisor(self._now()) if self._supervisor_link_fileno in ready else None
+        packets = self._receive_packets()
+        now = self._now()  # after the last read: a lease counts from a time that is not before its keep-alive was sent
+        for source, bodies in packets:
             for body in bodies:
                 message = codec.decode(body)
                 if type(message) is lifecycle.MetricsRequested:

@@ -6,7 +6,7 @@ prevents a second response.
 
 from protocol.message import LocalMessage
 from protocol.messages.membership import MemberChange, MemberView
-from protocol.types import Index, MemberId, Term
+from protocol.types import Incarnation, Index, MemberId, Term
 from protocol.versions import NEWEST, Version
 
 
@@ -95,11 +95,13 @@ class ReadsRefused(LocalMessage):
 class LeaseRequestsAnswered(LocalMessage):
     """The lessor's responses to the batch `batch_number`: one `(code, body)` per call, in order; bodies have no header.
 
-    The code `NOT_LEADER` means that the lessor cannot answer this call yet: send it again.
+    The code `NOT_LEADER` means that the lessor cannot answer this call yet: send it again. At the leader the applier
+    sends this message itself, with the `incarnation` of the gateway that has asked.
     """
 
     batch_number: int
     results: tuple[tuple[int, bytes], ...]
+    incarnation: Incarnation | None = None
 
 
 class LeaseRequestsRefused(LocalMessage):

@@ -58,21 +58,31 @@ class OwnLeadershipChanged(LocalMessage):
 
 
 class ServeLeaseRequests(LocalMessage):
-    """Answer a batch of lease calls now. Leadership was confirmed at `confirmed_at`, after the batch had arrived.
+    """Answer a batch of lease calls now. Leadership was confirmed at `confirmed_at`.
 
-    `requester` (None: this member) and `context` identify the batch in the answer.
+    Unless the batch `had_round`, that was before its arrival, which is enough only to renew leases. `requester` and
+    `context` identify the batch in the answer; with None it is of this node's gateway, and `context` is its number.
     """
 
     requester: MemberId | None
     context: int
     data: bytes
     confirmed_at: Millis
+    had_round: bool
+
+
+class ConfirmLeaseRequests(LocalMessage):
+    """Send this `ServeLeaseRequests` again after a round of heartbeats: not all of its calls renew a lease."""
+
+    requester: MemberId | None
+    context: int
+    data: bytes
 
 
 class LeaseRequestsServed(LocalMessage):
-    """The lessor's responses to the batch `context` of `requester`, in order; bodies have no header."""
+    """The lessor's responses to the batch `context` of the follower `requester`, in order; bodies have no header."""
 
-    requester: MemberId | None
+    requester: MemberId
     context: int
     results: tuple[tuple[int, bytes], ...]
 

@@ -163,10 +163,11 @@ class Node:
         elif isinstance(job, raft_applier.ServeLeaseRequests):
             text = text_of(job.data)
             self.world.add_line(f"{self.name} lessor: {text} answered at index {self.applied_index}")
-            served = raft_applier.LeaseRequestsServed(
-                requester=job.requester, context=job.context, results=((0, job.data),)
-            )
-            self.deliver(served, "applier")
+            if job.requester is not None:
+                served = raft_applier.LeaseRequestsServed(
+                    requester=job.requester, context=job.context, results=((0, job.data),)
+                )
+                self.deliver(served, "applier")
         elif isinstance(job, raft_applier.FlushStore):
             self.deliver(raft_applier.StoreFlushed(durable=self.applied_index), "applier")
         elif isinstance(job, raft_applier.BuildSnapshot):

@@ -6,20 +6,29 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from asker import Asker
 from lease_model import LEASES, TTLS_S, LeaseModel
 from lease_world import LeaseWorld
 from plants import planted
 
-from actors.applier.lessor import Lessor
+from actors.applier.lessor import LeaseRequests, Lessor
 from protocol.entries import Entry, decode_upkeep
+from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
+from raft import read_index
 from storage.mvcc.records import LeaseRecord
 from storage.mvcc.store import MvccStore
+from testing.simulator.checks.lease_times import LeaseChecker, LogTimes
+from testing.simulator.checks.log_replay import check_history
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.settings import draw_config
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import NO_FAULTS
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.leases import run_lease_seed
 from testing.simulator.runs.options import Options
-from testing.simulator.runs.report import Report
+from testing.simulator.runs.report import Report, reporting
 
 STEPS = 150
 
@@ -98,6 +107,53 @@ class LeaseNodes:
         return run_lease_seed(seed, Options(nodes=3, faults=self.faults))
 
 
+@dataclass(frozen=True)
+class DeposedLeader:
+    """A leader is replaced within milliseconds and hears nothing of it, while clients go on to ask it."""
+
+    name: str = "a deposed leader with clients"
+
+    def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
+        assert actor_factory is None, "the run has the production actors"
+        config = draw_config(seed, 3, frozenset())
+        world = World(seed, config, NO_FAULTS, ProductionActorFactory(config))
+        times, report = LogTimes(world), Report(seed)
+        holder, newcomer = Asker(world, 1), Asker(world, 2)
+        with reporting(world, report):
+            for node in world.nodes:
+                node.boot()
+            holder.ask(world.nodes[0], "grant", rpc.LeaseGrantRequest(ID=1, TTL=3))
+            world.run_until(world.now_us + world.rng("wait").randrange(200_000, 1_200_000))
+            former, successor = _depose_leader(world)
+            newcomer.ask(successor, "grant", rpc.LeaseGrantRequest(ID=2, TTL=600))
+            while holder.try_to_ask(former, "keep_alive", rpc.LeaseKeepAliveRequest(ID=1), 200_000):
+                world.counts["renewed_after_election"] += 1
+                if world.counts["renewed_after_election"] == 1:
+                    newcomer.try_to_ask(former, "keep_alive", rpc.LeaseKeepAliveRequest(ID=2), 10_000)
+                world.run_until(world.now_us + 20_000)
+            world.run_until(world.now_us + 5_000_000)
+            replay = check_history(world.history, world.logs.committed.entries)
+            world.counts.update(LeaseChecker(world, times, replay).check())
+        return report
+
+
+def _depose_leader(world: World) -> tuple[SimNode, SimNode]:
+    """Let a follower campaign at once, and the leader receive nothing more; return both."""
+    former = world.leader()
+    assert former is not None
+    followers = [node for node in world.nodes if node is not former]
+    for follower in followers:
+        for bulk in (False, True):
+            world.network.cut(follower.member, former.member, bulk=bulk)
+    former.processes["raft"].actor.core.transfer.start_to_best()  # type: ignore[attr-defined]
+    world.run_until(world.now_us + 1_000_000, lambda: world.leader() is not former)
+    successor = world.leader()
+    assert successor is not None
+    assert successor is not former
+    return former, successor
+
+
+DEPOSED_LEADER = DeposedLeader()
 LEASE_NODES = LeaseNodes()
 SLOW_LEASE_NODES = LeaseNodes("nodes and leases, with long stalls", frozenset({"slow_entry", "pause"}))
 LEASE_WORLD = Leases()
@@ -178,6 +234,7 @@ def forgets_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     LEASE_NODES,
     {"ended lease stays ended", "no lease expires early"},
     12,
+    first=8,
 )
 def keeps_expired_leases_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every keep-alive is answered with a TTL."""
@@ -200,3 +257,26 @@ def reports_short_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
         return left if left is None or left[0] < 0 else (max(0, left[0] - 2), left[1])
 
     monkeypatch.setattr(Lessor, "remaining", remaining)
+
+
+@planted("keep-alives answered from a confirmation that is too old", DEPOSED_LEADER, "no lease expires early", 6)
+def trusts_old_confirmations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raft and the lessor take a confirmation as recent for two election timeouts; the next leader adds only one."""
+    original = Lessor.keep_alive
+
+    def keep_alive(lessor: Lessor, lease: int, reader: Any, confirmed_at: Millis, now: Millis) -> int | None:
+        return original(lessor, lease, reader, Millis(confirmed_at + lessor._extension_ms), now)
+
+    monkeypatch.setattr(read_index, "RECENT_ELECTION_TIMEOUTS", 2.0)
+    monkeypatch.setattr(Lessor, "keep_alive", keep_alive)
+
+
+@planted("a lease reported as missing by a deposed leader", DEPOSED_LEADER, "reported TTL is not too short", 2)
+def denies_leases_without_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A recent confirmation is taken as enough for every answer."""
+    original = LeaseRequests.on_serve_calls
+
+    def on_serve_calls(requests: LeaseRequests, message: Any, store: MvccStore, now: Millis) -> Any:
+        return original(requests, message.model_copy(update={"had_round": True}), store, now)
+
+    monkeypatch.setattr(LeaseRequests, "on_serve_calls", on_serve_calls)

@@ -4,7 +4,8 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from google.protobuf.message import Message
+from asker import Asker
+from plants_lease import DEPOSED_LEADER
 
 from config.cluster import ClusterConfig
 from protocol.protobuf import rpc_pb2 as rpc
@@ -12,10 +13,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.leases import leases_from
 from testing.simulator.checks.lease_times import LeaseChecker, LogTimes
 from testing.simulator.checks.log_replay import Replay
-from testing.simulator.clients.history import Call, SimClient
-from testing.simulator.clients.kv_workload import Request
 from testing.simulator.clients.leases import FENCED_KEY
-from testing.simulator.clients.method_table import RESPONSES
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.settings import draw_config
@@ -44,6 +42,14 @@ def test_lease_seeds_break_no_rule() -> None:
     assert counts["lease_fenced"] > 0
 
 
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_deposed_leader_promises_only_what_its_successor_keeps(seed: int) -> None:
+    report = DEPOSED_LEADER.run(seed, None)
+    assert report.failure is None, str(report.failure)
+    assert report.counts["renewed_after_election"] > 0
+    assert report.counts["lease_expired"] == 1
+
+
 def test_same_seed_has_same_digest() -> None:
     assert run_lease_seed(5, SHORT).digest == run_lease_seed(5, SHORT).digest
 
@@ -62,34 +68,6 @@ def test_decreasing_fencing_token_is_detected() -> None:
 
 
 # --- fencing -----------------------------------------------------------------------------------------
-
-
-class Asker(SimClient):
-    """A client that sends a test's requests to a given node."""
-
-    def __init__(self, world: World, number: int) -> None:
-        super().__init__(world, number, world.rng(f"asker:{number}"))
-        self._timeout_ms = 5_000
-        self._wanted: Request | None = None
-        self._answers: list[tuple[int, Any]] = []
-
-    def ask(self, node: SimNode, method: str, message: Message) -> Any:
-        """Send a request until it succeeds; return the response."""
-        self._workload.next = lambda _seen: Request(method, message, message.SerializeToString(), writes=True)  # type: ignore[method-assign]
-        self._answers, self._node, self.stopped = [], node, False
-        self._ask_after(0)
-        assert self.world.run_until(self.world.now_us + 30_000_000, lambda: bool(self._answers)), f"{method}: no answer"
-        self.stopped = True
-        return self._answers[0]
-
-    def _remember_answer(self, call: Call, body: bytes) -> None:
-        self._answers.append(RESPONSES[call.request.method].FromString(body))  # type: ignore[arg-type]
-
-    def _try_another_node(self) -> None:
-        self._ask_after(50_000)
-
-    def _pause_us(self) -> int:
-        return 1_000_000_000
 
 
 def _world(**raft: int) -> World:

@@ -91,7 +91,7 @@ class LeaseService:
             core.batch_numbers,
             self._send,
             is_ready=lambda: core.has_leader() and core.watermark.is_caught_up,
-            inflight_max=4,
+            inflight_max=2,
             as_user=int(ReadKind.AS_USER),
         )
         core.serve(GRANT, self._grant)
@@ -137,6 +137,8 @@ class LeaseService:
 
     def _on_answered(self, message: LeaseRequestsAnswered) -> None:
         """Pass on the lessor's answers, which have no header; requests that did not reach the leader are sent again."""
+        if message.incarnation is not None and message.incarnation != self._core.identity.incarnation:
+            return
         batch = self._batcher.answered(message.batch_number)
         if batch is None:
             return

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from actors.links.peers import Addresses, merge_addresses
 from actors.runtime.actor import Actor, Source
-from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
+from actors.runtime.effects import Effect, Halt, Log, Mute, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
 from protocol.codec import MESSAGE_BYTES_MAX, decode, encode
 from protocol.errors import DiskFailed, PeerFault
 from protocol.message import Message
@@ -79,6 +79,7 @@ class Process:
         self._rng = node.rng
         self._source = Source(self.name)
         self._mailbox: deque[MailboxItem] = deque()
+        self._muted: str | None = None
         self._busy_until_us = 0
         self._mail_planned = False
         self._due_us: int | None = None
@@ -122,7 +123,7 @@ class Process:
         if not self.alive:
             return
         self._mailbox.append(item)
-        if not self._mail_planned:
+        if not self._mail_planned and (item.source.actor != self._muted or item.source.member != NO_MEMBER):
             self._mail_planned = True
             world = self.world
             now_us = world.now_us
@@ -305,6 +306,8 @@ class Process:
                 self._checked(effect.body)
                 self.world.logs.on_send_peer(self.node.name, self.actor)
                 self.world.peers.send(self, effect, leave_us)
+            elif isinstance(effect, Mute) and self.world.has_own_sockets:
+                self._muted = effect.sender  # the mailbox is empty: this turn has just taken all
             elif isinstance(effect, RunInBackground):
                 self._run_in_background(effect, leave_us)
             elif isinstance(effect, SpawnHelper):

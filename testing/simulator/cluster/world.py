@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from testing.simulator.cluster.actor_factory import ActorFactory
 
 BEGIN_UNIX_MS: Final = 1_800_000_000_000
+CHOSEN_SEEDS_END: Final = 400
+"""Tests have chosen seeds below this one for what happens in them."""
 
 
 class World:
@@ -87,6 +89,8 @@ class World:
         self.has_wall_clocks = seed % 10 == 7
         """Whether members ping each other and put times into the log. This changes a run, so the other seeds, which
         tests have chosen for what happens in them, stay without. A mode can set it before the nodes start."""
+        self.has_own_sockets = self.has_wall_clocks or seed >= CHOSEN_SEEDS_END
+        """Whether `Mute` has an effect, which it has not with pyzmq's sockets. This changes a run too."""
         self.make_backup: Callable[[SimNode, dict[str, object]], Actor] | None = None
         """Makes the backup actor from its arguments, in a mode that has a bucket."""
         self.has_wrong_clock = len(self.initial_members) >= 3 and self.rng("wrong clock").random() < 0.7

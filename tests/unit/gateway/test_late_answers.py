@@ -24,6 +24,7 @@ from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.late_answers import PLACES_MAX
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
+from actors.gateway.services.lease import KEEP_ALIVE
 from actors.runtime.effects import Send
 from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
@@ -197,3 +198,16 @@ def test_keys_of_a_lease_are_read_at_this_member_after_the_leaders_answer(gatewa
     assert list(decode_batch(read.data).commands) == [(ReadKind.LEASE_KEYS, times)]
     tell(gateway, "applier", served(read.batch_number, (0, b"complete")))
     assert gateway.answers == [(1, 0, b"complete")]
+
+
+def test_lessors_answer_to_the_previous_gateway_is_ignored(gateway: Gateway) -> None:
+    """That one has used the same batch numbers."""
+    gateway.submit(1, KEEP_ALIVE, b"\x08\x05", Millis(0), None)
+    (asked,) = sent(gateway, gateway_raft.SendLeaseRequests)
+    own = gateway.identity.incarnation
+    for incarnation, answers in ((Incarnation(own - 1), 0), (own, 1)):
+        answer = gateway_raft.LeaseRequestsAnswered(
+            batch_number=asked.batch_number, results=((0, b""),), incarnation=incarnation
+        )
+        tell(gateway, "applier", answer)
+        assert len(gateway.answers) == answers

@@ -1,7 +1,9 @@
 """Lease requests on their way to the leader's lessor and back."""
 
+import pytest
+
 from protocol.errors import ErrorCode
-from protocol.types import MemberId
+from protocol.types import MemberId, Millis
 from raft.lease_requests import LEASE_REQUESTS_QUEUED_MAX
 from testing.simulator.raft_core.cluster import CoreCluster
 
@@ -62,9 +64,55 @@ def test_leader_that_steps_down_refuses_the_unconfirmed_batch_of_a_follower() ->
     cluster = CoreCluster(5)
     leader = cluster.elect(1)
     cluster.isolate(1, 2)
+    cluster.advance(cluster.config.election_timeout_ms // 2)
     submit(cluster, 7)
     cluster.settle()
     leader.core.elections.step_down("test")
     leader.turn()
     (reply,) = [wire.message for wire in cluster.wire if wire.message.kind == "ForwardLeaseRequestsReply"]
     assert (reply.code, [reply.context]) == (ErrorCode.NOT_LEADER, list(cluster.core(2).lease_requests.pending))
+
+
+def test_confirmation_counts_from_the_start_of_its_round() -> None:
+    """Replies can be late, and their senders may have voted since."""
+    cluster = CoreCluster()
+    leader = cluster.elect(1)
+    cluster.now = sent_at = leader.core.deadline
+    leader.core.tick(cluster.now)
+    leader.turn()
+    cluster.now = Millis(sent_at + 50)
+    cluster.settle()
+    cluster.isolate(1)
+    cluster.advance(cluster.config.election_timeout_ms // 4 - 50)
+    leader.core.submit_lease_requests(7, b"keep-alives", cluster.now)
+    (request,) = leader.core.take_lease_requests()
+    assert (request.context, request.confirmed_at, request.had_round) == (7, sent_at, False)
+    assert not leader.core.lease_requests.pending
+    cluster.advance(1)
+    leader.core.submit_lease_requests(8, b"keep-alives", cluster.now)
+    assert leader.core.take_lease_requests() == []
+
+
+@pytest.mark.parametrize("asker", [1, 2])
+def test_batch_that_the_lessor_returns_waits_for_a_new_round(asker: int) -> None:
+    cluster = CoreCluster()
+    leader = cluster.elect(1)
+    cluster.advance(cluster.config.heartbeat_interval_ms)
+    cluster.core(asker).submit_lease_requests(7, b"time to live", cluster.now)
+    cluster[asker].turn()
+    cluster.settle()
+    (first,) = leader.core.take_lease_requests()
+    leader.core.confirm_lease_requests(first.requester, first.context, first.data, cluster.now)
+    leader.turn()
+    assert leader.core.take_lease_requests() == []
+    cluster.settle()
+    assert not first.had_round
+    assert leader.core.take_lease_requests() == [first._replace(confirmed_at=cluster.now, had_round=True)]
+
+
+def test_former_leader_refuses_its_own_batch_that_the_lessor_returns() -> None:
+    cluster = CoreCluster()
+    former = cluster.elect(1).core
+    cluster.elect(2)
+    former.confirm_lease_requests(None, 7, b"time to live", cluster.now)
+    assert former.lease_requests.take_refused() == [(7, ErrorCode.LEADER_CHANGED)]
