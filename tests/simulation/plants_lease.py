@@ -132,6 +132,7 @@ class DeposedLeader:
                     newcomer.try_to_ask(former, "keep_alive", rpc.LeaseKeepAliveRequest(ID=2), 10_000)
                 world.run_until(world.now_us + 20_000)
             world.run_until(world.now_us + 5_000_000)
+            Asker(world, 3).ask(successor, "keep_alive", rpc.LeaseKeepAliveRequest(ID=1))
             replay = check_history(world.history, world.logs.committed.entries)
             world.counts.update(LeaseChecker(world, times, replay).check())
         return report
@@ -229,13 +230,7 @@ def forgets_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lessor, "_note_run", lambda lessor, now: setattr(lessor, "_ran_at", now))
 
 
-@planted(
-    "a keep-alive answered for a lease that has ended",
-    LEASE_NODES,
-    {"ended lease stays ended", "no lease expires early"},
-    12,
-    first=8,
-)
+@planted("a keep-alive answered for a lease that has ended", DEPOSED_LEADER, "ended lease stays ended", 2)
 def keeps_expired_leases_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every keep-alive is answered with a TTL."""
     original = Lessor.keep_alive
