@@ -12,6 +12,8 @@ Invariants:
 """
 
 from bisect import bisect_right
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, cast
 
 import google_crc32c
@@ -26,7 +28,7 @@ from protocol.messages import lifecycle, peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import Index, MemberId, Millis, Term
 from storage.engine.disk import Disk, DiskFile
-from storage.snapshot_dirs import STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
+from storage.snapshot_dirs import PARTIAL_SUFFIX, STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
 
 CHUNK_BYTES: Final = 256 * 1024
 WINDOW_CHUNKS: Final = 32
@@ -41,6 +43,30 @@ EARLY_CHUNKS_MAX: Final = 32
 """Chunks that are kept if they arrive before the next one; the sender's window is no larger."""
 CHUNK_BYTES_MAX: Final = 1 << 20
 """Limit of the data in one chunk: four times the sender's `CHUNK_BYTES`."""
+REPORT_INTERVAL_MS: Final = 10_000
+
+
+class _ProgressReport:
+    """Logs the progress of a transfer that takes longer than `REPORT_INTERVAL_MS`."""
+
+    def __init__(self, event: str, other: MemberId) -> None:
+        self._event = event
+        self._other = other
+        self._reported_at: Millis | None = None
+
+    def at(self, chunk_number: int, files: Sequence[tuple[str, int, int]], now: Millis) -> list[Effect]:
+        if self._reported_at is None:
+            self._reported_at = now
+        if now - self._reported_at < REPORT_INTERVAL_MS:
+            return []
+        self._reported_at = now
+        sizes = [size for _, size, _ in files]
+        percent = 100 * chunk_number // sum(map(_chunks_of, sizes))
+        return [Log("info", self._event, {"peer": f"{self._other:x}", "percent": percent, "bytes": sum(sizes)})]
+
+
+def _chunks_of(file_bytes: int) -> int:
+    return max(1, -(-file_bytes // CHUNK_BYTES))
 
 
 class SnapshotSender:
@@ -70,6 +96,7 @@ class SnapshotSender:
         self._sent_before_probe: dict[int, int] = {}
         """The number of chunks that were sent before each unanswered probe."""
         self._ended = False
+        self._report = _ProgressReport("snapshot_being_sent", self._to)
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
         self._handlers.add(lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
         self._handlers.add(peer.SnapshotProgress, self._on_progress)
@@ -100,7 +127,7 @@ class SnapshotSender:
         self._acknowledged = received
         self._sent = max(self._sent, received)
         self.deadline = Millis(now + PROBE_MS)
-        return self._stream_or_end()
+        return [*self._report.at(received, self._files, now), *self._stream_or_end()]
 
     def _on_probe_reply(self, reply: peer.ProbeSnapshotReply, _now: Millis) -> list[Effect]:
         """Go back to the first missing chunk. That is the very first one if the receiver was started again."""
@@ -152,7 +179,7 @@ class SnapshotSender:
         file.close()
         self._first_chunks.append(self._chunk_count)
         self._files.append((name, size, crc))
-        self._chunk_count += max(1, -(-size // CHUNK_BYTES))
+        self._chunk_count += _chunks_of(size)
 
     def _offer(self) -> Effect:
         offer = peer.OfferSnapshot(
@@ -215,8 +242,9 @@ class SnapshotReceiver:
         self._index = cast("Index", arguments["index"])
         self._term = cast("Term", arguments["term"])
         self._configuration = cast("bytes", arguments["configuration"])
-        files = cast("tuple[tuple[str, int, int], ...]", arguments["files"])
-        self._files = [(str(name), int(size), int(crc)) for name, size, crc in files]
+        self._files: tuple[tuple[str, int, int], ...] = ()
+        """They come with the offer, because the arguments of a helper are limited to a few thousand names."""
+        self._report = _ProgressReport("snapshot_being_received", self._sender)
         self._next_chunk = 0
         self._file_number = 0
         self._file_offset = 0
@@ -231,23 +259,38 @@ class SnapshotReceiver:
         self._handlers.add(peer.SnapshotChunk, self._on_chunk)
 
     def start(self, now: Millis) -> list[Effect]:
-        """Create an empty stage directory and accept the offer."""
-        try:
-            for name, _, _ in self._files:
-                safe_name(name)
-            self._disk.remove_tree(partial_path(self._snapshot))
-            self._disk.remove_tree(stage_path(self._snapshot))
-            self._disk.make_dir(partial_path(self._snapshot))
-        except (PeerFault, DiskFailed) as error:
-            return self._fail(str(error))
+        """Wait for the offer, which raft passes on."""
         self.deadline = Millis(now + SENDER_TIMEOUT_MS)
-        return [self._progress("receiving")]
+        return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
         return self._handlers.of(message)(message, now)
 
-    def _on_offer(self, message: peer.OfferSnapshot, _now: Millis) -> list[Effect]:
-        return [self._progress("staged" if self._staged else "receiving")] if message.transfer == self._transfer else []
+    def _on_offer(self, offer: peer.OfferSnapshot, _now: Millis) -> list[Effect]:
+        if offer.transfer != self._transfer:
+            return []
+        if not self._files:
+            try:
+                self._accept(offer)
+            except (PeerFault, DiskFailed) as error:
+                return self._fail(str(error))
+        return [self._progress("staged" if self._staged else "receiving")]
+
+    def _accept(self, offer: peer.OfferSnapshot) -> None:
+        """Create an empty stage directory, if the disk has room for the snapshot."""
+        self._files = tuple((safe_name(name), size, crc) for name, size, crc in offer.files)
+        self._delete_partial()
+        self._disk.remove_tree(stage_path(self._snapshot))
+        needed, free = sum(size for _, size, _ in self._files), self._disk.free_bytes()
+        if needed > free:
+            raise DiskFailed(f"the snapshot has {needed} bytes, and the disk only {free} free ones: make room")
+        self._disk.make_dir(partial_path(self._snapshot))
+
+    def _delete_partial(self) -> None:
+        """Delete what this transfer and interrupted ones have received."""
+        for name in self._disk.list(STAGE_DIR):
+            if name.endswith(PARTIAL_SUFFIX):
+                self._disk.remove_tree(f"{STAGE_DIR}/{name}")
 
     def _on_probe(self, message: peer.ProbeSnapshot, _now: Millis) -> list[Effect]:
         if message.transfer != self._transfer:
@@ -256,7 +299,7 @@ class SnapshotReceiver:
         return [SendPeer(self._sender, codec.encode(reply), actor="snapshot_sender")]
 
     def _on_chunk(self, message: peer.SnapshotChunk, now: Millis) -> list[Effect]:
-        if message.transfer != self._transfer:
+        if message.transfer != self._transfer or not self._files:
             return []
         if self._staged:
             return [self._progress("staged")]
@@ -272,7 +315,7 @@ class SnapshotReceiver:
                 return self._finish(now)
         except (PeerFault, DiskFailed) as error:
             return self._fail(str(error))
-        return [self._progress("receiving")]
+        return [self._progress("receiving"), *self._report.at(self._next_chunk, self._files, now)]
 
     def wake(self, now: Millis) -> list[Effect]:
         """Fail if the sender is silent; end `LINGER_MS` after the snapshot is staged."""
@@ -341,4 +384,6 @@ class SnapshotReceiver:
 
     def _fail(self, reason: str) -> list[Effect]:
         self.deadline = None
+        with suppress(DiskFailed):
+            self._delete_partial()
         return [Log("warning", "snapshot_receive_failed", {"reason": reason}), self._progress("refused"), Halt(reason)]

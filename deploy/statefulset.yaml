@@ -97,8 +97,8 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: pages, containerPort: 8080}
-          startupProbe:
-            httpGet: {path: /readyz, port: pages}
+          startupProbe: # not /readyz, because the snapshot for a new member can take any time
+            httpGet: {path: /livez, port: pages}
             periodSeconds: 2
             failureThreshold: 150
           livenessProbe:

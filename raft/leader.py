@@ -13,6 +13,7 @@ from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat,
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from raft import check_quorum, lazy_followers
 from raft.election import Elections
+from raft.log import Log
 from raft.membership import MembershipChangeQueue
 from raft.progress import Progress, ProgressState
 from raft.quorum import committed_index
@@ -103,17 +104,19 @@ class Replication:
         state = self._state
         if state.now - progress.sent_at < self._append_timeout_ms() or not self._is_active(progress):
             return
+        log = progress.source(state.log)
         if progress.state is ProgressState.SNAPSHOT:
-            previous = state.log.mark.index
+            log = progress.log_for(0, state.log)
+            previous = log.mark.index
         elif not progress.inflight and not progress.probe_sent:
             return
-        elif progress.next_index <= state.log.mark.index:
+        elif progress.next_index <= log.mark.index:
             progress.probe_again()  # the log was cut in the meantime
             return
         else:
             previous = Index(progress.next_index - 1)
         progress.sent_at = state.now
-        state.send(progress.member, self._append_after(previous, 0, commit_only=False), bulk=True)
+        state.send(progress.member, self._append_after(log, previous, 0, commit_only=False), bulk=True)
 
     def _is_active(self, progress: Progress) -> bool:
         state = self._state
@@ -184,7 +187,7 @@ class Replication:
         state = self._state
         config = state.config
         return (
-            progress.next_index <= state.log.last.index
+            progress.next_index <= progress.source(state.log).last.index
             and len(progress.inflight) < config.max_inflight_appends
             and (not progress.inflight or progress.inflight_bytes < config.max_inflight_bytes)
             and (len(progress.inflight) < 2 or progress.inflight_bytes < progress.window_bytes)
@@ -196,7 +199,8 @@ class Replication:
         state = self._state
         if progress.state is ProgressState.SNAPSHOT:
             return
-        if progress.state is ProgressState.REPLICATE and progress.next_index <= state.log.mark.index:
+        log = progress.source(state.log)
+        if progress.state is ProgressState.REPLICATE and progress.next_index <= log.mark.index:
             # The log was cut before this follower had all entries.
             progress.probe_again()
         if progress.state is ProgressState.PROBE:
@@ -204,14 +208,14 @@ class Replication:
                 self._probe(progress)
             return
         if self._can_send_entries(progress):
-            message = built.get(progress.next_index)
+            message = built.get(progress.next_index) if log is state.log else None
             if message is None:
                 message = self._append_after(
-                    Index(progress.next_index - 1), state.config.max_append_entries, commit_only=False
+                    log, Index(progress.next_index - 1), state.config.max_append_entries, commit_only=False
                 )
                 built[progress.next_index] = message
             state.send(progress.member, message, bulk=True)
-            size = state.log.bytes_between(message.previous.index, message.entries[-1].index)
+            size = log.bytes_between(message.previous.index, message.entries[-1].index)
             progress.sent(message.entries[-1].index, size, state.now)
             progress.commit_sent = state.commit
         elif state.commit > progress.commit_sent and progress.next_index > state.commit:
@@ -219,7 +223,7 @@ class Replication:
             commit_update = commit_only.get(progress.next_index)
             if commit_update is None:
                 commit_update = commit_only[progress.next_index] = self._append_after(
-                    Index(progress.next_index - 1), 0, commit_only=True
+                    log, Index(progress.next_index - 1), 0, commit_only=True
                 )
             state.send(progress.member, commit_update, bulk=True)
             progress.commit_sent = state.commit
@@ -227,21 +231,21 @@ class Replication:
     def _probe(self, progress: Progress) -> None:
         """Send one append; the next one follows the reply."""
         state = self._state
-        if progress.next_index <= state.log.mark.index:
+        log = progress.source(state.log)
+        if progress.next_index <= log.mark.index:
             # The follower may need entries that are cut. Probe at the start of our log before a snapshot is built.
-            progress.next_index = state.log.first_index
+            progress.next_index = log.first_index
         # The first probe carries entries because it often matches. An inactive follower gets empty probes.
         with_entries = progress.last_reply_at is None or self._is_active(progress)
         entries_max = state.config.max_append_entries if with_entries else 0
-        probe = self._append_after(Index(progress.next_index - 1), entries_max, commit_only=False)
+        probe = self._append_after(log, Index(progress.next_index - 1), entries_max, commit_only=False)
         state.send(progress.member, probe, bulk=True)
         progress.sent(Index(progress.next_index - 1), 0, state.now)
         progress.commit_sent = state.commit
 
-    def _append_after(self, index: Index, entries_max: int, *, commit_only: bool) -> AppendEntries:
+    def _append_after(self, log: Log, index: Index, entries_max: int, *, commit_only: bool) -> AppendEntries:
         """Return an append with up to `entries_max` entries after `index`."""
         state = self._state
-        log = state.log
         term = log.term_at(index)
         if term is None:
             raise InvariantViolation(f"an append after {index}, but the log holds {log.mark.index}..{log.last.index}")
@@ -279,11 +283,13 @@ class Replication:
         if progress is None:
             return
         if message.rejected:
-            progress.rejected(message.matched, message.conflict, state.log, state.now)
+            log = progress.log_for(message.conflict.index, state.log)
+            progress.rejected(message.matched, message.conflict, log, state.now)
             return
         if message.matched > state.log.last.index:
             raise PeerFault(f"{sender:x} acknowledges {message.matched}, our log ends at {state.log.last.index}")
-        if progress.acknowledged(message.matched, state.log.first_index, state.now, state.config.election_timeout_ms):
+        first = progress.log_for(message.matched, state.log).first_index
+        if progress.acknowledged(message.matched, first, state.now, state.config.election_timeout_ms):
             committed = state.commit
             self.advance_commit()
             if progress.lazy and state.commit > committed and state.leading is not None:

@@ -62,6 +62,8 @@ class Progress:
         """Until this time the follower's clients would notice delayed entries."""
         self.lacks_store = False
         """The follower needs a snapshot although it takes entries."""
+        self.backlog: Log | None = None
+        """Committed entries after the follower's snapshot, which the owner provides when the log has cut them."""
         self.round_acked = 0
         self.timed_round: tuple[int, Millis] | None = None
         """The heartbeat round whose round-trip time is measured; one at a time."""
@@ -69,6 +71,17 @@ class Progress:
     @property
     def needs_snapshot(self) -> bool:
         return self.state is ProgressState.SNAPSHOT or self.lacks_store
+
+    def log_for(self, index: int, log: Log) -> Log:
+        """Return where to look for the entry at `index`: in the backlog if that reaches further back than `log`."""
+        backlog = self.backlog
+        return backlog if backlog is not None and max(index, backlog.mark.index) < log.mark.index else log
+
+    def source(self, log: Log) -> Log:
+        """Return the log for the next append: `log`, unless only the backlog has the entry before it."""
+        previous = Index(self.next_index - 1)
+        older = self.log_for(previous, log)
+        return log if older is log or older.term_at(previous) is None else older
 
     def replied_since(self, instant: Millis) -> bool:
         """Whether the follower has replied at or after `instant`."""

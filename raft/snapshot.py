@@ -20,18 +20,14 @@ SLOW_ENTRIES_MIN = 128
 next snapshot before it has caught up after the last one."""
 
 
-def should_cut(state: MemberState, *, hold: bool) -> bool:
-    """Whether a cut would drop `snapshot_count` entries, or the log takes too much memory.
-
-    With `hold` the log waits for a follower that gets a snapshot, and may take twice the memory.
-    """
+def should_cut(state: MemberState) -> bool:
+    """Whether a cut would drop `snapshot_count` entries, or the log takes too much memory."""
     config = state.config
-    bytes_max = 2 * config.max_log_bytes if hold else config.max_log_bytes
-    if state.log.bytes_in_memory > bytes_max:
+    if state.log.bytes_in_memory > config.max_log_bytes:
         # Only if a cut frees half of it: most entries may not be applied yet.
-        return 2 * state.log.bytes_between(state.log.mark.index, state.applied) >= bytes_max
+        return 2 * state.log.bytes_between(state.log.mark.index, state.applied) >= config.max_log_bytes
     # This cheap check is for the hot path: a cut never exceeds the applied index.
-    if hold or state.applied - state.log.mark.index < config.snapshot_count + config.snapshot_catchup_entries:
+    if state.applied - state.log.mark.index < config.snapshot_count + config.snapshot_catchup_entries:
         return False
     return _cut_index(state, state.applied) - state.log.mark.index >= config.snapshot_count
 

@@ -503,6 +503,8 @@ class ApplierActor:
                 )
             )
         self._pace.served(self._now, clock() - first_began)
+        if self.keeps_backlog:
+            effects += self._checkpoints.backlog.add(message.entries, store.size_in_use)
         if store.has_hash_checks:
             effects += self._hash_checks.on_applied(store)
         if self._held_until_applied:
@@ -672,6 +674,10 @@ class ApplierActor:
         return []
 
     # --- flush and snapshot ----------------------------------------------------------------------
+
+    @property
+    def keeps_backlog(self) -> bool:
+        return self._checkpoints.backlog.name is not None
 
     def _on_store_flushed(self, message: StoreFlushed) -> list[Effect]:
         self._checkpoints.flushing -= 1

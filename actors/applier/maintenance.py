@@ -11,10 +11,12 @@ other work waits for one table at most; only the newest hash check runs, and com
 from collections.abc import Callable, Generator
 from contextlib import suppress
 
+from actors.applier.backlog import Backlog
 from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
+from protocol.entries import LogPosition
 from protocol.errors import DiskFailed
 from protocol.message import Message
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, TableDefragmented
@@ -81,6 +83,7 @@ class Checkpoints:
         self.flushing = 0
         """The number of flushes whose result the applier has not got yet."""
         self.exports = SnapshotExports(self._begin, self._delete)
+        self.backlog = Backlog(disk, self._delete)
         self._disk = disk
         self._store = store
 
@@ -90,6 +93,7 @@ class Checkpoints:
         handlers.add(DropSnapshot, lambda message: self._delete(message.name))
         handlers.add(CheckpointDeleted, lambda _message: [])
         self.exports.add_handlers(handlers)
+        self.backlog.add_handlers(handlers)
 
     def _begin(self, name: str) -> list[Effect]:
         return self.flush(CheckpointFlushed(name=name), "build_snapshot")
@@ -134,6 +138,8 @@ class Checkpoints:
             return [Send("raft", answer(name=name, index=None, term=store.term)), log]
         if name.startswith(EXPORT_PREFIX):
             return self.exports.checkpointed(name, has_failed=False)
+        if not name.startswith(BACKUP):
+            self.backlog.begin(name, LogPosition(store.term, store.applied))
         built = answer(name=name, index=store.applied, term=store.term)
         return [Send("raft", built), Log("info", "snapshot_built", {"name": name, "index": store.applied})]
 

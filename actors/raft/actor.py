@@ -486,6 +486,8 @@ class RaftActor(ActorEffects):
             self._is_traced = False
         elif message.actor == BACKUP:
             self.backup.on_started(core)
+        elif message.actor == "snapshot_receiver":
+            self.snapshots.on_receiver_started()
 
     def _on_helper_ended(self, message: lifecycle.HelperEnded, core: Raft, now: Millis) -> None:
         if message.helper == BACKUP:

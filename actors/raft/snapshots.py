@@ -1,12 +1,13 @@
 """Which follower gets a snapshot and when, which offers are accepted, and the steps of an installation.
 
 Helper processes transfer the data; at most one sender and one receiver run at a time. The cuts that `raft.snapshot`
-asks for also start here, because they wait for transfers. Invariants: the WAL mark is durable before the store is
+asks for also start here, because they wait for installations. Invariants: the WAL mark is durable before the store is
 replaced; while a snapshot is installed the applier gets no entries.
 """
 
 from typing import Final, NamedTuple
 
+from actors.raft.backlog import BacklogReader
 from actors.raft.effects import ActorEffects
 from actors.raft.metrics import Direction, SnapshotTransferMetrics
 from actors.raft.peers import PeerAddresses
@@ -43,12 +44,15 @@ class SnapshotScheduler:
     def __init__(self, actor: ActorEffects, addresses: PeerAddresses) -> None:
         self._actor = actor
         self._addresses = addresses
+        self._backlog = BacklogReader(actor)
         self.installing = False
         self._staged: raft_applier.SnapshotStaged | None = None
         self._outgoing: OutgoingSnapshot | None = None
         self._sender_runs = False
         self._receiving: tuple[MemberId, int] | None = None
         """The transfer (sender, number) of the running receiver."""
+        self._offer: peer.OfferSnapshot | None = None
+        """For the receiver, when it has started."""
         self._send_metrics: SnapshotTransferMetrics | None = None
         self._receive_metrics: SnapshotTransferMetrics | None = None
         self._retry_at: dict[MemberId, Millis] = {}
@@ -75,6 +79,8 @@ class SnapshotScheduler:
 
     def end_turn(self, core: Raft, now: Millis) -> None:
         """Start a snapshot for a follower, or a cut, if one is needed."""
+        if self._backlog.is_kept:
+            self._backlog.end_turn(core, None if self._outgoing is None else self._outgoing.to)
         if self.installing:
             return
         if self._delivered:
@@ -87,7 +93,7 @@ class SnapshotScheduler:
                 if member not in self._retry_at:
                     self._begin_sending(core, member)
                     break
-        if not self._flushing and snapshot.should_cut(core, hold=self._keeps_log_for_follower(core)):
+        if not self._flushing and snapshot.should_cut(core):
             self._flushing = True
             self._actor.emit(Send("applier", raft_applier.FlushStore()))
 
@@ -98,14 +104,6 @@ class SnapshotScheduler:
                 del self._delivered[member]
                 self._retry_at.pop(member, None)
 
-    def _keeps_log_for_follower(self, core: Raft) -> bool:
-        """Whether a follower with an unfinished snapshot will need the current log after it."""
-        if self._outgoing is not None:
-            return True
-        if not self._delivered:
-            return False
-        return any(_needs_snapshot(core, member) for member in self._delivered if member in self._retry_at)
-
     def check(self) -> None:
         assert self.installing == (self._staged is not None), "only a staged snapshot is installed"
         assert self._outgoing is None or not self._outgoing.spawned or self._sender_runs, "a spawned sender runs"
@@ -114,6 +112,7 @@ class SnapshotScheduler:
         handlers.add(raft_applier.StoreFlushed, self._on_flushed)
         handlers.add(raft_wal.LogCut, self._on_log_cut)
         handlers.add(raft_applier.SnapshotBuilt, self._on_built)
+        handlers.add(raft_applier.BacklogRead, self._backlog.on_read)
         handlers.add(raft_applier.SnapshotSendEnded, self._on_send_ended)
         handlers.add(raft_applier.SnapshotStaged, self._on_staged)
         handlers.add(raft_applier.SnapshotInstalled, self._on_installed)
@@ -146,6 +145,7 @@ class SnapshotScheduler:
     # --- sent snapshots ----------------------------------------------------------------------------
 
     def _begin_sending(self, core: Raft, to: MemberId) -> None:
+        self._backlog.end(core, to)
         self._snapshots_named += 1
         name = f"{core.term}-{core.applied}-{self._actor.identity.incarnation}-{self._snapshots_named}"
         self._outgoing = OutgoingSnapshot(to, name, spawned=False)
@@ -154,15 +154,17 @@ class SnapshotScheduler:
         self._actor.emit(Send("applier", raft_applier.BuildSnapshot(name=name)))
 
     def _on_built(self, message: raft_applier.SnapshotBuilt, core: Raft, now: Millis) -> None:
+        self._backlog.is_kept = True
         outgoing = self._outgoing
         if outgoing is None or outgoing.name != message.name:
             self._actor.emit(Send("applier", raft_applier.DropSnapshot(name=message.name)))
             return
         index = message.index
         configuration = None if index is None else snapshot.configuration_for(core, index, message.term)
-        if configuration is None or core.leading is None:
+        if index is None or configuration is None or core.leading is None:
             self._end_sending(core, now, delivered=False)
             return
+        self._backlog.begin(outgoing.to, LogPosition(message.term, index), now)
         self._outgoing = outgoing._replace(spawned=True)
         self._sender_runs = True
         arguments: dict[str, object] = {
@@ -239,8 +241,15 @@ class SnapshotScheduler:
             self._receiving = (sender, offer.transfer)
             self._receive_metrics = SnapshotTransferMetrics(Direction.RECEIVED, sender, core.now, self._actor.metrics)
             self._actor.log("snapshot_offered", {"peer": f"{sender:x}", "index": offer.index, "name": offer.name})
-            arguments = {**offer.__dict__, "sender": sender} | self._addresses.address_of(core, sender)
+            self._offer = offer
+            arguments = offer.model_dump(exclude={"files"}) | self._addresses.address_of(core, sender)
+            arguments["sender"] = sender
             self._actor.emit(SpawnHelper("snapshot_receiver", arguments))
+
+    def on_receiver_started(self) -> None:
+        offer, self._offer = self._offer, None
+        if offer is not None:
+            self._actor.emit(Send("snapshot_receiver", offer))
 
     def on_probe(self, sender: MemberId, probe: peer.ProbeSnapshot) -> None:
         """Pass a probe on to the receiver of its transfer."""

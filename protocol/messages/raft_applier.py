@@ -3,7 +3,7 @@
 The helper processes that send and receive snapshots use some of them too.
 """
 
-from protocol.entries import Entry, LogMark
+from protocol.entries import Entry, LogMark, LogPosition
 from protocol.message import LocalMessage
 from protocol.types import Index, MemberId, Millis, Revision, Term
 
@@ -148,6 +148,26 @@ class DropSnapshot(LocalMessage):
 
 class CheckpointDeleted(LocalMessage):
     """From the applier's background thread to the applier."""
+
+
+class ReadBacklog(LocalMessage):
+    """Read the entries that follow `after`, for `follower`. No follower needs those up to `needed_after` any more."""
+
+    follower: MemberId
+    after: Index
+    needed_after: Index
+
+
+class BacklogRead(LocalMessage):
+    """A block of entries after `previous`, with the requested one among them; empty if the backlog was given up."""
+
+    follower: MemberId
+    previous: LogPosition
+    entries: tuple[Entry, ...]
+
+
+class DropBacklog(LocalMessage):
+    """Stop keeping entries, which the applier does from the first checkpoint for a follower on."""
 
 
 class InstallSnapshot(LocalMessage):

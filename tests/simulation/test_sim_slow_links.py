@@ -1,22 +1,26 @@
 """Slow and long links: data uses most of the link, crosses it once, lets heartbeats pass, and outlasts an outage."""
 
 import random
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
 import pytest
 
+from actors.applier import backlog
 from config.cluster import RaftConfig
 from protocol.message import Message
 from protocol.messages.raft_applier import SnapshotBuilt
 from protocol.protobuf.rpc_pb2 import PutRequest
-from storage.snapshot_dirs import snapshot_path
+from storage.snapshot_dirs import SNAPSHOT_DIR, snapshot_path
 from testing.simulator.clients.history import SimClient
 from testing.simulator.clients.kv_workload import write_request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import Process
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.repairing_node import SelfRepair
 from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import NO_FAULTS
@@ -25,6 +29,7 @@ SECOND_US: Final = 1_000_000
 MBIT: Final = 125_000
 """Bytes per second."""
 SHORT_LOG: Final = RaftConfig(snapshot_count=5, snapshot_catchup_entries=0)
+SMALL_LOG: Final = RaftConfig(max_log_bytes=1 << 20, max_inflight_bytes=1 << 18)
 
 
 class Cluster:
@@ -90,6 +95,25 @@ class Cluster:
             lambda: (world.actor_factory.applied_and_revision(applier) or (0, 0))[0] >= last,
         )
 
+    def write_until(self, done: Callable[[], bool], within_s: int) -> bool:
+        """Write at the leader with about half the speed of a link of 8 Mbit/s; return whether `done` in time."""
+        world = self.world
+        end_us = world.now_us + within_s * SECOND_US
+        while not done() and world.now_us < end_us:
+            self.put(self.leader, 100_000)
+            world.run_until(world.now_us + 100_000)
+            log = self.core(self.leader).log
+            assert log.bytes_in_memory <= 1.5 * SMALL_LOG.max_log_bytes
+        return done()
+
+    def core(self, node: SimNode) -> Any:
+        raft: Any = node.processes["raft"].actor
+        return raft.core
+
+    def follower_is_up_to_date(self) -> bool:
+        core = self.core(self.follower)
+        return core is not None and not core.lacks_store and core.applied >= self.world.logs.committed.last - 1
+
     @property
     def bytes_to_follower(self) -> int:
         """What the leader has sent to the follower since `slow_down`."""
@@ -121,14 +145,95 @@ def test_follower_catches_up_with_80_percent_of_the_link_and_few_extra_bytes(
 def test_catching_up_continues_after_an_outage(raft: RaftConfig) -> None:
     """What has arrived before the outage is not sent again."""
     cluster = Cluster(raft)
-    cluster.leave_follower_behind(40, 100_000)
+    cluster.leave_follower_behind(70, 100_000)
     cluster.slow_down(1, 50)
     assert not cluster.catch_up(15)
     cluster.cut_off_follower(cut=True)
     assert not cluster.catch_up(30)
     cluster.cut_off_follower(cut=False)
     assert cluster.catch_up(60)
-    assert cluster.bytes_to_follower <= 1.2 * (cluster.snapshot_bytes or 40 * 100_000)
+    assert cluster.bytes_to_follower <= 1.2 * (cluster.snapshot_bytes or 70 * 100_000)
+
+
+def long(*values: str) -> list[Any]:
+    return [pytest.param(value, marks=pytest.mark.long) for value in values]
+
+
+def far_behind(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """Return a cluster whose follower needs a snapshot that takes as long as several cuts of the leader's log."""
+    monkeypatch.setattr(backlog, "BLOCK_BYTES", 250_000)
+    cluster = Cluster(SMALL_LOG)
+    cluster.leave_follower_behind(12, 500_000)
+    cluster.slow_down(8, 10)
+    return cluster
+
+
+@pytest.mark.parametrize("event", ["outage", *long("none", "restart")])
+def test_follower_catches_up_with_one_snapshot_while_the_log_is_cut(
+    event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The event happens when it has the snapshot, but lacks the entries since. At the end no backlog is left."""
+    cluster = far_behind(monkeypatch)
+    world, follower = cluster.world, cluster.follower
+    assert cluster.write_until(lambda: world.counts["log_snapshot_installed"] > 0, 30)
+    assert cluster.core(follower).log.last.index < cluster.core(cluster.leader).log.mark.index
+    if event == "outage":
+        cluster.cut_off_follower(cut=True)
+        assert not cluster.write_until(cluster.follower_is_up_to_date, 3)
+        cluster.cut_off_follower(cut=False)
+    elif event == "restart":
+        follower.lose_power("test")
+        follower.boot_if_off()
+    assert cluster.write_until(cluster.follower_is_up_to_date, 30)
+    assert world.counts["snapshot_sender"] == 1
+    world.run_until(world.now_us + 62 * SECOND_US)
+    assert cluster.leader.disk.list(SNAPSHOT_DIR) == []
+
+
+@pytest.mark.long
+def test_member_without_its_store_catches_up_with_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It keeps its log, and takes entries until too many wait for the store."""
+    monkeypatch.setattr(backlog, "BLOCK_BYTES", 250_000)
+    cluster = Cluster(SMALL_LOG.model_copy(update={"max_unapplied_bytes": 1 << 19}))
+    world, follower = cluster.world, cluster.follower
+    for _ in range(20):
+        cluster.put(cluster.leader, 400_000)
+    cluster.slow_down(8, 10)
+    follower.self_repair = SelfRepair(follower, {node.member for node in world.nodes})
+    follower.lose_power("damage")
+    follower.disk.remove_tree("store")
+    follower.boot_if_off()
+    assert cluster.write_until(lambda: world.counts["log_snapshot_installed"] > 0, 30)
+    assert cluster.core(follower).log.last.index < cluster.core(cluster.leader).log.mark.index
+    assert cluster.write_until(cluster.follower_is_up_to_date, 30)
+    assert world.counts["snapshot_sender"] == 1
+
+
+@pytest.mark.parametrize("event", ["damaged file", *long("new leader", "full disk", "larger than the store")])
+def test_follower_gets_another_snapshot_if_the_backlog_is_lost(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = far_behind(monkeypatch)
+    world, disk = cluster.world, cluster.leader.disk
+    assert cluster.write_until(lambda: world.counts["log_log_cut"] > 0 and world.counts["snapshot_receiver"] > 0, 30)
+    cluster.write_until(lambda: False, 4)
+    (name,) = [f"{SNAPSHOT_DIR}/{name}" for name in disk.list(SNAPSHOT_DIR) if name.endswith(".backlog")]
+    if event == "new leader":
+        (other,) = set(world.nodes) - {cluster.leader, cluster.follower}
+        assert cluster.core(cluster.leader).transfer.start(other.member)
+    elif event == "damaged file":
+        for block in disk.list(name):
+            disk.open(f"{name}/{block}").write_at(1000, b"damage")
+    else:
+        with monkeypatch.context() as patch:
+            if event == "full disk":
+                patch.setattr(backlog, "FREE_BYTES_MIN", sys.maxsize)
+            else:
+                patch.setattr(backlog, "LIMIT_BYTES_MIN", 0)
+                add = backlog.Backlog.add
+                patch.setattr(backlog.Backlog, "add", lambda self, entries, _store_bytes: add(self, entries, 0))
+            assert cluster.write_until(lambda: world.counts["log_backlog_given_up"] > 0, 2)
+    assert cluster.catch_up(60)
+    assert (world.counts["snapshot_sender"], world.counts["log_backlog_given_up"]) == (2, event != "new leader")
+    assert not disk.exists(name)
 
 
 def test_former_leader_leaves_the_link_to_the_new_one() -> None:

@@ -206,7 +206,8 @@ class Process:
             world.observe_handled(self, source, message)
             if has_read_bug:
                 node.read_bug.begin(message.kind)
-            if world.fault_plan.skipped_fast_paths:
+            # Entries in a backlog go to followers, so they must stay as they are.
+            if world.fault_plan.skipped_fast_paths and not getattr(actor, "keeps_backlog", False):
                 received, message = message, skip_fast_paths(message, self._rng, world.fault_plan.skipped_fast_paths)
                 world.counts["fault_skipped_fast_paths"] += message != received
             effects += actor.handle(message, source, now)

@@ -660,6 +660,16 @@ def test_offer_of_a_snapshot_that_is_not_needed_is_refused(driver: RaftDriver) -
     assert not [effect for effect in driver.effects if isinstance(effect, SpawnHelper)]
 
 
+def test_receiver_gets_the_names_of_the_files_with_the_offer(driver: RaftDriver) -> None:
+    """The arguments of a helper are too small for those of a large store."""
+    driver.follow()
+    driver.turn(offer(50), sender=N2)
+    (spawn,) = [effect for effect in driver.effects if isinstance(effect, SpawnHelper)]
+    assert "files" not in spawn.arguments
+    driver.turn(lifecycle.ActorStarted(actor="snapshot_receiver", incarnation=Incarnation(9)))
+    assert driver.sent(peer.OfferSnapshot, "snapshot_receiver") == [offer(50)]
+
+
 def test_only_one_snapshot_receiver_runs(driver: RaftDriver) -> None:
     """It gets repeated offers. Another offer of the leader stops it, and the next offer starts a new one."""
     driver.follow()

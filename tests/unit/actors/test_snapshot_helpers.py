@@ -66,9 +66,10 @@ class Transfer:
 
     def accept(self, offer: peer.OfferSnapshot, **changes: Any) -> list[Message]:
         """Start a receiver for the offer, as raft does; return its messages."""
-        arguments = {**{key: getattr(offer, key) for key in type(offer).model_fields}, "sender": LEADER, **changes}
-        self.receiver = SnapshotReceiver(identity(FOLLOWER), self.to_disk, arguments)
-        return self._note(self.receiver.start(self.now))
+        offer = offer.model_copy(update=changes)
+        self.receiver = SnapshotReceiver(identity(FOLLOWER), self.to_disk, {**offer.model_dump(), "sender": LEADER})
+        assert self.receiver.start(self.now) == []
+        return self._note(self.receiver.handle(offer, Source("raft"), self.now))
 
     def deliver(self, messages: Iterable[Message]) -> list[Message]:
         """Send messages to the receiver until it halts; return its answers."""
@@ -200,6 +201,22 @@ def test_full_disk_ends_the_transfer_and_names_the_file() -> None:
     assert transfer.halts[0].reason.startswith("write stage/s.partial/000007.sst: No space left")
     ended = transfer.sender.handle(answers[-1], Source("snapshot_receiver", FOLLOWER), transfer.now)
     assert Send("raft", raft_applier.SnapshotSendEnded(to=FOLLOWER, name="s", delivered=False)) in ended
+    assert transfer.to_disk.list("stage") == []
+
+
+def test_snapshot_that_does_not_fit_the_disk_is_refused_before_its_first_chunk() -> None:
+    transfer = Transfer()
+    transfer.to_disk.capacity_bytes = 3 * CHUNK_BYTES
+    assert [answer.state for answer in transfer.accept(transfer.offered())] == ["refused"]  # type: ignore[attr-defined]
+    assert "make room" in transfer.halts[0].reason
+
+
+def test_receiver_deletes_the_files_of_an_interrupted_transfer() -> None:
+    transfer = Transfer()
+    offer = transfer.offered()
+    transfer.deliver(transfer.answer(transfer.accept(offer))[:3])
+    transfer.accept(offer, name="next")
+    assert transfer.to_disk.list("stage") == ["next.partial"]
 
 
 def test_sender_and_receiver_end_after_their_timeouts() -> None:

@@ -37,10 +37,12 @@ def test_kubernetes_manifest_starts_node() -> None:
     assert made.node.name in {initial_member.name for initial_member in made.founding.initial_members}
     assert set(re.findall(r"path: (/\w+z)", text)) == {"/livez", "/readyz"}
     assert made.node.metrics_listeners
+    assert text.count("path: /readyz") == 1, "only readiness waits for a snapshot: the other probes would end it"
 
 
 def test_systemd_unit_starts_node_with_variables() -> None:
     unit = (DEPLOY / "actd.service").read_text()
+    assert "\nTimeoutStartSec=infinity\n" in unit, "a new member is ready only after its snapshot"
     variables = dict(re.findall(r"^Environment=(\w+)=(.*)$", unit, re.MULTILINE))
     (command,) = re.findall(r"^ExecStart=(.*)$", unit, re.MULTILINE)
     assert shlex.split(command)[0].endswith("/bin/actd")

@@ -159,14 +159,13 @@ def test_log_keeps_entries_for_slow_follower() -> None:
     assert leader.core.log.mark.index > 12, "the follower is too far behind and needs a snapshot"
 
 
-def test_log_is_cut_after_snapshot_count_entries_unless_it_is_held() -> None:
+def test_log_is_cut_after_snapshot_count_entries() -> None:
     cluster = CoreCluster(1, config=RaftConfig(snapshot_count=5, snapshot_catchup_entries=2))
     core = cluster.elect(1).core
     for index in range(2, 9):
         cluster.propose(1, b"x", index)
         cluster.settle()
-        assert snapshot.should_cut(core, hold=False) == (index >= 5 + 2)
-        assert not snapshot.should_cut(core, hold=True)
+        assert snapshot.should_cut(core) == (index >= 5 + 2)
 
 
 def test_follower_that_lacks_only_entries_in_the_log_gets_no_snapshot() -> None:
@@ -204,8 +203,7 @@ def test_log_over_memory_limit_is_cut() -> None:
     for number in range(5):
         cluster.propose(1, b"x" * 300_000, number)
         cluster.settle()
-    assert snapshot.should_cut(leader.core, hold=False)
-    assert not snapshot.should_cut(leader.core, hold=True), "a follower with an unfinished snapshot needs it"
+    assert snapshot.should_cut(leader.core)
     leader.cut_log()
     assert leader.core.log.bytes_in_memory <= 1 << 18
 
