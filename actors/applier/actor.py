@@ -244,6 +244,7 @@ def measure_store(
     gauges["etcd_mvcc_db_total_size_in_bytes"] = BASE_BYTES + store.size
     gauges["etcd_mvcc_db_total_size_in_use_in_bytes"] = BASE_BYTES + store.size_in_use
     gauges["etcd_mvcc_db_open_read_transactions"] = reads.in_progress
+    gauges["actd_store_unconverted_revisions"] = store.conversion.revisions_left if store.converting else 0
     gauges["etcd_disk_defrag_inflight"] = int(defragmentation.is_running)
 
 

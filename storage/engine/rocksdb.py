@@ -35,23 +35,33 @@ from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Tim
 
 _BACKGROUND_JOBS_MAX: Final = 3
 """One flush and two compactions. RocksDB starts the second compaction only when it falls behind."""
+_LEVEL_0_FILES: Final = 8
+"""So many are merged at once. Each merge also rewrites the next level's small rows, which cost more than the values."""
+_LEVEL_0_FILES_SLOWDOWN: Final = 40
+_LEVEL_0_FILES_STOP: Final = 60
+"""A write that RocksDB delays also delays all reads. Level 0 grows by two files a second while a store is loaded."""
 _COMPACTION_FILES_MAX: Final = 6
-"""While a compaction runs, level 0 fills, and at 20 files RocksDB slows down writes. Its default allows 25 files.
-
-A file with the end of the `k` table and a new row of the `r` table overlaps all older rows, so it reaches the limit.
-"""
+"""Level 0 fills while a compaction runs, and RocksDB's default allows 25 files."""
 _OPEN_FILES_MAX: Final = 16_384
-"""Enough for 1 TB. RocksDB divides this number among 64 shards, and a read of a closed file loads its index again."""
+"""Enough for 256 GB. RocksDB divides them among 64 shards, and a read of a closed file loads its index again."""
 _BLOCK_BYTES: Final = 8 << 10
 _METADATA_BLOCK_BYTES: Final = 4 << 10
 _BLOOM_BITS_PER_KEY: Final = 10
 _WRITE_BUFFERS_MAX: Final = 3
 _INFO_LOG_BYTES_MAX: Final = 1 << 20
 _MANIFEST_BYTES_MAX: Final = 16 << 20
-_FILE_BYTES: Final = 64 << 20
+_FILE_BYTES: Final = 16 << 20
+"""The deletion of a larger file delays the log's fsync."""
+_DEFAULT_WINDOW_BITS: Final = -14
+_ZSTD_LEVEL: Final = 1
+_DICTIONARY_BYTES: Final = 32 << 10
+"""The block cache holds one for each file that is read, and a larger one gains little."""
 _SYNC_EVERY_BYTES: Final = 1 << 20
-_DELETION_WINDOW: Final = 128
-_DELETION_TRIGGER: Final = 64
+_DELETIONS_IN_A_ROW: Final = 4096
+"""A file in which so many of twice as many neighbours are deletions is merged early, because scans must skip them.
+
+Far fewer would make each compaction of revisions rewrite all values, because it deletes some in every file.
+"""
 
 
 def rocks_options(config: StorageConfig) -> Options:
@@ -70,15 +80,21 @@ def rocks_options(config: StorageConfig) -> Options:
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_level_zero_file_num_compaction_trigger(_LEVEL_0_FILES)
+    options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_FILES_SLOWDOWN)
+    options.set_level_zero_stop_writes_trigger(_LEVEL_0_FILES_STOP)
     options.set_target_file_size_base(_FILE_BYTES)
     options.set_max_compaction_bytes(_COMPACTION_FILES_MAX * _FILE_BYTES)
     options.set_bytes_per_sync(_SYNC_EVERY_BYTES)
     options.set_allow_concurrent_memtable_write(False)  # there is one writer, for which this is faster
     options.set_paranoid_checks(True)
     options.set_skip_stats_update_on_db_open(True)
-    options.set_compression_type(DBCompressionType.lz4())
-    # Compaction of revisions leaves many deletions in the `r` table; this rewrites files with many of them early.
-    options.add_compact_on_deletion_collector_factory(_DELETION_WINDOW, _DELETION_TRIGGER, 0.5)
+    options.set_avoid_unnecessary_blocking_io(True)  # otherwise the end of a scan deletes files in the caller's thread
+    # Level 0 is rewritten soon, and has what is read most. Below it, each file has a dictionary of samples of its own
+    # rows, so what is deleted also leaves the dictionaries (docs/decisions/0051).
+    options.set_compression_per_level([DBCompressionType.none(), DBCompressionType.zstd()])
+    options.set_compression_options(_DEFAULT_WINDOW_BITS, _ZSTD_LEVEL, 0, _DICTIONARY_BYTES)
+    options.add_compact_on_deletion_collector_factory(2 * _DELETIONS_IN_A_ROW, _DELETIONS_IN_A_ROW, 0.0)
     table = BlockBasedOptions()
     table.set_block_cache(Cache(config.block_cache_bytes))
     table.set_block_size(_BLOCK_BYTES)
@@ -189,6 +205,12 @@ class RocksEngine:
             self._db.compact_range(start, end)
         except Exception as error:
             raise _failure("compaction failed", error) from error
+
+    def is_behind(self) -> bool:
+        """Return whether a memtable waits for its flush, or level 0 has twice its usual files."""
+        unflushed = self._db.property_int_value("rocksdb.num-immutable-mem-table")
+        level_0_files = int(self._db.property_value("rocksdb.num-files-at-level0") or 0)
+        return bool(unflushed) or level_0_files >= 2 * _LEVEL_0_FILES
 
     def disk_bytes(self) -> int:
         """Return the size of table files and memtables."""

@@ -19,7 +19,6 @@ from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc.records import (
     CONVERTED_KEY,
     KV,
-    LOG,
     LOG_END,
     REFERENCE,
     STUB,
@@ -30,6 +29,7 @@ from storage.mvcc.records import (
     log_key,
     log_key_parts,
     main_and_sub,
+    parse_log_key,
     record_key,
     without_value,
 )
@@ -100,15 +100,22 @@ class Conversion:
         """The large versions after `revision` are written as stubs."""
         self.moved_bytes = 0
         self._engine = engine
-        self._next = engine.get(CONVERTED_KEY) or LOG
+        self._next = engine.get(CONVERTED_KEY) or log_key(0, 0)
         self._end = log_key(revision + 1, 0)
 
     @property
     def is_complete(self) -> bool:
         return self._next == LOG_END
 
+    @property
+    def revisions_left(self) -> int:
+        """While it is not complete: the revisions that it has not walked yet."""
+        return parse_log_key(self._end)[0] - parse_log_key(self._next)[0]
+
     def step(self, rows: int) -> None:
-        """Convert one slice that costs as much as `rows` small rows. Call this between entries."""
+        """Between entries, convert a slice that costs as much as `rows` small rows, unless the engine is behind."""
+        if self._engine.is_behind():
+            return
         engine, budget = self._engine, SliceBudget(rows)
         changes: dict[bytes, bytes | None] = {}
         following = LOG_END

@@ -129,7 +129,9 @@ def test_messages_of_the_last_release_have_the_same_fields(tmp_path: Path) -> No
 
 
 def test_three_members_of_release_0_1_are_restarted_together(tmp_path: Path) -> None:
-    """Their logs are cut, and one is behind. The version waits for the last member; then release 0.1 refuses."""
+    """Their logs are cut, and one is behind. The version waits for the last member; then all convert their large
+    values, and release 0.1 refuses.
+    """
     old = build_commit(RELEASE_0_1, tmp_path / "old")
     raft = {"snapshot_count": 20, "snapshot_catchup_entries": 5}
     with running(Cluster(tmp_path / "run", raft=raft)) as cluster:
@@ -139,7 +141,7 @@ def test_three_members_of_release_0_1_are_restarted_together(tmp_path: Path) -> 
         with client:
             wait_until(lambda: cluster.term_as_leader("n1") or cluster.log.count("leader_elected"), 120, "a leader")
             for number in range(100):
-                put_until_acknowledged(client, f"key{number}", "old")
+                put_until_acknowledged(client, f"key{number}", "old" * 1000)
                 if number == 50:
                     cluster.kill_node("n3")
             cluster.kill_everything()
@@ -151,7 +153,8 @@ def test_three_members_of_release_0_1_are_restarted_together(tmp_path: Path) -> 
                 assert labels_of("actd_cluster_version_info", cluster.client_address(name))[0]["version"] == "0.1"
             cluster.launch("n3")
             wait_until(lambda: len(found := versions(cluster)) == 1 and min(found) > "0.1", 60)
-            assert client.get_prefix("key").count == 101
+            wait_until(lambda: cluster.log.count("store_converted") == 3, 60, "all stores are converted")
+            assert [pair.text for pair in client.get_prefix("key").pairs] == ["new", *["old" * 1000] * 100]
             assert len(set(cluster.hashes(put_until_acknowledged(client, "last", "")).values())) == 1
         cluster.kill_everything()
         cluster.cwd = old

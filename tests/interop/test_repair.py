@@ -14,7 +14,7 @@ from test_never_empty import Member, start
 from actd import Client
 from config.cluster import StorageConfig
 from storage.engine.rocksdb import RocksEngine
-from storage.mvcc.records import KV, KV_END
+from storage.mvcc import records
 from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -118,7 +118,12 @@ def garble_the_identity(member: Member) -> None:
 def change_a_value(member: Member) -> None:
     """All checksums are right, so only the hash check can find it."""
     engine = RocksEngine(member.data, "store", StorageConfig())
-    engine.write([(key, value.replace(b"vvvv", b"vwvv", 1)) for key, value in list(engine.scan(KV, KV_END))])
+    engine.write(
+        [
+            (key, value.replace(b"vvvv", b"vwvv", 1))
+            for key, value in list(engine.scan(records.VALUE, records.VALUE_END))
+        ]
+    )
     engine.close()
 
 

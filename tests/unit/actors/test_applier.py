@@ -208,7 +208,7 @@ def test_store_is_converted_with_pauses_after_the_version_rises_and_frees_its_co
     configuration = Configuration((MEMBER,), version=V0_3).encode()
     node.apply(Entry(Term(2), Index(node.index), EntryKind.CONFIGURATION, configuration))
     node.work()
-    assert node.actor.deadline == node.now + CONVERSION_PAUSE_MS
+    assert node.actor.deadline >= node.now + CONVERSION_PAUSE_MS
     node.restart()
     while node.actor.store.converting:
         node.now = Millis(node.now + CONVERSION_PAUSE_MS)

@@ -1,5 +1,6 @@
 """RocksDB's options for stores of many gigabytes."""
 
+import random
 import re
 import resource
 from collections.abc import Iterator
@@ -7,12 +8,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from clusters import START_S, wait_until
+from rocksdict import Options, Rdict
 
 from config.cluster import StorageConfig
 from storage.engine.rocksdb import RocksEngine
-
-LEVEL_0_FILES = "rocksdb.num-files-at-level0"
 
 
 @pytest.fixture
@@ -29,11 +28,9 @@ def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> N
     """With a limit of 256 files, or 16 GB, most reads opened a file and loaded its index."""
     engine = RocksEngine(tmp_path, "store", StorageConfig())
     keys = [b"%04d" % number for number in range(260)]
-    for key in keys:  # files that do not overlap are moved to the last level, and not merged
+    for key in keys:  # files that do not overlap are not merged
         engine.write([(key, b"v")])
-        engine.flush()
-        # But RocksDB merges files within level 0 if they pile up there, because its thread is late.
-        wait_until(lambda: int(engine._db.property_value(LEVEL_0_FILES)) < 4, START_S, "the files are moved")
+        engine.compact_range(key, key + b"\0")
     engine.close()
     engine = RocksEngine(tmp_path, "store", StorageConfig(), read_only=True)
     assert [engine.get(key) for key in keys] == [b"v"] * len(keys)
@@ -42,6 +39,33 @@ def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> N
     files = set((tmp_path / "store").resolve().glob("*.sst"))
     assert len(files) > 256
     assert files <= opened
+
+
+def test_values_are_compressed_across_rows_and_readable_with_the_options_of_0_2(tmp_path: Path) -> None:
+    """Each value alone is random, and fills a block."""
+    rng = random.Random(1)
+    common = rng.randbytes(12_000)
+    rows = {b"%04d" % number: common + rng.randbytes(1000) for number in range(300)}
+    engine = RocksEngine(tmp_path, "store", StorageConfig())
+    engine.write(rows.items())
+    engine.compact_range(None, None)
+    assert engine.disk_bytes() < sum(map(len, rows.values())) / 5
+    engine.close()
+    plain = Options(raw_mode=True)
+    with Rdict(str(tmp_path / "store"), plain, {"default": plain}) as db:
+        assert dict(db.items()) == rows
+
+
+def test_engine_is_behind_long_before_it_delays_writes(tmp_path: Path) -> None:
+    engine = RocksEngine(tmp_path, "store", StorageConfig())
+    engine._db.set_options({"disable_auto_compactions": "true"})
+    behind = []
+    for _ in range(16):
+        engine.write([(b"k", b"v")])
+        engine.flush()
+        behind.append(engine.is_behind())
+    engine.close()
+    assert behind == [False] * 15 + [True]
 
 
 def test_compactions_are_short_and_leave_a_thread_for_level_0(tmp_path: Path) -> None:

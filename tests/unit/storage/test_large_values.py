@@ -179,6 +179,18 @@ def test_every_state_of_the_conversion_gives_the_same_answers() -> None:
     assert steps > 2 * KEYS
 
 
+def test_conversion_waits_while_the_engine_is_behind() -> None:
+    driver, engine = filled(V0_2, 600)
+    driver.raise_version(V0_3)
+    conversion = driver.store.conversion
+    conversion.step(3)
+    left = conversion.revisions_left
+    assert 0 < left <= 2 * KEYS
+    engine.is_behind = lambda: True  # type: ignore[method-assign]
+    conversion.step(3)
+    assert conversion.revisions_left == left
+
+
 def test_hash_check_accepts_rows_that_are_converted_while_it_runs() -> None:
     driver, _ = filled(V0_2)
     wanted = checked(driver)

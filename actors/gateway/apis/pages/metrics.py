@@ -205,6 +205,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "etcd_disk_backend_snapshot_duration_seconds": Description(_H, "Time to copy the store for a snapshot."),
     "etcd_disk_backend_defrag_duration_seconds": Description(_H, "Duration of defragmentations."),
     "etcd_disk_defrag_inflight": Description(_G, "Whether the store is being defragmented."),
+    "actd_store_unconverted_revisions": Description(_G, "Revisions that wait for their conversion to a new format."),
     "etcd_snap_db_save_total_duration_seconds": Description(_H, "Time to receive a snapshot from the leader."),
     "etcd_network_client_grpc_received_bytes_total": Description(_C, "Bytes of gRPC messages from clients."),
     "etcd_network_client_grpc_sent_bytes_total": Description(_C, "Bytes of gRPC messages to clients."),
