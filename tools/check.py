@@ -70,7 +70,7 @@ FULL: Final[tuple[Part, ...]] = (
     ("fuzzing, a minute for each target", ["tools.fuzz", "--seconds", "60"]),
     ("300 rounds against etcd", ["pytest", "-q", "tests/interop/test_kv_against_etcd.py", "--etcd-rounds=300"]),
     ("random requests, half an hour", ["tools.random_requests", "--minutes", "30"]),
-    ("benchmark, one round", ["tools.bench.compare_servers", "--rounds", "1", "--quick"]),
+    ("benchmark, one round", ["tools.bench.compare_servers", "--rounds", "1", "--scale", "0.1"]),
 )
 TESTS_OF_ALL_FILES: Final = (
     "tests/test_docs.py",

@@ -1,36 +1,38 @@
 """Compares the speed of actd and etcd under the same load on this machine: `python -m tools.bench`.
 
-A cluster of three nodes of each server runs on the same disk. They get each load alternately, because the speed of a
-shared machine changes within minutes. The results are medians of all rounds, as JSON, a Markdown table and a plot.
+A cluster of each server runs on the same disk, first with three members and then with one. They get each load
+alternately, because the speed of a shared machine changes within minutes. It needs Go and h2load.
 """
 
+import functools
 import os
-import signal
 import statistics
 import subprocess
-import sys
 import time
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from pathlib import Path
-from types import FrameType
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
-from rich.console import Console
 
-from tools.bench import load_runners, million_keys
+from testing.launcher.process import ClusterFailed
 from tools.bench.clients.api_server import start_api_server
 from tools.bench.clients.grpc_load import BenchFailed
-from tools.bench.go_programs import default_etcd, has_go
-from tools.bench.load_table import BUSY_PROCESSES, CASES, Case
-from tools.bench.report import Report, million_table, table_of, write
-from tools.bench.target import Actd, Etcd, Sockets, Target, Tls, cpu_seconds, pss_bytes
+from tools.bench.go_programs import default_etcd, go_client
+from tools.bench.load_runners import rate_of
+from tools.bench.load_table import CASES, Case
+from tools.bench.pod_loads import PodLoads
+from tools.bench.report import RATE, Figures, Report, listed
+from tools.bench.target import ACTD, Members, Target, Tls
 from tools.command import Command
 
+DIRECTORY: Final = Path("build/bench")
+SETTLE_S: Final = 5.0
+"""After a store is filled, both servers still write files and release memory."""
+
 app = Command("bench", __doc__)
-console = Console(width=max(Console().width, 150))
-QUICK_SHARE = 10
-"""`--quick` divides the number of requests and keys by this."""
 
 
 def fdatasync_p50_us(directory: Path) -> float:
@@ -52,153 +54,133 @@ def fdatasync_p50_us(directory: Path) -> float:
     return statistics.median(times) * 1e6
 
 
-def measure_case(target: Target, case: Case, report: Report, api_server_url: str) -> None:
-    """Run one case against the leader or the API server. Check the result against the revision of the cluster.
+def selected(only: str, names: Sequence[str]) -> list[str]:
+    """Return the names that `--only` selects by their first words.
 
     Raises:
-        BenchFailed: a request failed, the revision does not match, or a server process ended.
+        typer.BadParameter: there is no such load.
     """
-    leader = target.leader()
-    pids = target.pids()
-    revision = target.revision()
-    cpu = cpu_seconds(pids)
-    with load_runners.busy_processes(BUSY_PROCESSES if case.busy else 0):
-        if case.in_go:
-            figure = load_runners.go(
-                api_server_url if case.load.startswith("kubernetes") else target.load_url(leader), case
-            )
-        else:
-            figure = (
-                load_runners.varied(leader, case)
-                if case.varied
-                else load_runners.h2load(leader, target.load_url(leader), case)
-            )
-    cpu = cpu_seconds(pids) - cpu
-    report.usage[target.name].add(cpu, pss_bytes(pids))
-    written = target.revision() - revision
-    if not case.in_go and written != (case.requests if case.writes else 0):
-        raise BenchFailed(f"{target.name} {case.name}: {case.requests} requests moved the revision by {written}")
-    if target.pids() != pids:
-        raise BenchFailed(f"{target.name} {case.name}: a server process ended; see {target.directory}")
-    report.add(target.name, case, figure._replace(cpu_us=cpu / case.requests * 1e6))
-
-
-def wanted_cases(only: str, *, quick: bool) -> list[Case]:
-    """Return the cases that `--only` selects by case or load name, with fewer requests if `quick`.
-
-    Raises:
-        typer.BadParameter: there is no such case.
-    """
-    names = [name.strip() for name in only.split(",") if name.strip()]
-    known = {case.name for case in CASES} | {case.load for case in CASES}
-    unknown = [name for name in names if name not in known]
-    if unknown:
-        raise typer.BadParameter(f"there is no case {unknown[0]!r}; the cases are {', '.join(sorted(known))}")
-    cases = [case for case in CASES if not names or case.name in names or case.load in names]
-    return [shortened(case) if quick else case for case in cases]
-
-
-def shortened(case: Case) -> Case:
-    """Return a case with fewer requests: a multiple of the number in flight."""
-    return case._replace(requests=max(case.requests // QUICK_SHARE // case.inflight, 1) * case.inflight)
-
-
-def version_of(etcd: str) -> str:
-    return subprocess.run([etcd, "--version"], capture_output=True, text=True, check=True).stdout.splitlines()[0]
-
-
-def _stop_cleanly(_number: int, _frame: FrameType | None) -> None:
-    raise SystemExit("stopped by a signal")
-
-
-def run_rounds(cases: list[Case], targets: list[Target], report: Report, api_server: str, *, with_zmq: bool) -> None:
-    """Start the clusters and add all rounds of each case to `report`. After a failure, data and logs are kept."""
-    api_server_urls: dict[Target, str] = {}
-    with ExitStack() as running:
-        for target in targets:
-            target.wipe()
-            running.callback(target.stop)
-            target.start()
-            load_runners.prepare(target.leader(), cases)
-        for case in cases:
-            if case.needs_api_server and not api_server_urls:
-                api_server_urls = {target: start_api_server(api_server, target) for target in targets}
-            report.fdatasync_us.append(fdatasync_p50_us(targets[0].directory))
-            for number in range(report.rounds):
-                for target in targets if number % 2 == 0 else targets[::-1]:
-                    measure_case(target, case, report, api_server_urls.get(target, ""))
-                    if with_zmq and target.name == "actd" and not (case.busy or case.in_go):
-                        endpoint = target.zmq(target.leader())
-                        report.add("actd zmq", case, load_runners.zmq(endpoint, case))
-            console.print(f"measured {case.name}")
-    for target in targets:
-        target.wipe()
+    found: set[str] = set()
+    for words in filter(None, map(str.strip, only.split(","))):
+        if not (matches := [name for name in names if f"{name} ".startswith(f"{words} ")]):
+            raise typer.BadParameter(f"there is no load {words!r}; the loads are {', '.join(names)}")
+        found.update(matches)
+    return [name for name in names if name in found or not found]
 
 
 def possible_cases(cases: list[Case], tls: Tls, api_server: str) -> list[Case]:
-    """Return the cases whose programs are installed and support `tls`; print the others."""
-    impossible = {
-        "without Go": [case for case in cases if case.in_go and not has_go()],
-        "without --kube-apiserver": [case for case in cases if case.needs_api_server and not api_server],
-        "with TLS": [case for case in cases if (case.varied or case.needs_api_server) and tls is not Tls.NONE],
-    }
-    for reason, omitted in impossible.items():
-        if omitted:
-            console.print(f"not measured {reason}: {', '.join(dict.fromkeys(case.load for case in omitted))}")
-    return [case for case in cases if not any(case in omitted for omitted in impossible.values())]
+    """Return the cases that can run with these options; print the others."""
+    omitted = [case for case in cases if case.needs_api_server and (not api_server or tls is not Tls.NONE)]
+    if omitted:
+        typer.echo(f"only with --kube-apiserver, and without --tls: {', '.join(case.name for case in omitted)}")
+    return [case for case in cases if case not in omitted]
+
+
+@dataclass
+class Comparison:
+    """Gives loads to clusters with the same number of members. A load that fails is left out, and noted."""
+
+    targets: Sequence[Target]
+    rounds: int
+    report: Report
+    failures: list[str]
+
+    def small_requests(self, cases: list[Case], api_server: str) -> None:
+        """Measure the cases on new clusters. Those of Kubernetes are last, because an API server is never idle."""
+        urls: dict[Target, str] = {}
+
+        def run(case: Case, target: Target) -> Figures:
+            if case.needs_api_server and target not in urls:
+                urls[target] = start_api_server(api_server, target)
+            return {f"{case.load}, {case.inflight} in flight, {RATE}": rate_of(case, target, urls.get(target, ""))}
+
+        if cases:
+            with self._running():
+                for case in cases:
+                    self._measure(case.name, functools.partial(run, case))
+
+    def pods(self, loads: PodLoads, names: Sequence[str]) -> None:
+        """Measure the named loads on new clusters."""
+        stages = [(loads.put_pods, loads.with_pods()), (loads.put_small_keys, loads.with_small_keys())]
+        while stages and not stages[-1][1].keys() & names:
+            stages.pop()
+        if stages:
+            with self._running():
+                for fill, by_name in stages:
+                    for target in self.targets:
+                        typer.echo(f"{len(target.clients)} × {target.name}: {fill.__name__.replace('_', ' ')}")
+                        fill(target)
+                    time.sleep(SETTLE_S * loads.scale)
+                    for name in filter(names.__contains__, by_name):
+                        self._measure(name, by_name[name])
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        with ExitStack() as running:
+            for target in self.targets:
+                running.enter_context(target.running())
+            yield
+
+    def _measure(self, name: str, load: Callable[[Target], Figures]) -> None:
+        for number in range(self.rounds):
+            for target in self.targets[:: -1 if number % 2 else 1]:
+                members = len(target.clients)
+                try:
+                    figures = load(target)
+                except (BenchFailed, ClusterFailed, OSError) as failed:
+                    self.failures.append(f"{members} × {target.name}: {name} failed: {failed}")
+                    typer.echo(self.failures[-1], err=True)
+                    return
+                self.report.add(members, target.name, figures)
+                typer.echo(f"{members} × {target.name}: {listed(figures)}")
+
+
+def conditions(etcd: str, directory: Path) -> str:
+    """Return what a table's figures depend on: the version of etcd, the cores and the disk."""
+    parts = [f"{os.cpu_count()} cores", f"fdatasync p50 {fdatasync_p50_us(directory):.0f} µs"]
+    if etcd:
+        version = subprocess.run([etcd, "--version"], capture_output=True, text=True, check=True).stdout
+        parts.insert(0, version.splitlines()[0])
+    return ", ".join(parts)
 
 
 @app.command()
 def bench(
     rounds: Annotated[int, typer.Option(min=1, help="number of rounds; results are medians")] = 5,
-    only: Annotated[
-        str, typer.Option(help="cases or loads, separated by commas, e.g. 'put 64,range'; default: all")
-    ] = "",
-    quick: Annotated[bool, typer.Option("--quick", help="a tenth of the requests and keys, for a quick test")] = False,
-    etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.1, built with Go, or the one on PATH")] = "",
+    only: Annotated[str, typer.Option(help="first words of loads, e.g. 'put 64,pods'; default: all")] = "",
+    members: Annotated[list[int], typer.Option(min=1, max=9, help="size of the clusters; can be repeated")] = [3, 1],  # noqa: B006
+    seconds: Annotated[float, typer.Option(min=0.1, help="duration of a round of updates of pods")] = 6,
+    scale: Annotated[float, typer.Option(min=0.001, help="factor for the numbers of requests, pods and keys")] = 1,
+    real_pods: Annotated[bool, typer.Option("--real-pods", help="pods of 10 to 20 kB, not values of 6 kB")] = False,
+    etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.1, built with Go")] = "",
+    skip_etcd: Annotated[bool, typer.Option("--skip-etcd", help="measure only actd")] = False,
     baseline: Annotated[Path | None, typer.Option(help="another checkout of actd, to measure a change")] = None,
     tls: Annotated[Tls, typer.Option(help="the connections that use TLS")] = Tls.NONE,
-    sockets: Annotated[Sockets, typer.Option(help="the sockets inside a node of actd")] = Sockets.DIRECT,
     kube_apiserver: Annotated[str, typer.Option(help="kube-apiserver binary, for the loads of Kubernetes")] = "",
-    skip_etcd: Annotated[bool, typer.Option("--skip-etcd", help="measure only actd")] = False,
-    skip_zmq: Annotated[bool, typer.Option("--skip-zmq", help="omit the ZeroMQ client")] = False,
-    skip_million: Annotated[bool, typer.Option("--skip-million", help="omit the test with a million keys")] = False,
-    million_only: Annotated[bool, typer.Option("--million-only", help="only the test with a million keys")] = False,
-    keys: Annotated[int, typer.Option(min=1000, help="number of keys in that test")] = million_keys.KEYS,
-    directory: Annotated[Path, typer.Option(help="directory of the data, on the disk to measure")] = Path(
-        "build/bench"
-    ),
-    report: Annotated[Path, typer.Option(help="JSON file; table and plot are written next to it")] = Path(
-        "build/bench.json"
-    ),
+    directory: Annotated[Path, typer.Option(help="directory of the data, on the disk to measure")] = DIRECTORY,
+    report: Annotated[Path, typer.Option(help="JSON file; the table is written next to it")] = Path("build/bench.json"),
 ) -> None:
-    """Run the benchmark, print the tables, and write JSON, Markdown and PNG.
-
-    `--only` omits the test with a million keys.
-    """
-    signal.signal(signal.SIGTERM, _stop_cleanly)
-    cases = [] if million_only else possible_cases(wanted_cases(only, quick=quick), tls, kube_apiserver)
-    keys = keys // QUICK_SHARE if quick else keys
-    directory = directory.resolve()
-    try:
-        binary = "" if skip_etcd else etcd or default_etcd()
-        found = Report(rounds if cases else 0, version_of(binary) if binary else "", os.cpu_count() or 0, tls, sockets)
-        if cases:
-            targets: list[Target] = [Actd(directory / "actd", tls, sockets=sockets)]
-            targets += [Etcd(directory / "etcd", binary, tls)] if binary else []
-            targets += [Actd(directory / "baseline", tls, baseline.resolve(), sockets)] if baseline else []
-            run_rounds(cases, targets, found, kube_apiserver, with_zmq=not skip_zmq and tls is Tls.NONE)
-            console.print(table_of(cases, found))
-        if million_only or not (only or skip_million):
-            found.fdatasync_us.append(fdatasync_p50_us(directory))
-            found.million = million_keys.compare(directory, binary, keys, console, sockets)
-            console.print(million_table(keys, found))
-    except BenchFailed as failed:
-        console.print(f"{failed}\ndata and logs are in {directory}", style="red", markup=False)
-        raise typer.Exit(1) from failed
-    for path in write(cases, keys, found, report):
-        console.print(f"wrote {path}", markup=False)
+    """Run the benchmark, and print its table. The files have the results so far at any time."""
+    loads = PodLoads(scale, seconds, real_pods)
+    names = selected(only, [*(case.name for case in CASES), *loads.with_pods(), *loads.with_small_keys()])
+    cases = possible_cases([case.scaled(scale) for case in CASES if case.name in names], tls, kube_apiserver)
+    go_client()
+    etcd = "" if skip_etcd else etcd or default_etcd()
+    commands: dict[str, Sequence[str]] = {"actd": ACTD}
+    commands |= {"etcd": [etcd]} if etcd else {}
+    commands |= {"baseline": ["env", f"--chdir={baseline.resolve()}", *ACTD]} if baseline else {}
+    title = f"Medians of {rounds} rounds, scale {scale:g}, {'real pods' if real_pods else 'pods of 6 kB'}, TLS: {tls}"
+    found = Report(f"{title}, {conditions(etcd, directory)}", report)
+    failures: list[str] = []
+    for size in members:
+        targets = [Members(name, directory / f"{name}-{size}", each, size, tls) for name, each in commands.items()]
+        comparison = Comparison(targets, rounds, found, failures)
+        comparison.pods(loads, names)
+        comparison.small_requests(cases, kube_apiserver)
+    typer.echo(f"\n{found.markdown()}\nwrote {report} and {report.with_suffix('.md')}")
+    if failures:
+        raise BenchFailed("\n".join([*failures, f"the logs are in {directory}"]))
 
 
 if __name__ == "__main__":
-    sys.exit(app())
+    app()

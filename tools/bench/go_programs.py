@@ -1,8 +1,11 @@
 """The Go programs of the benchmark: etcd 3.7.1 and the loads in `go_client/`. They are built from their Go modules."""
 
 import functools
+import json
 import shutil
 import subprocess
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -11,14 +14,17 @@ from tools.compile.import_compiled import ROOT
 
 SOURCES: Final = Path(__file__).parent / "go_client"
 PROGRAMS: Final = ROOT / "build" / "bench_programs"
+TIMEOUT_S: Final = 120.0
+"""A load of `run_load` that takes so much longer than its `seconds` has lost a response or an event."""
 
-
-def has_go() -> bool:
-    return shutil.which("go") is not None
+Samples = defaultdict[str, list[float]]
+"""What a load has noted, by kind. Durations are in ms."""
 
 
 @functools.cache
 def _build(package: str, name: str) -> str:
+    if shutil.which("go") is None:
+        raise BenchFailed(f"{name} cannot be built; install Go 1.26 or later")
     command = ["go", "build", "-mod=readonly", "-buildvcs=false", "-o", str(PROGRAMS / name), package]
     done = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -32,12 +38,39 @@ def go_client() -> str:
 
 
 def default_etcd() -> str:
-    """Return the path of etcd 3.7.1; without Go that of the installed etcd. The first build takes some minutes.
+    """Return the path of etcd 3.7.1. The first build takes some minutes. Raise `BenchFailed` if it fails."""
+    return _build("go.etcd.io/etcd/server/v3", "etcd")
 
-    Raises:
-        BenchFailed: there is no etcd.
-    """
-    found = _build("go.etcd.io/etcd/server/v3", "etcd") if has_go() else shutil.which("etcd")
-    if found is None:
-        raise BenchFailed("there is no etcd to compare with; install Go, or use --skip-etcd")
-    return found
+
+def load_command(load: str, urls: Sequence[str], **options: float) -> list[str]:
+    """Return the command line of a load; `go_client/main.go` has the loads and their options."""
+    return [go_client(), *(f"-{name.replace('_', '-')}={value}" for name, value in options.items()), load, *urls]
+
+
+def samples_in(lines: Iterable[str]) -> Samples:
+    """Return all samples in the output of a load."""
+    samples: Samples = defaultdict(list)
+    for line in lines:
+        for kind, more in json.loads(line)["samples"].items():
+            samples[kind] += more
+    return samples
+
+
+def run_load(load: str, urls: Sequence[str], **options: float) -> Samples:
+    """Run a load to its end. Raise `BenchFailed` if a request fails, or is not sent because too many are open."""
+    command, timeout_s = load_command(load, urls, **options), TIMEOUT_S + options.get("seconds", 0)
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
+    except subprocess.TimeoutExpired:
+        raise BenchFailed(f"{load}: no end within {timeout_s:.0f} s") from None
+    samples = samples_in(done.stdout.splitlines())
+    if done.returncode or samples["failed"]:
+        raise BenchFailed(f"{load}: {done.stderr.strip()[-300:]}")
+    if samples["dropped"]:
+        raise BenchFailed(f"{load}: the server fell behind, and {len(samples['dropped'])} updates were not sent")
+    return samples
+
+
+def percentile(samples: Sequence[float], percent: int) -> float:
+    """Return the sample that `percent` of all do not exceed; 0 if there is none."""
+    return sorted(samples)[min(len(samples) * percent // 100, len(samples) - 1)] if samples else 0.0

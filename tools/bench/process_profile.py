@@ -12,12 +12,11 @@ from typing import Annotated, Final
 import psutil
 import typer
 
-from tools.bench import load_runners
 from tools.bench.clients.api_server import start_api_server
-from tools.bench.compare_servers import measure_case, possible_cases, wanted_cases
+from tools.bench.compare_servers import possible_cases, selected
 from tools.bench.go_programs import default_etcd
-from tools.bench.load_table import Case
-from tools.bench.report import Report
+from tools.bench.load_runners import rate_of
+from tools.bench.load_table import CASES, Case
 from tools.bench.target import Actd, Etcd, Target, Tls
 from tools.command import Command
 
@@ -46,7 +45,7 @@ def scheduler_counts(target: Target) -> tuple[Counter[str], Counter[str]]:
 def cells_of(target: Target, case: Case, api_server_url: str) -> list[str]:
     """Run a case; return a cell for each of `LEADER_ACTORS`, one for the other processes, and one for their sum."""
     time_before, slices_before = scheduler_counts(target)
-    measure_case(target, case, Report(1, "", 0, Tls.NONE), api_server_url)
+    rate_of(case, target, api_server_url)
     time_ns, slices = scheduler_counts(target)
     time_ns, slices = time_ns - time_before, slices - slices_before
     costs = [(time_ns[column], slices[column]) for column in (*LEADER_ACTORS, OTHERS)]
@@ -61,17 +60,14 @@ def main(
     directory: Annotated[Path, typer.Option(help="directory of the data")] = Path("build/bench"),
 ) -> None:
     """Print a Markdown table with a row for each case."""
-    cases = possible_cases(wanted_cases(only, quick=False), Tls.NONE, kube_apiserver)
+    names = selected(only, [case.name for case in CASES])
+    cases = possible_cases([case for case in CASES if case.name in names], Tls.NONE, kube_apiserver)
     targets = Actd(directory.resolve() / "actd"), Etcd(directory.resolve() / "etcd", default_etcd())
     urls: dict[Target, str] = {}
     typer.echo(f"| load | leader's {' | '.join(LEADER_ACTORS)} | followers | actd | etcd |\n{'|---' * 8}|")
     with ExitStack() as running:
         for target in targets:
-            target.wipe()
-            running.callback(target.wipe)
-            running.callback(target.stop)
-            target.start()
-            load_runners.prepare(target.leader(), cases)
+            running.enter_context(target.running())
         for case in cases:
             if case.needs_api_server and not urls:
                 urls = {target: start_api_server(kube_apiserver, target) for target in targets}

@@ -1,27 +1,28 @@
-"""The measured servers: a cluster of three nodes of actd or etcd, with or without TLS."""
+"""The measured servers: a cluster of actd or etcd, with or without TLS."""
 
 import contextlib
 import json
 import shutil
-import signal
+import subprocess
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
 import psutil
-import typer
 
 from actors.tls.x509 import issue, write_pair
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.launcher.cluster import ROOT, ActdCluster, Cluster, EtcdCluster
 from testing.launcher.machine import free_ports
-from testing.launcher.process import Process, send_signal
+from testing.launcher.process import Process
 from tools.bench.clients.grpc_load import unary
 
-ETCD_FLAGS: Final = {"log-level": "error", "quota-backend-bytes": 8 << 30}
-"""Besides etcd's defaults. The quota is sufficient for a million keys."""
+ACTD: Final = (sys.executable, "-m", "tools.actd")
+FLAGS: Final = {"log-level": "warn", "quota-backend-bytes": 8 << 30}
+"""Besides the defaults. The quota is the largest that etcd recommends."""
 
 
 class Tls(StrEnum):
@@ -32,13 +33,6 @@ class Tls(StrEnum):
     ALL = "all"
 
 
-class Sockets(StrEnum):
-    """The sockets between the processes of a node of actd: the setting `links.sockets`."""
-
-    DIRECT = "direct"
-    PYZMQ = "pyzmq"
-
-
 class Target(ABC):
     """A cluster to measure. Its members are known by their client addresses."""
 
@@ -47,8 +41,8 @@ class Target(ABC):
         self.cluster = cluster
         self.directory = cluster.directory
         self.clients = [cluster.client_address(name) for name in cluster.names]
-        self._secure_urls = {name: f"https://127.0.0.1:{free_ports(1)[0]}" for name in cluster.names}
-        self._tls = tls
+        secured = [] if tls is Tls.NONE else cluster.names
+        self._secure_urls = {name: f"https://127.0.0.1:{free_ports(1)[0]}" for name in secured}
         self._companions: list[Process] = []
         self._last_leader = cluster.names[0]
 
@@ -71,25 +65,37 @@ class Target(ABC):
 
     def load_url(self, client: str) -> str:
         """Return the URL for loads of the member that serves `client`."""
-        return f"http://{client}" if self._tls is Tls.NONE else self._secure_urls[self.name_of(client)]
+        return self._secure_urls.get(self.name_of(client), f"http://{client}")
 
     @abstractmethod
     def start(self) -> None:
         """Start the cluster and wait for a leader."""
 
-    @abstractmethod
-    def restart(self, client: str) -> None:
-        """Kill the member that serves `client`, and restart it with its data."""
+    def load_urls(self) -> list[str]:
+        """Return the URLs for loads of all members, the leader's first."""
+        return [self.load_url(client) for client in sorted(self.clients, key=self.leader().__ne__)]
 
     def spawn(self, command: list[str]) -> Process:
         """Start a program that uses the cluster and ends with `stop`. It is not in `pids`."""
-        self._companions.append(Process(command, self.directory / "log-clients.txt", cwd=ROOT))
+        self._companions.append(Process(command, self.directory / f"log-{Path(command[0]).name}.txt", cwd=ROOT))
         return self._companions[-1]
 
     def stop(self) -> None:
         while self._companions:
             self._companions.pop().kill_tree()
         self.cluster.stop()
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Run a new cluster. Its logs stay, its data does not."""
+        self.wipe()
+        try:
+            self.start()
+            yield
+        finally:
+            self.cluster.close()
+            self.stop()
+            self.wipe()
 
     def wipe(self) -> None:
         shutil.rmtree(self.cluster.data, ignore_errors=True)
@@ -111,17 +117,13 @@ class Target(ABC):
 
 
 class Actd(Target):
-    """Three nodes of actd from a checkout, under one launcher."""
+    """Three nodes of actd from a cluster file, under one launcher. They also serve ZeroMQ clients."""
 
     cluster: ActdCluster
 
-    def __init__(
-        self, directory: Path, tls: Tls = Tls.NONE, checkout: Path = ROOT, sockets: Sockets = Sockets.DIRECT
-    ) -> None:
-        cluster = ActdCluster(directory, 3, {"storage": {"quota_bytes": 0}, "links": {"sockets": sockets}})
-        cluster.cwd = checkout
-        super().__init__("actd" if checkout == ROOT else "baseline", cluster, tls)
-        typer.echo(f"{self.name}: {sockets} sockets")
+    def __init__(self, directory: Path, tls: Tls = Tls.NONE) -> None:
+        cluster = ActdCluster(directory, 3, {"storage": {"quota_bytes": 0}, "links": {"sockets": "direct"}})
+        super().__init__("actd", cluster, tls)
         if tls is Tls.NONE:
             return
         certificate, key = self.certificate_files()
@@ -138,26 +140,29 @@ class Actd(Target):
         self.cluster.launch(options=["--log-level", "warning"])
         self.leader()
 
-    def restart(self, client: str) -> None:
-        """Kill the node's actors. Its supervisor restarts them."""
-        send_signal(self.cluster.processes_of(self.name_of(client))["supervisor"].children(), signal.SIGKILL)
 
+class Members(Target):
+    """Members of actd or etcd, each started by `command` with etcd's flags, as on a machine of its own."""
 
-class Etcd(Target):
-    """Three nodes of etcd."""
+    cluster: EtcdCluster
 
     def __init__(
-        self, directory: Path, binary: str, tls: Tls = Tls.NONE, more_flags: Mapping[str, object] | None = None
+        self,
+        name: str,
+        directory: Path,
+        command: Sequence[str],
+        members: int = 3,
+        tls: Tls = Tls.NONE,
+        more_flags: Mapping[str, object] | None = None,
     ) -> None:
-        cluster = EtcdCluster(directory, [binary], 3, {**ETCD_FLAGS, **(more_flags or {})})
-        super().__init__("etcd", cluster, tls)
+        super().__init__(name, EtcdCluster(directory, command, members, {**FLAGS, **(more_flags or {})}), tls)
         if tls is Tls.NONE:
             return
         certificate, key = self.certificate_files()
-        for name, flags in cluster.flags.items():
+        for member, flags in self.cluster.flags.items():
             flags |= {"cert-file": certificate, "key-file": key}
             for flag in ("listen-client-urls", "advertise-client-urls"):
-                flags[flag] = f"{flags[flag]},{self._secure_urls[name]}"
+                flags[flag] = f"{flags[flag]},{self._secure_urls[member]}"
             if tls is Tls.ALL:
                 flags |= {"peer-cert-file": certificate, "peer-key-file": key, "peer-trusted-ca-file": certificate}
                 for flag in ("listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"):
@@ -168,9 +173,14 @@ class Etcd(Target):
         self.cluster.launch_separately()
         self.leader()
 
-    def restart(self, client: str) -> None:
-        self.cluster.kill_node(self.name_of(client))
-        self.cluster.launch(self.name_of(client))
+
+class Etcd(Members):
+    """Three members of etcd."""
+
+    def __init__(
+        self, directory: Path, binary: str, tls: Tls = Tls.NONE, more_flags: Mapping[str, object] | None = None
+    ) -> None:
+        super().__init__("etcd", directory, [binary], 3, tls, more_flags)
 
 
 def cpu_seconds(pids: list[int]) -> float:
@@ -189,3 +199,8 @@ def pss_bytes(pids: list[int]) -> int:
         with contextlib.suppress(psutil.Error):
             total += psutil.Process(pid).memory_full_info().pss
     return total
+
+
+def disk_bytes(directory: Path) -> int:
+    """Return the space that a directory uses. Unlike a walk in Python, `du` continues if a file is deleted."""
+    return int(subprocess.run(["du", "-sk", directory], capture_output=True, check=False).stdout.split()[0]) * 1024

@@ -139,7 +139,6 @@ if __name__ == "__main__":
     count = 0
     for count, (name, function, arguments) in enumerate(runs(everything=sys.argv[2] == "all"), 1):  # noqa: B007
         output = output_of(function, arguments, Path(sys.argv[1]))
-        is_started_by_people = not name.startswith("tools.bench.clients")
-        if "Traceback" in output or (is_started_by_people and f": {UNEXPECTED} " in output):
+        if "Traceback" in output or f": {UNEXPECTED} " in output:
             print(name, arguments, output[-300:], flush=True)
     print(f"{count} runs")

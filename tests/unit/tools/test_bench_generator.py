@@ -31,13 +31,11 @@ def run(work: Coroutine[Any, Any, Any], loops: str) -> Any:
 @pytest.mark.parametrize("loops", ["uvloop", "asyncio"])
 @pytest.mark.parametrize(("connections", "inflight"), [(1, 1), (4, 10)])
 def test_load_gets_response_for_every_call(loops: str, connections: int, inflight: int) -> None:
-    bodies = grpc_load.request_bodies("Put", grpc_load.sequence_of_keys(200, 50), 256)
+    bodies = [rpc.PutRequest(key=b"%d" % number, value=b"v" * 256).SerializeToString() for number in range(50)]
     with echo_gateway() as server:
-        found = run(grpc_load.load(server.address, PUT_PATH, bodies, connections, inflight, 200), loops)
-    assert found["answered"] == 200
-    assert found["failed"] == 0
-    assert 0 < found["p50_ms"] <= found["p99_ms"]
-    assert found["per_s"] > 0
+        found = run(grpc_load.latencies_of(server.address, PUT_PATH, bodies, connections, inflight, 200), loops)
+    assert len(found) == 200
+    assert min(found) > 0
 
 
 def test_connections_send_every_body_once() -> None:
@@ -51,7 +49,7 @@ def test_connections_send_every_body_once() -> None:
             submit(call_id, method, body, *rest)
 
         server.core.submit = remember  # type: ignore[method-assign]
-        run(grpc_load.load(server.address, PUT_PATH, bodies, 4, 2, 40), "uvloop")
+        run(grpc_load.latencies_of(server.address, PUT_PATH, bodies, 4, 2, 40), "uvloop")
     assert sorted(seen) == sorted(bodies)
 
 
@@ -60,11 +58,9 @@ def test_grpc_errors_count_as_failures() -> None:
     with echo_gateway() as server:
         server.core.code = ErrorCode.NO_SPACE
         bodies = [rpc.PutRequest(key=b"k").SerializeToString()]
-        found = run(grpc_load.load(server.address, PUT_PATH, bodies, 2, 5, 20), "uvloop")
-        assert found["failed"] == found["answered"] == 20
-        with pytest.raises(RuntimeError, match=r"20 calls failed; .* grpc-status 8: etcdserver"):
+        with pytest.raises(grpc_load.BenchFailed, match=r"20 calls failed; .* grpc-status 8: etcdserver"):
             run(grpc_load.latencies_of(server.address, PUT_PATH, bodies, 2, 5, 20), "uvloop")
-        with pytest.raises(RuntimeError, match="grpc-status 8"):
+        with pytest.raises(grpc_load.BenchFailed, match="grpc-status 8"):
             grpc_load.unary(server.address, PUT_PATH, bodies[0])
 
 
@@ -103,8 +99,8 @@ def server_that_sends(data: bytes) -> Iterator[str]:
     ids=["closed", "stream reset", "going away"],
 )
 def test_load_fails_if_server_closes_connection(data: bytes) -> None:
-    with server_that_sends(data) as address, pytest.raises(RuntimeError, match="ended"):
-        run(grpc_load.load(address, PUT_PATH, [b""], 1, 1, 1), "uvloop")
+    with server_that_sends(data) as address, pytest.raises(grpc_load.BenchFailed, match="ended"):
+        run(grpc_load.latencies_of(address, PUT_PATH, [b""], 1, 1, 1), "uvloop")
 
 
 def test_split_frames_are_reassembled() -> None:
@@ -116,13 +112,6 @@ def test_split_frames_are_reassembled() -> None:
         found += grpc_load.frames_in(data)
         assert found == [(kind, 1, kind + 1, bytes([kind]) * kind) for kind in (0, 1, 9)]
         assert not data
-
-
-def test_keys_are_the_same_in_every_run() -> None:
-    """Range loads read the keys of earlier put loads. Shorter loads use the first keys."""
-    keys = grpc_load.sequence_of_keys(500, 100_000)
-    assert keys == grpc_load.sequence_of_keys(1000, 100_000)[:500]
-    assert len(set(keys)) > 450
 
 
 def test_later_header_blocks_use_dynamic_table() -> None:

@@ -1,12 +1,10 @@
 """A gRPC load generator with a different body for each call, so that keys can vary.
 
-Implements only the part of HTTP/2 that unary calls without TLS need. `tools.bench` starts it as its own process.
+Implements only the part of HTTP/2 that unary calls without TLS need.
 """
 
 import asyncio
 import functools
-import json
-import random
 import socket
 import struct
 import time
@@ -14,8 +12,7 @@ from typing import cast
 
 from hpack import Decoder, Encoder, HPACKError
 
-from protocol.protobuf import rpc_pb2 as rpc
-from tools.command import Command
+from protocol.errors import ActdError
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -23,13 +20,11 @@ END_STREAM, END_HEADERS, ACK = 1, 4, 1
 WINDOW_BYTES = (1 << 31) - 1 - 65535
 TIMEOUT_S = 300.0
 """A load that takes longer has lost a response."""
-BODIES_MAX = 20_000
-"""Number of request bodies created before the measurement. A longer load repeats them."""
 
 _HEAD = struct.Struct(">IBI")
 
 
-class BenchFailed(RuntimeError):
+class BenchFailed(ActdError):
     """The measurement is invalid; the message contains the reason."""
 
 
@@ -215,17 +210,19 @@ class Connection(asyncio.Protocol):
         self._transport.close()
 
 
-async def _run(
+async def latencies_of(
     address: str, path: str, bodies: list[bytes], connections: int, inflight: int, total: int
-) -> tuple[list[Connection], float]:
-    """Return the connections after all responses have arrived, and the duration in seconds."""
+) -> list[float]:
+    """Run calls and return the duration of each in seconds. Raise `BenchFailed` if one fails.
+
+    Each connection starts at a different index of `bodies`, so that together they send all of them.
+    """
     host, _, port = address.rpartition(":")
     first_block, block = heads(path)
     calls = [call_template(block, body) for body in bodies]
     loop = asyncio.get_running_loop()
     share = total // connections
     opened = []
-    began = time.perf_counter()
     for number in range(connections):
         first = number * share
         first_call = call(1, first_block, bodies[first % len(bodies)])
@@ -233,70 +230,8 @@ async def _run(
         _, connection = await loop.create_connection(make, host, int(port))
         opened.append(connection)
     await asyncio.wait_for(asyncio.gather(*(connection.done for connection in opened)), TIMEOUT_S)
-    return opened, time.perf_counter() - began
-
-
-def _refuse_failures(opened: list[Connection]) -> None:
     failed = sum(connection.failed for connection in opened)
     if failed:
         reason = next(connection.reason for connection in opened if connection.failed)
         raise BenchFailed(f"{failed} calls failed; first error: {reason}")
-
-
-async def latencies_of(
-    address: str, path: str, bodies: list[bytes], connections: int, inflight: int, total: int
-) -> list[float]:
-    """Run calls and return the duration of each in seconds. Raise `BenchFailed` if one fails."""
-    opened, _ = await _run(address, path, bodies, connections, inflight, total)
-    _refuse_failures(opened)
     return [latency for connection in opened for latency in connection.latencies]
-
-
-async def load(
-    address: str, path: str, bodies: list[bytes], connections: int, inflight: int, total: int
-) -> dict[str, float]:
-    """Run calls. Return the rate per second, p50 and p99 in ms, and the numbers of responses and failures.
-
-    Each connection starts at a different index of `bodies`, so that together they send all of them.
-    """
-    opened, took = await _run(address, path, bodies, connections, inflight, total)
-    latencies = sorted(latency for connection in opened for latency in connection.latencies)
-    return {
-        "per_s": len(latencies) / took,
-        "p50_ms": latencies[len(latencies) // 2] * 1000,
-        "p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
-        "answered": len(latencies),
-        "failed": sum(connection.failed for connection in opened),
-    }
-
-
-def sequence_of_keys(total: int, keys: int) -> list[bytes]:
-    """Return the keys of a load with varied keys, the same in every run."""
-    rng = random.Random(1)
-    return [b"bench/%012d" % rng.randrange(keys) for _ in range(min(total, BODIES_MAX))]
-
-
-def request_bodies(method: str, keys: list[bytes], value_bytes: int) -> list[bytes]:
-    """Return one request per key. `method` is Put, Range or SerializableRange."""
-    rng = random.Random(2)
-    if method == "Put":
-        return [rpc.PutRequest(key=key, value=rng.randbytes(value_bytes)).SerializeToString() for key in keys]
-    serializable = method == "SerializableRange"
-    return [rpc.RangeRequest(key=key, serializable=serializable).SerializeToString() for key in keys]
-
-
-app = Command("grpc_load", __doc__)
-
-
-@app.command()
-def main(address: str, method: str, connections: int, inflight: int, total: int, keys: int, value_bytes: int) -> None:
-    """Run a load with varied keys, and print the result as JSON."""
-    import uvloop
-
-    bodies = request_bodies(method, sequence_of_keys(total, keys), value_bytes)
-    path = "/etcdserverpb.KV/Put" if method == "Put" else "/etcdserverpb.KV/Range"
-    print(json.dumps(uvloop.run(load(address, path, bodies, connections, inflight, total))))
-
-
-if __name__ == "__main__":
-    app()

@@ -10,6 +10,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 )
 
 const idleWatches = 120 // an API server has one for each kind of resource
@@ -19,12 +22,16 @@ var (
 	value = strings.Repeat("v", 1024)
 )
 
+// connect returns when the server has answered. A lost connection is made again at once, so that a restart is timed.
 func connect(url string) *clientv3.Client {
-	config := clientv3.Config{Endpoints: []string{url}}
+	retries := grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: 100 * time.Millisecond, MaxDelay: 100 * time.Millisecond}, MinConnectTimeout: time.Minute}
+	config := clientv3.Config{Endpoints: []string{url}, Logger: zap.NewNop(), DialOptions: []grpc.DialOption{grpc.WithConnectParams(retries)}}
 	if strings.HasPrefix(url, "https://") {
 		config.TLS = anyCertificate
 	}
-	return must(clientv3.New(config))
+	etcd := must(clientv3.New(config))
+	must(etcd.Get(ctx, "any"))
+	return etcd
 }
 
 // The keys are outside of /registry/, where an API server would fail to decode them and list them again and again.
@@ -33,18 +40,12 @@ func key(number int) string {
 }
 
 // watch returns when the server has created the watch.
-func watch(etcd *clientv3.Client, prefix string) clientv3.WatchChan {
-	events := etcd.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
+func watch(etcd *clientv3.Client, prefix string, options ...clientv3.OpOption) clientv3.WatchChan {
+	events := etcd.Watch(ctx, prefix, append(options, clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())...)
 	if !(<-events).Created {
 		log.Fatal("a watch was not created")
 	}
 	return events
-}
-
-func put(url string, _, _ int) request {
-	etcd := connect(url)
-	must(etcd.Put(ctx, key(0), value))
-	return timed(func(client, _ int) { must(etcd.Put(ctx, key(client), value)) })
 }
 
 func guardedUpdate(url string, clients, _ int) request {
@@ -53,7 +54,7 @@ func guardedUpdate(url string, clients, _ int) request {
 	inParallel(clients, 1, func(client, _ int) {
 		revisions[client] = must(etcd.Put(ctx, key(client), value)).Header.Revision
 	})
-	return timed(func(client, _ int) {
+	return func(client, _ int) {
 		name := key(client)
 		unchanged := clientv3.Compare(clientv3.ModRevision(name), "=", revisions[client])
 		response := must(etcd.Txn(ctx).If(unchanged).Then(clientv3.OpPut(name, value)).Else(clientv3.OpGet(name)).Commit())
@@ -61,7 +62,7 @@ func guardedUpdate(url string, clients, _ int) request {
 			log.Fatal("the compare failed")
 		}
 		revisions[client] = response.Header.Revision
-	})
+	}
 }
 
 func getBesideWatches(url string, clients, _ int) request {
@@ -70,11 +71,11 @@ func getBesideWatches(url string, clients, _ int) request {
 	for number := range idleWatches {
 		watch(etcd, fmt.Sprintf("/bench/kind%d/", number))
 	}
-	return timed(func(client, _ int) {
+	return func(client, _ int) {
 		if len(must(etcd.Get(ctx, key(client))).Kvs) != 1 {
 			log.Fatal("a key is missing")
 		}
-	})
+	}
 }
 
 func keepAlive(url string, clients, _ int) request {
@@ -90,24 +91,7 @@ func keepAlive(url string, clients, _ int) request {
 			}
 		}
 	})
-	return timed(func(client, _ int) { calls[client]() })
-}
-
-// watchDelay reports the time from the response to a put until its event.
-func watchDelay(url string, clients, _ int) request {
-	etcd := connect(url)
-	events := make([]clientv3.WatchChan, clients)
-	for client := range clients {
-		events[client] = watch(etcd, key(client)+"/")
-	}
-	return func(client, _ int) time.Duration {
-		revision := must(etcd.Put(ctx, key(client)+"/", value)).Header.Revision
-		answered := time.Now()
-		if (<-events[client]).Events[0].Kv.ModRevision != revision {
-			log.Fatal("an event of another revision")
-		}
-		return time.Since(answered)
-	}
+	return func(client, _ int) { calls[client]() }
 }
 
 // watchEvents has a watch for each client, all on one stream and one key. A request is the receipt of one event.
@@ -122,7 +106,7 @@ func watchEvents(url string, clients, requestsPerClient int) request {
 		events[client] = watch(etcd, key(0))
 	}
 	go inParallel(writers, requestsPerClient/writers+1, func(_, _ int) { must(writer.Put(ctx, key(0), small)) })
-	return timed(func(client, number int) {
+	return func(client, number int) {
 		if len(received[client]) == 0 {
 			received[client] = (<-events[client]).Events
 		}
@@ -130,5 +114,5 @@ func watchEvents(url string, clients, requestsPerClient int) request {
 			log.Fatal("an event is missing")
 		}
 		received[client] = received[client][1:]
-	})
+	}
 }

@@ -32,29 +32,19 @@ func object(name string, version int) string {
 	return fmt.Sprintf(`{"metadata": {"name": %q}, "data": {"value": %q, "version": "%d"}}`, name, value, version)
 }
 
-func create(url string) func(client, number int) {
+func create(url string) request {
 	return func(client, number int) { send("POST", url, "", object(objectName(client, number), 0)) }
 }
 
 func kubernetesCreate(url string, _, _ int) request {
 	create(url)(-1, 0) // connects
-	return timed(create(url))
-}
-
-func kubernetesGet(url string, clients, _ int) request {
-	inParallel(clients, 1, create(url))
-	return timed(func(client, _ int) { send("GET", url, objectName(client, 0), "") })
+	return create(url)
 }
 
 func kubernetesUpdate(url string, clients, _ int) request {
 	inParallel(clients, 1, create(url))
-	return timed(func(client, number int) {
+	return func(client, number int) {
 		name := objectName(client, 0)
 		send("PUT", url, name, object(name, number+1))
-	})
-}
-
-func kubernetesDelete(url string, clients, requestsPerClient int) request {
-	inParallel(clients, requestsPerClient, create(url))
-	return timed(func(client, number int) { send("DELETE", url, objectName(client, number), "") })
+	}
 }

@@ -1,39 +1,50 @@
-// Loads of `python -m tools.bench` that use etcd's own Go client, or a Kubernetes API server.
+// Loads of the benchmarks that use etcd's own Go client, or a Kubernetes API server.
 //
-//	go_client URL LOAD CLIENTS REQUESTS
+//	go_client [OPTIONS] LOAD URL...
 //
-// It prints the result as JSON. The first error ends it with status 1.
+// Requests go to the first URL. Each second, and at its end, the program prints a line of JSON with the time and the
+// new samples by kind; durations are in ms. The first error ends it with status 1, except in `updatePods`.
 package main
 
 import (
 	"crypto/tls"
 	"encoding/json"
-	"fmt"
+	"flag"
 	"log"
 	"os"
-	"slices"
+	"runtime"
 	"strconv"
 	"sync"
 	"time"
 )
 
-// A load prepares the server, and returns the function that makes one request.
-type load func(url string, clients, requestsPerClient int) request
+var (
+	clients      = flag.Int("clients", 64, "requests in flight")
+	requests     = flag.Int("requests", 0, "requests of all clients, or small keys")
+	pods         = flag.Int("pods", 0, "pods in the store")
+	history      = flag.Int("history", 0, "older versions of pods in the store")
+	synthetic    = flag.Bool("synthetic", false, "values of 6 kB, half of each random, in place of pods")
+	rate         = flag.Int("rate", 300, "updates per second")
+	seconds      = flag.Float64("seconds", 0, "duration of the updates; 0: until the program is killed")
+	listed       = flag.Int("listed", 0, "pods to list each second beside the updates")
+	compactEvery = flag.Float64("compact-every", 0, "seconds between compactions beside the updates")
+	defragment   = flag.Bool("defragment", false, "compact and defragment once beside the updates")
+)
 
-// A request returns the latency to report.
-type request func(client, number int) time.Duration
-
-var loads = map[string]load{
-	"go put":            put,
-	"go guarded update": guardedUpdate,
-	"go get":            getBesideWatches,
-	"go keep-alive":     keepAlive,
-	"go watch delay":    watchDelay,
-	"go watch events":   watchEvents,
-	"kubernetes create": kubernetesCreate,
-	"kubernetes get":    kubernetesGet,
-	"kubernetes update": kubernetesUpdate,
-	"kubernetes delete": kubernetesDelete,
+var loads = map[string]func(urls []string){
+	"go guarded update": closedLoop(guardedUpdate),
+	"go get":            closedLoop(getBesideWatches),
+	"go keep-alive":     closedLoop(keepAlive),
+	"go watch events":   closedLoop(watchEvents),
+	"kubernetes create": closedLoop(kubernetesCreate),
+	"kubernetes update": closedLoop(kubernetesUpdate),
+	"put pods":          putPods,
+	"put small keys":    putSmallKeys,
+	"list pods":         listPods,
+	"catch up":          catchUp,
+	"snapshot":          saveSnapshot,
+	"begin snapshot":    beginSnapshot,
+	"update pods":       updatePods,
 }
 
 // The servers are on this machine, with certificates that were made for one run.
@@ -42,6 +53,31 @@ var anyCertificate = &tls.Config{InsecureSkipVerify: true}
 // Keys and objects of different runs do not collide.
 var runID = strconv.FormatInt(time.Now().UnixNano(), 36)
 
+var (
+	samples         = map[string][]float64{}
+	noting, writing sync.Mutex
+)
+
+func note(kind string, sample float64) {
+	noting.Lock()
+	defer noting.Unlock()
+	samples[kind] = append(samples[kind], sample)
+}
+
+func noteSince(kind string, began time.Time) {
+	note(kind, float64(time.Since(began).Microseconds())/1000)
+}
+
+func printSamples() {
+	writing.Lock()
+	defer writing.Unlock()
+	noting.Lock()
+	line := map[string]any{"time": float64(time.Now().UnixMilli()) / 1000, "samples": samples}
+	samples = map[string][]float64{}
+	noting.Unlock()
+	must(0, json.NewEncoder(os.Stdout).Encode(line))
+}
+
 func must[T any](value T, err error) T {
 	if err != nil {
 		log.Fatal(err)
@@ -49,16 +85,10 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func timed(call func(client, number int)) request {
-	return func(client, number int) time.Duration {
-		began := time.Now()
-		call(client, number)
-		return time.Since(began)
-	}
-}
+type request func(client, number int)
 
 // inParallel runs the requests of each client one after the other.
-func inParallel(clients, requestsPerClient int, call func(client, number int)) {
+func inParallel(clients, requestsPerClient int, call request) {
 	var running sync.WaitGroup
 	for client := range clients {
 		running.Go(func() {
@@ -70,24 +100,28 @@ func inParallel(clients, requestsPerClient int, call func(client, number int)) {
 	running.Wait()
 }
 
-func main() {
-	if len(os.Args) != 5 || loads[os.Args[2]] == nil {
-		log.Fatal("usage: go_client URL LOAD CLIENTS REQUESTS")
+// closedLoop notes the duration of all requests, without that of their preparation.
+func closedLoop(prepare func(url string, clients, requestsPerClient int) request) func(urls []string) {
+	return func(urls []string) {
+		each := *requests / *clients
+		call := prepare(urls[0], *clients, each)
+		defer noteSince("all", time.Now())
+		inParallel(*clients, each, call)
 	}
-	time.AfterFunc(5*time.Minute, func() { log.Fatal("a response or an event is missing") })
-	clients := must(strconv.Atoi(os.Args[3]))
-	each := must(strconv.Atoi(os.Args[4])) / clients
-	call := loads[os.Args[2]](os.Args[1], clients, each)
-	latencies := make([]time.Duration, clients*each)
-	began := time.Now()
-	inParallel(clients, each, func(client, number int) { latencies[client*each+number] = call(client, number) })
-	took := time.Since(began)
-	slices.Sort(latencies)
-	fmt.Println(string(must(json.Marshal(map[string]any{
-		"per_s":    float64(len(latencies)) / took.Seconds(),
-		"p50_ms":   latencies[len(latencies)/2].Seconds() * 1000,
-		"p99_ms":   latencies[len(latencies)*99/100].Seconds() * 1000,
-		"answered": len(latencies),
-		"failed":   0,
-	}))))
+}
+
+func main() {
+	flag.Parse()
+	if flag.NArg() < 2 || loads[flag.Arg(0)] == nil {
+		log.Fatal("usage: go_client [OPTIONS] LOAD URL...")
+	}
+	// The collector takes its cores from the servers. It is rarer when it finds this much to be in use.
+	defer runtime.KeepAlive(make([]byte, 256<<20))
+	go func() {
+		for range time.Tick(time.Second) {
+			printSamples()
+		}
+	}()
+	loads[flag.Arg(0)](flag.Args()[1:])
+	printSamples()
 }

@@ -6,7 +6,6 @@ A store is kept, so a later run can continue with larger sizes or repeat a phase
 
 import json
 import shutil
-import sys
 import time
 from pathlib import Path
 from typing import Annotated, Final
@@ -21,6 +20,7 @@ from tools.bench.growth.lone_member import LoneMember, memory_mib
 from tools.bench.growth.plots import plot_all
 from tools.bench.growth.prefill import prefill
 from tools.bench.growth.store_steps import Results, Shape
+from tools.bench.target import ACTD
 from tools.command import Command
 
 SHAPES: Final = {"keys": Shape(16, 1), "bytes": Shape(10_000, 10)}
@@ -28,7 +28,6 @@ WATCH_SERIES: Final = ("watches", "prefix-watches")
 PHASES: Final = {"load": store_steps.load, "probe": store_steps.probe, "snapshot": store_steps.snapshot}
 ETCD_QUOTA_BYTES: Final = 8 << 30
 """The largest quota that etcd recommends."""
-ACTD: Final = [sys.executable, "-m", "tools.actd"]
 ACTD_QUOTA_BYTES: Final = 1 << 40
 DIRECTORY: Final = Path("build/growth")
 

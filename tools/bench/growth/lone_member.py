@@ -1,7 +1,7 @@
 """A cluster of one member of actd or etcd. Both take the same flags, and keep their data between runs."""
 
-import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +12,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from testing.launcher.cluster import EtcdCluster
 from tools.bench.clients.grpc_load import BenchFailed, unary
 from tools.bench.load_runners import RANGE_PATH
-from tools.bench.target import cpu_seconds
+from tools.bench.target import cpu_seconds, disk_bytes
 
 START_TIMEOUT_S: Final = 600.0
 POLL_S: Final = 0.01
@@ -31,7 +31,7 @@ def memory_mib(process: psutil.Process, kind: str) -> float:
 class LoneMember:
     """One server as a context manager. The end of the block kills it with SIGKILL, so the next start has to recover."""
 
-    def __init__(self, command: list[str], directory: Path, quota_bytes: int) -> None:
+    def __init__(self, command: Sequence[str], directory: Path, quota_bytes: int) -> None:
         flags = {"data-dir": directory / "data", "quota-backend-bytes": quota_bytes, "log-level": "warn"}
         self._cluster = EtcdCluster(directory, command, 1, flags)
         self.address = self._cluster.client_address("n1")
@@ -82,6 +82,4 @@ class LoneMember:
 
     def disk_mib(self) -> float:
         """Return the space that the data directory uses."""
-        # Unlike a walk in Python, `du` continues if a file is deleted meanwhile.
-        done = subprocess.run(["du", "-sk", self._cluster.data], capture_output=True, check=False)
-        return int(done.stdout.split()[0]) / 1024
+        return disk_bytes(self._cluster.data) / MIB

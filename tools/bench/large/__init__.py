@@ -1,0 +1,1 @@
+"""A benchmark of one member with many gigabytes of pods."""
