@@ -38,6 +38,7 @@ from storage.mvcc.records import (
     KV,
     LEASE,
     LEASE_END,
+    LOG,
     META,
     ROLE,
     ROLE_END,
@@ -45,10 +46,12 @@ from storage.mvcc.records import (
     TOMBSTONE,
     USER,
     USER_END,
+    WALKED_KEY,
     StoreState,
     Trailer,
     key_value_bytes,
     log_key,
+    next_to_walk,
     old_key,
     parse_log_key,
     record_key,
@@ -131,7 +134,9 @@ def hash_kv_response_slices(engine: Engine, state: StoreState, request: HashKVRe
     if changes is None:
         crc = yield from hash_slices(engine, revision, compacted, SLICE_ROWS)
     else:
-        not_walked = state.cursor if state.finished < compacted else compacted + 1
+        not_walked = log_key(compacted + 1, 0)
+        if state.finished < compacted:
+            not_walked = next_to_walk(engine.get(WALKED_KEY), state.cursor, compacted)
         crc = yield from _hash_before_compaction_slices(engine, changes, not_walked, SLICE_ROWS)
         compacted = changes.previous
     timings.note(HASH_REVISION, timings.clock() - began)
@@ -160,33 +165,33 @@ def hash_response_slices(engine: Engine, state: StoreState, _request: HashReques
 
 def hash_slices(engine: Engine, revision: int, compacted: int, rows: int) -> Generator[None, None, int]:
     """Return the hash at `revision`, in slices of `rows`. No compaction can write while this runs."""
-    return _extend(engine, google_crc32c.value(_BUCKET), range(revision + 1), revision, compacted, rows)
+    return _extend(engine, google_crc32c.value(_BUCKET), LOG, revision, revision, compacted, rows)
 
 
 def _hash_before_compaction_slices(
-    engine: Engine, changes: CompactedChanges, not_walked: int, rows: int
+    engine: Engine, changes: CompactedChanges, not_walked: bytes, rows: int
 ) -> Generator[None, None, int]:
     """Return the hash that the compacted revision had before its compaction. No compaction can write while this runs.
 
-    `not_walked` is the first revision that the compaction has not walked yet.
+    `not_walked` is the first key of the log that the compaction has not walked yet.
     """
     previous, revision = changes.previous, changes.compacted
-    crc = yield from _extend(engine, google_crc32c.value(_BUCKET), range(previous + 1), revision, previous, rows)
+    crc = yield from _extend(engine, google_crc32c.value(_BUCKET), LOG, previous, revision, previous, rows)
     of_zeros = 0  # as in `CompactedChanges.extended`
     for done in range(0, changes.size, _ZEROS_PER_SLICE):
         zeros = bytes(min(_ZEROS_PER_SLICE, changes.size - done))
         crc, of_zeros = google_crc32c.extend(crc, zeros), google_crc32c.extend(of_zeros, zeros)
         yield
-    rest = range(max(not_walked, previous + 1), revision + 1)
-    return (yield from _extend(engine, crc ^ of_zeros ^ changes.crc, rest, revision, previous, rows))
+    rest = max(not_walked, log_key(previous + 1, 0))
+    return (yield from _extend(engine, crc ^ of_zeros ^ changes.crc, rest, revision, revision, previous, rows))
 
 
 def _extend(
-    engine: Engine, crc: int, mains: range, revision: int, compacted: int, rows: int
+    engine: Engine, crc: int, first: bytes, last: int, revision: int, compacted: int, rows: int
 ) -> Generator[None, None, int]:
-    """Return `crc` extended by the versions of the revisions `mains` that count for the hash at `revision`."""
+    """Return `crc` extended by what counts for the hash at `revision`, from log key `first` to revision `last`."""
     budget = SliceBudget(rows)
-    for row_key, row in engine.scan(log_key(mains.start, 0), log_key(mains.stop, 0)):
+    for row_key, row in engine.scan(first, log_key(last + 1, 0)):
         main, sub = parse_log_key(row_key)
         is_tombstone = trailer(row).kind == TOMBSTONE
         record = row

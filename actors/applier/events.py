@@ -25,7 +25,7 @@ from protocol.messages.gateway_applier import (
 from protocol.types import Incarnation, Millis, Revision
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.history import HistorySlice, previous_pair, ranges_of, read_history
-from storage.mvcc.records import LOG, STUB, trailer
+from storage.mvcc.records import LOG, STUB, WALKED_KEY, trailer
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import value_key
 
@@ -76,7 +76,8 @@ class EventPublisher:
             return store.compacted
         needed = self._published_revision if self._gap is None else self._gap.start - 1
         # A snapshot from the leader can lack them.
-        return needed if max(store.finished, store.cursor - 1) <= needed < store.compacted else store.compacted
+        walked = store.cursor - (store.engine.get(WALKED_KEY) is None)
+        return needed if max(store.finished, walked) <= needed < store.compacted else store.compacted
 
     def _close_gap(self) -> None:
         self._gap = self._gap_blocks_since = None

@@ -18,7 +18,7 @@ from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import RangeRequest
 from protocol.varint import varint
-from storage.engine.engine import SLICE_ROWS, SliceBudget, further_steps, sorted_in_slices
+from storage.engine.engine import LOOKUP_ROWS, SLICE_ROWS, SliceBudget, further_steps, sorted_in_slices
 from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount
 from storage.mvcc.listings import Listings
 from storage.mvcc.postponed import Slices
@@ -361,17 +361,17 @@ def _merge_at(
     for row_key, record in current:
         key = row_key[1:]
         while group is None or (group and group[0] < key):
-            yield None if group is None else _old_record(reader, group)
+            yield from _old_steps(reader, group)
             group = _next_group(old)
         if main_and_sub(record) < before:
             yield record
         else:
-            yield _old_record(reader, group) if group and group[0] == key else None
+            yield from _old_steps(reader, group if group and group[0] == key else None)
             yield from further_steps(len(record))
         if group and group[0] == key:
             group = _next_group(old)
     while group is None or group:
-        yield None if group is None else _old_record(reader, group)
+        yield from _old_steps(reader, group)
         group = _next_group(old)
 
 
@@ -401,12 +401,13 @@ def _old_groups(
         yield unescape(escaped), index_key, value
 
 
-def _old_record(reader: Reader | None, group: tuple[bytes, bytes, bytes] | tuple[()]) -> bytes | None:
-    assert group, "there is a group"
-    _, index_key, value = group
-    if unpack_old_version(value).kind == TOMBSTONE:
-        return None
-    return UNREAD if reader is None else _logged(reader, *parse_old_key(index_key))
+def _old_steps(reader: Reader | None, group: tuple[bytes, bytes, bytes] | tuple[()] | None) -> list[bytes | None]:
+    """Return the record of a group or None, and after a lookup the further steps that it counts as."""
+    if not group or unpack_old_version(group[2]).kind == TOMBSTONE:
+        return [None]
+    if reader is None:
+        return [UNREAD]
+    return [_logged(reader, *parse_old_key(group[1])), *[None] * LOOKUP_ROWS]
 
 
 def _logged(reader: Reader, main: int, sub: int) -> bytes:

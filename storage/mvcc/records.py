@@ -69,6 +69,8 @@ STATE_KEY: Final = META + b"state"
 COUNTS_KEY: Final = META + b"counts"
 COUNTS_END: Final = META + b"countt"
 VERSION_KEY: Final = META + b"version"
+WALKED_KEY: Final = META + b"walked"
+"""Exists while a compaction is within the revision of its cursor: the log keys of its target and of its next row."""
 CONVERTED_KEY: Final = META + b"converted"
 AUTH_KEY: Final = META + b"auth"
 WINDOW_PREFIX: Final = META + b"window/"
@@ -178,6 +180,14 @@ def log_key(main: int, sub: int) -> bytes:
 def parse_log_key(key: bytes) -> tuple[int, int]:
     """Return (main, sub) of a key in the `r` table."""
     return _TWO_U64.unpack_from(key, 1)
+
+
+def next_to_walk(walked: bytes | None, cursor: int, target: int) -> bytes:
+    """Return the log key at which the compaction to `target` continues. `walked` is the value of `WALKED_KEY`.
+
+    A new target begins the revision again, because an earlier walk has left the tombstones of its own target.
+    """
+    return walked[_LOG_KEY.size :] if walked and walked.startswith(log_key(target, 0)) else log_key(max(cursor, 0), 0)
 
 
 def escape(key: bytes) -> bytes:

@@ -122,8 +122,8 @@ class Node:
         return self.turn(self.background.pop(0).job())
 
     def work(self) -> list[Effect]:
-        """Call `wake` until its deadline is in the future. The time passes in which a compaction would rest."""
-        if self.actor.store is not None and self.actor.store.compacting:
+        """Call `wake` until its deadline is in the future. The time passes in which upkeep would rest."""
+        if (store := self.actor.store) is not None and (store.compacting or store.converting):
             self.now = Millis(self.now + BUSY_MS)
         effects: list[Effect] = []
         for _ in range(100_000):

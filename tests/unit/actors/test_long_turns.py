@@ -27,6 +27,8 @@ from protocol.v2 import V2Read, encode_v2_read
 from protocol.versions import NEWEST, V0_2
 from raft.configuration import Configuration
 from storage.engine.engine import SLICE_ROWS, Timings, sorted_in_slices
+from storage.hash import hash_kv_response_slices
+from storage.mvcc.records import LOG, LOG_END, WALKED_KEY
 from storage.mvcc.sizes import SizesRequest
 from storage.mvcc.store import MvccStore
 from testing.simulator.storage.memory_engine import SimEngine
@@ -253,6 +255,42 @@ def test_no_other_work_makes_a_long_turn(images: dict[str, Any], store: str, nam
     OTHER_WORK[name](applier)
     applier.finish()
     assert 100 < applier.longest_turn_us <= TURN_US_MAX
+
+
+@pytest.mark.parametrize("compacts_again", [False, True])
+def test_compaction_walks_one_large_deletion_in_slices(images: dict[str, Any], compacts_again: bool) -> None:
+    """Neither a restart nor a later compaction in the middle of the revision changes the hash or leaves a row."""
+    applier = opened(images["small values"])
+    applier.compact()
+    applier.finish()
+    applier.write(CommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(**ALL))
+    deletion = applier.store.revision
+    applier.write(CommandKind.PUT, rpc.PutRequest(key=b"later"))
+
+    def hash_at_deletion() -> int:
+        store, request = applier.store, rpc.HashKVRequest(revision=deletion)
+        slices = hash_kv_response_slices(store.engine, store.state(), request, b"")
+        while True:
+            try:
+                next(slices)
+            except StopIteration as stop:
+                return rpc.HashKVResponse.FromString(stop.value).hash
+
+    before, applier.longest_turn_us = hash_at_deletion(), 0
+    applier.write(CommandKind.COMPACT, rpc.CompactionRequest(revision=deletion))
+    for _ in range(10):
+        applier.now = Millis(applier.now + 100)
+        applier.turn()
+    assert (applier.store.cursor, hash_at_deletion()) == (deletion, before)
+    assert applier.longest_turn_us <= TURN_US_MAX
+    applier.engine.flush()
+    applier = Applier(applier.disk)
+    if compacts_again:
+        applier.compact()
+    applier.finish()
+    assert compacts_again or hash_at_deletion() == before
+    assert len(list(applier.engine.scan_keys(LOG, LOG_END))) == (1 if compacts_again else 4001)
+    assert applier.engine.get(WALKED_KEY) is None
 
 
 def test_answer_leaves_before_the_next_slice_and_requests_do_not_starve_a_list(images: dict[str, Any]) -> None:

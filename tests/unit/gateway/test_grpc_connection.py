@@ -246,7 +246,7 @@ def test_calls_messages_and_bytes_are_counted(gateway: EchoGateway, channel: grp
     with pytest.raises(grpc.RpcError):
         channel.unary_unary(PUT)(body, timeout=CALL_S)
 
-    page = gateway.call(gateway.view.measured().render).decode()
+    page = gateway.call(lambda: b"".join(gateway.view.measured().render())).decode()
 
     labels = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
     assert f"grpc_server_started_total{{{labels}}} 2.0\n" in page
