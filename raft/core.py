@@ -207,6 +207,12 @@ class Raft(MemberState):
         for table in self._tables:
             table.forget_batches()
 
+    def peer_gone(self, member: MemberId, now: Millis) -> None:
+        """Note that the process of `member` seems to have ended. A mistake can cost an election, but never safety."""
+        self._advance(now)
+        if member == self.leader and self.leading is None:
+            self.elections.on_leader_gone()
+
     def process_was_paused(self, now: Millis) -> None:
         """Restart the timeouts that expired while this process did not run: the silence of other members proves
         nothing.

@@ -3,11 +3,14 @@
 Source: thesis, sections 3.4, 3.6.1, 4.2.3, 9.6. Invariants: a vote request leaves only when the log that it describes
 is on disk; a member's own vote counts only when it is on disk; a member with a live leader neither votes nor changes
 its term for a candidate; when the leader changes, the requests that wait for the previous one are refused.
+
+A leader is no longer live after an election timeout of silence, or when the links report that it is gone. In the second
+case the voters notice it together, so they campaign in an order instead of after random waits (decision 0049).
 """
 
 import random
 
-from protocol.entries import EntryKind
+from protocol.entries import EntryKind, LogPosition
 from protocol.messages.peer import ConfirmMembership, RequestVote, RequestVoteReply, TimeoutNow
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, Term
 from raft.lease_requests import LeaseRequestQueue
@@ -21,6 +24,8 @@ from raft.transfer import LeadershipTransfer
 
 EARLY_ELECTIONS_MAX = 6
 """Attempts after a start that use a shorter timeout, because no leader is known."""
+TURNS_PER_HEARTBEAT = 10
+"""After the leader is gone, the voters begin their pre-votes this fraction of a heartbeat interval apart."""
 
 
 class Elections:
@@ -58,6 +63,10 @@ class Elections:
         self.abstains = False
         """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
         self._skipped_one = False
+        self._contends_until = Millis(0)
+        """After the leader is gone: until then this member grants pre-votes only to better candidates than itself."""
+        self._ignored: dict[MemberId, tuple[Millis, RequestVote]] = {}
+        """The last pre-vote of each candidate that was ignored because of a live leader, with its time."""
         self._set_first_timeout()
 
     # --- timeouts ---------------------------------------------------------------------------------
@@ -93,7 +102,7 @@ class Elections:
         state = self._state
         self.attempts += 1
         can_campaign = self._can_campaign()
-        if not can_campaign or state.disk_stuck or state.lacks_store or self.abstains:
+        if not can_campaign or self._is_unfit():
             self._reset_timeout()
             if state.configuration.is_voter(state.member) or state.member in state.configuration.learners:
                 self._lose_leader()  # a removed member still believes its leader's notice
@@ -113,11 +122,34 @@ class Elections:
         self._request_votes(Term(state.term + 1), pre_vote=True, transfer=False)
         self._record_vote(state.member, granted=True)
 
-    def _lose_leader(self) -> None:
+    def on_leader_gone(self) -> None:
+        """Forget the leader, and start a pre-vote at this voter's turn, unless a better candidate comes first."""
+        state = self._state
+        order = [voter for voter in state.configuration.all_voters() if voter != state.leader]
+        if state.member not in order:
+            return
+        self._lose_leader(is_gone=True)
+        config = state.config
+        lasts_ms = config.election_timeout_ms // 2
+        if not self._is_unfit() and not self.avoids_leadership:
+            wait_ms = order.index(state.member) * config.heartbeat_interval_ms // TURNS_PER_HEARTBEAT
+            self.due = min(self.due, Millis(state.now + wait_ms))
+            # It ends before the timeouts, because the best candidate may be unable to reach a majority.
+            self._contends_until = Millis(state.now + lasts_ms)
+        ignored, self._ignored = self._ignored, {}
+        for candidate, (arrived_at, request) in ignored.items():
+            if state.now - arrived_at < lasts_ms:  # the candidate has noticed it first
+                self.on_request_vote(candidate, request)
+
+    def _is_unfit(self) -> bool:
+        return self._state.disk_stuck or self._state.lacks_store or self.abstains
+
+    def _lose_leader(self, *, is_gone: bool = False) -> None:
         state = self._state
         if state.leader != NO_MEMBER and self.last_leader_message_at is not None:
             silent_ms = state.now - self.last_leader_message_at
-            state.log_event("leader_lost", {"term": state.term, "leader": f"{state.leader:x}", "silent_ms": silent_ms})
+            fields: dict[str, object] = {"term": state.term, "leader": f"{state.leader:x}", "silent_ms": silent_ms}
+            state.log_event("leader_lost", {**fields, "gone": True} if is_gone else fields)
         self._set_leader(NO_MEMBER)
 
     def ask_whether_removed(self) -> None:
@@ -266,19 +298,42 @@ class Elections:
         state = self._state
         # The candidate need not be in our configuration: it may know a newer one (thesis, section 4.2.2).
         if self.abstains or (not message.transfer and self._has_live_leader()):
+            if message.pre_vote:
+                self._ignored[sender] = (state.now, message)
             return
         if message.term > state.term and not message.pre_vote:
             self.become_follower(message.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
         log_is_up_to_date = message.last >= state.log.last
         if message.pre_vote:
-            granted = log_is_up_to_date and message.term > state.term
+            granted = log_is_up_to_date and message.term > state.term and not self._comes_before(sender, message.last)
+            if granted and state.now < self._contends_until:
+                self._give_up_turn()
             self._send_vote(sender, message, granted=granted)
             return
         granted = message.term == state.term and log_is_up_to_date and state.voted_for in (NO_MEMBER, sender)
         if granted:
             state.vote_for(sender)
             self._reset_timeout()
+        elif state.role is Role.CANDIDATE and message.term == state.term and self._comes_before(sender, message.last):
+            # The votes may be split. If the rival wins, its first message comes before this.
+            self.due = min(self.due, Millis(state.now + state.config.heartbeat_interval_ms))
         self._send_vote(sender, message, granted=granted)
+
+    def _comes_before(self, candidate: MemberId, last: LogPosition) -> bool:
+        """Whether this member contends, and has a longer log than a candidate, or the same log and an earlier turn.
+
+        On a slow network all turns begin before the first request arrives. Two members that granted each other's
+        pre-vote would split the votes.
+        """
+        state = self._state
+        is_better = state.log.last > last or (state.log.last == last and state.member < candidate)
+        return is_better and state.now < self._contends_until
+
+    def _give_up_turn(self) -> None:
+        if self._state.role is Role.PRE_CANDIDATE:
+            self.become_follower(self._state.term, NO_MEMBER, Cause.VOTE_LOST)
+        else:
+            self._reset_timeout()
 
     def _send_vote(self, to: MemberId, message: RequestVote, *, granted: bool) -> None:
         reply = RequestVoteReply(
@@ -293,14 +348,12 @@ class Elections:
         Source: thesis, section 4.2.3.
         """
         state = self._state
-        if state.leading is not None:
-            return True
-        last_message_at = self.last_leader_message_at
-        return (
-            state.leader != NO_MEMBER
-            and last_message_at is not None
-            and state.now - last_message_at < state.config.election_timeout_ms
-        )
+        return state.leading is not None or (state.leader != NO_MEMBER and self.has_heard_leader())
+
+    def has_heard_leader(self) -> bool:
+        """Whether a message of a leader has arrived within the last election timeout."""
+        heard_at = self.last_leader_message_at
+        return heard_at is not None and self._state.now - heard_at < self._state.config.election_timeout_ms
 
     def on_request_vote_reply(self, sender: MemberId, message: RequestVoteReply) -> None:
         """Count a reply to the current campaign; step down if the reply has a higher term."""

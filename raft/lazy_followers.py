@@ -18,7 +18,8 @@ def choose_lazy_followers(state: MemberState) -> None:
     """Choose the lazy followers: those that are furthest behind and that the quorum does not need."""
     leading, configuration = state.leading, state.configuration
     assert leading is not None, "only a leader has lazy followers"
-    lazy_allowed = state.config.lazy_replication_delay_ms > 0
+    # Before its first commit a leader does not know who answers, and could count on its dead predecessor.
+    lazy_allowed = state.config.lazy_replication_delay_ms > 0 and state.commit >= leading.first_own_index
     majority = len(configuration.voters) // 2 + 1 - (state.member in configuration.voters)
     needed = len(leading.progress) if configuration.outgoing else majority
     # Among equals, quorum followers stay quorum followers.

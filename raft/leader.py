@@ -334,7 +334,10 @@ class Replication:
         index = committed_index(configuration.voters, configuration.outgoing, durable)
         if index <= state.commit or state.log.term_at(index) != state.term:
             return
+        is_first = state.commit < leading.first_own_index
         state.commit_to(index)
+        if is_first:
+            lazy_followers.choose_lazy_followers(state)
         if leading.commit_update_since is None:
             leading.commit_update_since = state.now
         self._reads.own_term_committed()

@@ -6,6 +6,7 @@ Invariant: packets that cannot be sent immediately are dropped and counted.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -89,6 +90,8 @@ class PeerLinks:
         """For each receiver: the packet header, and the names of the counters of sent bytes and of failures."""
         self.unreachable: set[MemberId] = set()
         """Members to which a packet could not be sent since the last `dial_now`."""
+        self.refusing: set[MemberId] = set()
+        """Members that have refused a connection, until `take_gone` decides. The threads that connect add to it."""
 
     def stage(self, to: MemberId, body: bytes, *, bulk: bool, actor: str) -> None:
         """Queue `body` for `actor` of member `to` until `flush`."""
@@ -138,9 +141,34 @@ class PeerLinks:
         first_message = self._head(to, "raft")[0]
         queued_max = BULK_QUEUE_MESSAGES_MAX if bulk else PEER_QUEUE_MESSAGES_MAX
         link = self._links[to, bulk] = PushSocket(
-            self._sockets, addresses, queued_max, PEER_RETRY_MS, first_message, self._connect_to, yielding=bulk
+            self._sockets,
+            addresses,
+            queued_max,
+            PEER_RETRY_MS,
+            first_message,
+            self._connect_to,
+            yielding=bulk,
+            on_refused=None if bulk else partial(self._on_refused, to),
         )
         return link
+
+    def _on_refused(self, member: MemberId) -> None:
+        self.refusing.add(member)
+        self._sockets.interrupt()
+
+    def take_gone(self, hears: Callable[[MemberId], bool]) -> list[MemberId]:
+        """Return the members whose process seems to have ended: they refuse connections, and have none to this node.
+
+        A refusal alone can come from a proxy that restarts, while the member's own connections bypass it.
+        """
+        gone: list[MemberId] = []
+        for member in sorted(self.refusing):
+            if self.is_connected(member):
+                self.refusing.discard(member)
+            elif not hears(member):
+                self.refusing.discard(member)
+                gone.append(member)
+        return gone
 
     def update_peers(self, peers: Addresses) -> None:
         """Replace the members' URLs and connect to them. Former members keep their addresses (`merge_addresses`)."""
@@ -229,6 +257,7 @@ class PeerListener:
             self._is_trusted,
             UNFINISHED_BYTES_MAX,
             accept_tls,
+            sender_of=lambda packet: str(PeerHeader.unpack(packet[:PEER_HEADER_BYTES]).sender),
         )
         self.listen(address)
         self.refused: list[tuple[MemberId, str]] = []
@@ -266,6 +295,10 @@ class PeerListener:
         except PeerFault:
             return False
         return not is_from_joining_node(header) and self.is_known_member(header.sender, header.store)
+
+    def hears(self, member: MemberId) -> bool:
+        """Whether a member has an open connection to this port."""
+        return self.pull_socket.has_sender(str(member))
 
     def receive(self) -> list[tuple[PeerHeader, list[bytes]]]:
         """Return the packets for this member of this cluster. Others are dropped and counted."""

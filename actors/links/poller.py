@@ -109,13 +109,19 @@ class SocketPoller:
             self._polled.append(look)
 
     def hand_over(self, what: Connection, take: Callable[[Connection], None]) -> None:
-        """Call `take` with a socket in the next `wait`. This is the only method for other threads."""
+        """Call `take` with a socket in the next `wait`. Other threads use only this method and `interrupt`."""
         with self._lock:
             if self._closed:
                 what.close()
                 return
             self._handed_over.append((take, what))
             self._wake()
+
+    def interrupt(self) -> None:
+        """End the current or next `wait`."""
+        with self._lock:
+            if not self._closed:
+                self._wake()
 
     def _wake(self) -> None:
         with suppress(BlockingIOError):  # a full pipe is readable, which is enough

@@ -57,7 +57,7 @@ class PullSocket:
             senders. Above a limit, the connection that uses most memory is closed.
         accept_tls: accepts the connections of a listener in other threads, and passes them on after their TLS
             handshake; returns the function that closes the listener. Only for addresses with the scheme `tls`.
-        sender_of: returns a name for `mute` from the first trusted message of a connection.
+        sender_of: returns a name for `mute` and `has_sender` from the first trusted message of a connection.
     """
 
     def __init__(
@@ -122,6 +122,10 @@ class PullSocket:
         if arrived:
             self.arrived = []
         return arrived
+
+    def has_sender(self, name: str) -> bool:
+        """Whether a known sender of this name has an open connection."""
+        return name in [sender.name for sender in self._senders.values()]
 
     def mute(self, name: str | None) -> None:
         """Let the messages of this sender, if it is connected, end no `SocketPoller.wait`; those of all others do."""

@@ -42,6 +42,9 @@ ROUND_TRIPS: Final = 1.5
 
 ATTEMPT_MS_MIN: Final = 500
 ATTEMPT_MS_MAX: Final = 4000
+PROMPT_ATTEMPTS: Final = 3
+"""Attempts without a pause that find out whether the receiver has died. One is not enough: the kernel can close the
+listener of a dead process after its connections, and until then it accepts new ones."""
 COMMAND_BYTES_MAX: Final = 4096
 """Limit of a command from the PULL socket, which sends nothing else."""
 _IN: Final = int(select.EPOLLIN)
@@ -115,6 +118,8 @@ class PushSocket:
         first_message: sent first on each connection.
         connect_to: called in another thread to connect to an address other than `ipc://`; None: `connect`.
         yielding: whether a TCP connection keeps the network's queues short for others; see `SendWindow`.
+        on_refused: called in another thread when an attempt is refused. With it, `PROMPT_ATTEMPTS` follow the loss of
+            a connection that has lasted longer than the first pause.
     """
 
     def __init__(
@@ -127,6 +132,7 @@ class PushSocket:
         connect_to: Connect | None = None,
         *,
         yielding: bool = False,
+        on_refused: Callable[[], None] | None = None,
     ) -> None:
         self._sockets = sockets
         self._addresses = (address,) if isinstance(address, str) else address
@@ -140,6 +146,8 @@ class PushSocket:
         """The pause before the next attempt after one that failed."""
         self._first_message = first_message
         self._connect_to: Connect = connect_to or connect
+        self._on_refused = on_refused
+        self._prompt_attempts = 0
         self._established_at = 0.0
         self._dialled_at = -math.inf
         """The time of the last effective call of `dial_now`."""
@@ -314,7 +322,10 @@ class PushSocket:
         if self._closing or (self._queued_max is None and not was_established):
             self._end()
             return
-        if was_established and time.monotonic() - self._established_at > self._longest_pause_ms / 1000:
+        lasted_ms = (time.monotonic() - self._established_at) * 1000 if was_established else 0.0
+        if self._on_refused is not None and lasted_ms > self._first_pause_ms:
+            self._prompt_attempts = PROMPT_ATTEMPTS
+        if lasted_ms > self._longest_pause_ms:
             self._pause_ms = self._first_pause_ms
             self._attempts = self._addresses.index(self._address)  # it has worked, so it is the first to try
         self._queue.clear()
@@ -381,7 +392,9 @@ class PushSocket:
         """
         cancelled = dial.cancelled
         while not cancelled.is_set():
-            if pause_first:
+            if self._prompt_attempts > 0:
+                self._prompt_attempts -= 1
+            elif pause_first:
                 dial.attempt_began_at = 0.0
                 # Random, so that the members do not all connect at the same time.
                 cancelled.wait(self._pause_ms * self._rng.uniform(0.75, 1.25) / 1000)
@@ -396,7 +409,9 @@ class PushSocket:
                 self._attempts += 1
                 try:
                     connection = self._connect_to(address)
-                except OSError:
+                except OSError as error:
+                    if self._on_refused is not None and isinstance(error, ConnectionRefusedError):
+                        self._on_refused()
                     continue
                 self._sockets.hand_over(connection, partial(self._on_dialled, dial, address))
                 return

@@ -211,6 +211,7 @@ class RaftActor(ActorEffects):
         handlers.add(gateway_raft.TraceRaft, lambda message, _core, _now: self._on_trace_raft(message))
         handlers.add(lifecycle.ActorStarted, self._on_actor_started)
         handlers.add(lifecycle.ActorStalled, self.health.on_stalled)
+        handlers.add(lifecycle.PeerGone, lambda message, core, now: core.peer_gone(message.member, now))
         handlers.add(lifecycle.StopActor, self._on_stop)
         handlers.add(peer.RepairRequest, self.repairs.on_request)
         self.members.add_handlers(handlers)
@@ -619,8 +620,13 @@ class RaftActor(ActorEffects):
         if core.leader not in (NO_MEMBER, self._previous_leader):
             self._previous_leader = core.leader
             self.metrics.count("etcd_server_leader_changes_seen_total")
-        members, version = configuration.views(), configuration.version
-        changed = gateway_raft.LeadershipChanged(term=core.term, leader=core.leader, members=members, version=version)
+        changed = gateway_raft.LeadershipChanged(
+            term=core.term,
+            leader=core.leader,
+            members=configuration.views(),
+            version=configuration.version,
+            is_sudden=core.leader == NO_MEMBER and core.elections.has_heard_leader(),
+        )
         self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)
         if core.member in configuration.removed:

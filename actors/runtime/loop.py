@@ -303,6 +303,10 @@ class ActorLoop(BaseActorLoop):
                     self._report_peer_fault(header.sender, str(error), now)
                     continue
                 self._handle_message(message, source, now)
+        if self._peers is not None and self._peers.refusing:
+            # After the packets: a member's last ones would count as a sign of life.
+            for member in self._peers.take_gone(peer_listener.hears):
+                self._handle_message(lifecycle.PeerGone(member=member), Source("links"), now)
         if peer_listener.fault and self._should_warn("noise", NO_MEMBER, now):
             self._log.warning("peer_fault", reason=peer_listener.fault)
         peer_listener.fault = ""

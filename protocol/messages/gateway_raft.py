@@ -135,13 +135,15 @@ class MembersAnswered(LocalMessage):
 class LeadershipChanged(LocalMessage):
     """Term, leader, committed members or cluster version changed. `leader` is NO_MEMBER while none is known.
 
-    The outcome of every proposal and read that was pending under another term or leader is now unknown.
+    Proposals that were pending under another term or leader may be lost. `is_sudden`: the last leader was heard within
+    the election timeout, so the lack of one does not show that this member is cut off.
     """
 
     term: Term
     leader: MemberId
     members: tuple[MemberView, ...]
     version: Version = NEWEST
+    is_sudden: bool = False
 
 
 class BatchCommitted(LocalMessage):

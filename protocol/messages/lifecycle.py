@@ -2,7 +2,7 @@
 
 from protocol.damage import Damage
 from protocol.message import LocalMessage
-from protocol.types import Incarnation
+from protocol.types import Incarnation, MemberId
 
 
 class ActorStarted(LocalMessage):
@@ -24,6 +24,12 @@ class HelperEnded(LocalMessage):
 
     helper: str
     failure: str
+
+
+class PeerGone(LocalMessage):
+    """The links tell raft that `member` has closed all its connections and refuses a new one, as after its death."""
+
+    member: MemberId
 
 
 class MetricsRequested(LocalMessage):

@@ -120,11 +120,11 @@ def serves_old_state_after_restart(_monkeypatch: pytest.MonkeyPatch) -> type[Pro
 def proposes_again_with_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a change of leader the gateway sends all open batches again, though they may already be in the log."""
 
-    def requeue_all(self: Writes, _code: ErrorCode) -> None:
-        for batch_number in [number for number in self.batcher.inflight if number not in self._refused]:
+    def requeue_all(self: Writes) -> None:
+        for batch_number in list(self.batcher.inflight):
             self.batcher.retry(batch_number)
 
-    monkeypatch.setattr(Writes, "fail_proposed", requeue_all)
+    monkeypatch.setattr(Writes, "on_leader_changed", requeue_all)
 
 
 @planted(

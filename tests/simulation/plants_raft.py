@@ -343,3 +343,16 @@ LOST_DISKS = Nodes(
 def lets_empty_nodes_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """They elect a leader, and serve an empty store."""
     monkeypatch.setattr(bootstrap, "_raise_refusal", lambda *_arguments: None)
+
+
+@planted(
+    "a pre-vote that is refused for an election timeout, also after the leader is known to be gone",
+    Nodes(rates={"kill_leader": 0.01}),
+    "a new leader at once",
+    2,
+)
+def clings_to_leader_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    def has_live_leader(self: Elections) -> bool:
+        return self._state.leading is not None or self.has_heard_leader()
+
+    monkeypatch.setattr(Elections, "_has_live_leader", has_live_leader)

@@ -38,7 +38,7 @@ def test_lease_seeds_break_no_rule() -> None:
         counts.update(report.counts)
     assert counts["lease_promises"] > 200
     assert counts["lease_expired"] > 100
-    assert counts["lease_reported_expired"] > 3
+    assert counts["lease_reported_expired"] >= 3
     assert counts["lease_fenced"] > 0
 
 

@@ -39,6 +39,8 @@ class Batch:
         self.sent_at = now
         self.floor = Index(0)
         """For reads: `Watermark.floor` when they were sent."""
+        self.is_in_doubt = False
+        """For commands: an earlier leader may have put it into the log, so a refusal does not tell its outcome."""
 
     def note_work(self, took_ms: int) -> None:
         """Note how long the applier has worked on the batch."""

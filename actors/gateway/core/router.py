@@ -29,7 +29,7 @@ from actors.gateway.core.methods import (
 )
 from actors.gateway.core.quota import Quota
 from actors.gateway.core.reads import Reads
-from actors.gateway.core.scheduler import Scheduler
+from actors.gateway.core.scheduler import Scheduler, Timer
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.streams import StreamTable
 from actors.gateway.core.watermark import Watermark
@@ -105,6 +105,7 @@ class Core:
         self._quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
         self.writes = Writes(calls, numbers, watermark, late, self._early, self._quota, self.has_leader)
         self.reads = Reads(calls, numbers, watermark, late, self.metrics, election_timeout_ms, self.has_leader)
+        self._election_timer = Timer(self.scheduler, self._on_cut_off)
 
         self.handlers: Handlers[[], None] = Handlers()
         self.handlers.add(BatchCommitted, self.writes.on_committed)
@@ -353,11 +354,21 @@ class Core:
     def _on_leadership_changed(self, message: LeadershipChanged) -> None:
         self.members, self._version = message.members, message.version
         self._update_role()
-        self.streams.require_leader.on_leader_changed(message.leader, self.scheduler.now)
+        now = self.scheduler.now
+        self.streams.require_leader.on_leader_changed(message.leader, now, is_sudden=message.is_sudden)
+        if message.leader != NO_MEMBER:
+            self._election_timer.set(None)
+        elif self._election_timer.due is None:
+            self._election_timer.set(Millis(now + self.config.raft.election_timeout_ms))
         if (message.term, message.leader) != (self.term, self.leader):
-            self.term, self.leader, self.leader_since = message.term, message.leader, self.scheduler.now
-            self.writes.batcher.paused_until = self.reads.linearizable.paused_until = Millis(0)
-            self.writes.fail_proposed(ErrorCode.LEADER_CHANGED)
+            self.term, self.leader, self.leader_since = message.term, message.leader, now
+            self.reads.linearizable.paused_until = Millis(0)
+            self.writes.on_leader_changed()
+
+    def _on_cut_off(self) -> None:
+        """Let clients try another member, because this one has waited an election timeout for the next leader."""
+        self.streams.require_leader.on_leader_changed(NO_MEMBER, self.scheduler.now)
+        self.writes.fail_proposed(ErrorCode.LEADER_CHANGED)
 
     def _update_role(self) -> None:
         # Before the node has caught up, the table may be from before a promotion, so the member counts as a voter.

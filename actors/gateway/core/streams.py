@@ -6,7 +6,8 @@ reports how many bytes the client has not received yet. A service that sends wit
 False means that `HIGH_WATER_BYTES` are unsent; `on_writable` follows when there is room.
 
 A call whose client requires a leader (metadata `hasleader`) fails instead of waiting for an election. A new call is
-refused while this member knows no leader. An open stream ends after `NO_LEADER_TIMEOUTS` without one.
+refused while this member knows no leader, unless it has only just lost one that it was still hearing. An open stream
+ends after `NO_LEADER_TIMEOUTS` without one.
 
 Invariants:
 * no method of a handler is called after `on_cancel` or after the service has ended the stream;
@@ -57,8 +58,9 @@ class RequireLeader:
         self.streams_end_at: Millis | None = Millis(self._timeout_ms)
         """When these streams end; None while there is a leader."""
 
-    def on_leader_changed(self, leader: MemberId, now: Millis) -> None:
-        self.refuses_calls = leader == NO_MEMBER
+    def on_leader_changed(self, leader: MemberId, now: Millis, *, is_sudden: bool = False) -> None:
+        """After a sudden loss the next leader is expected at once, so calls are not refused yet."""
+        self.refuses_calls = leader == NO_MEMBER and not is_sudden
         if leader != NO_MEMBER:
             self.streams_end_at = None
         elif self.streams_end_at is None:

@@ -1,7 +1,7 @@
 """The way of commands: batches go to raft, and the applier answers them, or an early reply.
 
-Invariants: only a batch that raft has refused is proposed again, with the same number, so that the applier recognises a
-duplicate; the calls of other batches fail when the outcome is unknown.
+Invariants: a batch is proposed again after a refusal or a change of the leader, always with the same number. The
+applier runs only the first copy in the log (`storage.dedup`), so its answer is the true outcome.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import CommandsApplied
 from protocol.messages.gateway_raft import BatchCommitted, ProposalRefused, ProposeBatch
-from protocol.types import Index
+from protocol.types import Index, Millis
 
 
 class Writes:
@@ -48,9 +48,10 @@ class Writes:
         self._early = early
         self._quota = quota
         self._has_leader = has_leader
-        self._refused: dict[int, None] = {}
+        self._to_repeat: set[int] = set()
         """The numbers of batches in flight that are to be proposed again."""
-        self._retry_hook = TurnHook(calls.scheduler, self._propose_again)
+        # Before new batches, whose numbers could move the applier's window past the old ones.
+        self._retry_hook = TurnHook(calls.scheduler, self._propose_again, adds_calls=True)
         self._retry_timer = Timer(calls.scheduler)
 
     def add(self, call: Call, kind: int, body: bytes) -> None:
@@ -91,12 +92,24 @@ class Writes:
 
     def on_refused(self, message: ProposalRefused) -> None:
         """Propose a refused batch again after a pause; fail its calls if the node is too busy."""
-        if message.code == ErrorCode.TOO_MANY_REQUESTS:
-            self.batcher.fail(message.batch_number, message.code)
-        elif message.batch_number in self.batcher.inflight:
-            self._refused[message.batch_number] = None
+        batch = self.batcher.inflight.get(message.batch_number)
+        if batch is None:
+            return
+        if message.code == ErrorCode.TOO_MANY_REQUESTS and not batch.is_in_doubt:
+            self.batcher.fail(batch.number, message.code)
+        else:
+            self._to_repeat.add(batch.number)
             self.batcher.pause()
             self._retry_hook.plan()
+
+    def on_leader_changed(self) -> None:
+        """Propose all batches again as soon as there is a leader, because the previous one may have lost them."""
+        for batch in self.batcher.inflight.values():
+            if batch.number not in self._to_repeat:
+                batch.is_in_doubt = True
+                self._to_repeat.add(batch.number)
+        self.batcher.paused_until = Millis(0)
+        self._retry_hook.plan()
 
     def _propose_again(self) -> bool:
         is_paused = self._scheduler.now < self.batcher.paused_until
@@ -104,13 +117,14 @@ class Writes:
         if is_paused or not self._has_leader():
             return True
         self.batcher.forget_abandoned()
-        for number in self._refused:
-            if number in self.batcher.inflight:
-                self._send(self.batcher.inflight[number], None)
-        self._refused = {}
+        for batch in self.batcher.inflight.values():
+            if batch.number in self._to_repeat:
+                self._send(batch, None)
+        self._to_repeat = set()
         return False
 
     def fail_proposed(self, code: ErrorCode) -> None:
         """Fail the calls of all batches whose outcome is unknown."""
-        for number in [number for number in self.batcher.inflight if number not in self._refused]:
-            self.batcher.fail(number, code)
+        for batch in list(self.batcher.inflight.values()):
+            if batch.is_in_doubt or batch.number not in self._to_repeat:
+                self.batcher.fail(batch.number, code)

@@ -82,7 +82,7 @@ export class Cluster {
 
   #applyEvent({ at, member, event, fields }) {
     if (event === "leader_lost") {
-      this.losses.push({ at, kind: "silent", since: at - fields.silent_ms, leader: fields.leader, by: member });
+      this.losses.push({ at, kind: "silent", since: at - fields.silent_ms, leader: fields.leader, by: member, isGone: fields.gone });
     } else if (event === "leader_stepped_down") {
       this.losses.push({ at, kind: "stepped_down", since: at, leader: member, reason: fields.reason });
     } else if (event === "transfer_started") {

@@ -13,6 +13,7 @@ export function sentenceOf(cluster, record) {
   const { fields = {} } = record;
   switch (record.event) {
     case "leader_lost":
+      if (fields.gone) return `${name} finds that its leader ${cluster.nameOf(fields.leader)} refuses connections.`;
       return `${name} has heard nothing from its leader ${cluster.nameOf(fields.leader)} for ${seconds(fields.silent_ms)}.`;
     case "election_started":
       return fields.pre_vote ? `${name} asks whether it would get votes for term ${fields.term}.` : `${name} is a candidate in term ${fields.term} and asks for votes.`;
@@ -72,6 +73,7 @@ export function reasonOf(cluster, { loss, winner, term, previous }) {
   if (loss.kind === "transfer") return `${leader} handed over leadership.`;
   if (loss.kind === "stepped_down") return `${leader} stepped down: ${loss.reason}.`;
   const fault = cluster.faults.filter((one) => one.node === leader && one.isLoss && one.at <= loss.at && one.at >= loss.since - 1000).at(-1);
-  const silence = `${cluster.nameOf(loss.by)} heard nothing from ${fault ? "it" : leader} for ${seconds(loss.at - loss.since)}.`;
-  return fault ? `${leader} ${fault.what}. ${silence}` : silence;
+  const subject = fault ? "it" : leader;
+  const sign = loss.isGone ? `found that ${subject} refused connections` : `heard nothing from ${subject} for ${seconds(loss.at - loss.since)}`;
+  return `${fault ? `${leader} ${fault.what}. ` : ""}${cluster.nameOf(loss.by)} ${sign}.`;
 }

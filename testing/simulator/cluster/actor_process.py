@@ -107,6 +107,9 @@ class Process:
         last = max([self.died_us, *self._link_at_us.values()])
         self.deliver_until_us = last if clean else self._rng.randint(self.died_us, last)
         self._mailbox.clear()
+        if self.name == "raft" and self.node.powered:
+            for other in self.world.nodes:
+                self.world.peers.report_gone(self.node, other)
 
     def pause(self, duration_us: int) -> None:
         """Handle nothing for `duration_us`, as after SIGSTOP."""
@@ -127,8 +130,8 @@ class Process:
             self._mail_planned = True
             world = self.world
             now_us = world.now_us
-            # Most times the actor is free, and the call of `_free_us` is saved.
-            free_us = now_us if now_us >= self._busy_until_us and now_us >= self.paused_until_us else self._free_us()
+            # Most times the actor is free, and the call of `free_us` is saved.
+            free_us = now_us if now_us >= self._busy_until_us and now_us >= self.paused_until_us else self.free_us()
             world.at(free_us, self._mail_turn)
 
     def schedule_wake(self) -> None:
@@ -143,11 +146,11 @@ class Process:
             self._plan_look(due_us)
 
     def _plan_look(self, at_us: int) -> None:
-        at_us = max(at_us, self._free_us())
+        at_us = max(at_us, self.free_us())
         self._wake_planned_us = at_us
         self.world.at(at_us, self._wake_turn, at_us)
 
-    def _free_us(self) -> int:
+    def free_us(self) -> int:
         """Return the first time at which a turn can begin."""
         return max(self._busy_until_us, self.paused_until_us, self.world.now_us)
 
@@ -156,7 +159,7 @@ class Process:
             return
         now_us = self.world.now_us
         if now_us < self._busy_until_us or now_us < self.paused_until_us:
-            self.world.at(self._free_us(), self._mail_turn)
+            self.world.at(self.free_us(), self._mail_turn)
             return
         self._mail_planned = False
         if self._mailbox:
@@ -169,7 +172,7 @@ class Process:
         self._wake_planned_us = None
         if self._due_us is None:
             return
-        due_us = max(self._due_us, self._free_us())
+        due_us = max(self._due_us, self.free_us())
         if due_us > self.world.now_us:
             self._plan_look(due_us)
             return

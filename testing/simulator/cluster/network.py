@@ -79,6 +79,10 @@ class PeerNetwork:
         self._transmitting_until_us.clear()
         self.faults = NO_NETWORK_FAULTS
 
+    def empty_at_us(self) -> int:
+        """Return when the last frame that was sent so far arrives."""
+        return max((link.busy_until_us for link in self._links.values()), default=0)
+
     def arrivals(self, now_us: int, sender: int, receiver: int, *, bulk: bool, size_bytes: int = 0) -> list[int]:
         """Return the times at which a frame sent now arrives: none if it is lost, two if it is duplicated."""
         rng, faults = self._rng, self.faults

@@ -241,6 +241,10 @@ class SimNode:
         self.world.at(self.world.now_us + time_limit_us, self._expect_stopped, self.boot_count, time_limit_us)
         self._stop_next()
 
+    @property
+    def is_stopping(self) -> bool:
+        return bool(self._stopping)
+
     def _stop_next(self) -> None:
         while self._stopping:
             running = [process for name, process in self.processes.items() if name in self._stopping[0]]

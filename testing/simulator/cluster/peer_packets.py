@@ -13,7 +13,7 @@ from actors.runtime.effects import SendPeer
 from protocol.codec import decode, encode
 from protocol.entries import LogPosition
 from protocol.errors import PeerFault
-from protocol.messages.lifecycle import StopActor
+from protocol.messages.lifecycle import PeerGone, StopActor
 from protocol.messages.peer import HELPER_KINDS, JOINING_NODE_KINDS, Heartbeat, PeerRefused, SnapshotChunk
 from protocol.messages.raft_wal import EntriesPersisted
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
@@ -92,6 +92,16 @@ class PeerTraffic:
             world.status.sent(world, process, effect, leave_us, arrivals_us)
         for at_us in arrivals_us:
             world.at(at_us, self._arrive, process, receiver, head, body, leave_us)
+
+    def report_gone(self, gone: "SimNode", to: "SimNode") -> None:
+        """Let the links of `to` find that `gone` closes its connections and refuses new ones, if the network tells."""
+        world, raft = self._world, to.processes.get("raft")
+        if to is gone or raft is None:
+            return
+        ends_us = [world.network.arrivals(world.now_us, gone.link, to.link, bulk=bulk) for bulk in (False, True)]
+        if all(ends_us):
+            item = MailboxItem(Source("links"), encode(PeerGone(member=gone.member)))
+            world.at(max(each[0] for each in ends_us), raft.deliver, item)
 
     def _maybe_flip_bit(self, body: bytes) -> bytes:
         """Flip one bit of a snapshot chunk with probability `chunk_rot`. TCP's checksum is too weak for this."""

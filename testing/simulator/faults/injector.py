@@ -67,6 +67,8 @@ class FaultInjector:
             "clock_stall": self._clock_stall,
             "no_space": self._no_space,
             "read_bug": self._read_bug,
+            "kill_leader": self._kill_leader,
+            "false_refusal": self._false_refusal,
         }
         self._alarm_client: AlarmClient | None = None
 
@@ -145,6 +147,11 @@ class FaultInjector:
         leader = self.world.leader()
         if leader is not None:
             self._cut_power(leader)
+
+    def _kill_leader(self) -> None:
+        leader = self.world.leader()
+        if leader is not None:
+            leader.kill_actor("raft", "fault")
 
     def _kill_helpers(self) -> None:
         for node in self.world.nodes:
@@ -290,6 +297,19 @@ class FaultInjector:
         pairs = [(one, other) for one in side for other in rest]
         links = [(*pair, bulk) for a, b in pairs for pair in ((a, b), (b, a)) for bulk in (False, True)]
         self._cut_links(links, self._duration(6.0))
+
+    def _false_refusal(self) -> None:
+        """A firewall resets the connections between a living leader and one or all followers, and may go on."""
+        leader = self.world.leader()
+        others = [node for node in self.world.nodes if node is not leader]
+        if leader is None or not others:
+            return
+        deceived = others if self._rng.random() < 0.7 else [self._rng.choice(others)]
+        for node in deceived:
+            self.world.peers.report_gone(leader, node)
+        if self._rng.random() < 0.7:
+            pairs = [pair for node in deceived for pair in ((leader.link, node.link), (node.link, leader.link))]
+            self._cut_links([(*pair, bulk) for pair in pairs for bulk in (False, True)], self._duration(4.0))
 
     def _one_way(self) -> None:
         """Cut some directed links, for control and bulk frames."""

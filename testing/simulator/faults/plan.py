@@ -50,6 +50,8 @@ FAULT_RATES: Final[dict[str, float]] = {
     "clock_stall": 0.15,
     "no_space": 0.3,
     "read_bug": 2.0,
+    "kill_leader": 0.2,
+    "false_refusal": 0.3,
 }
 """Faults that are injected at random times: the mean number per election timeout while the kind is active."""
 PER_OPERATION_FAULTS: Final = (

@@ -10,6 +10,7 @@ from config.cluster import ClusterConfig
 from testing.simulator.checks.entry_times import check_times
 from testing.simulator.checks.linearizability import check_linearizable
 from testing.simulator.checks.log_replay import check_history
+from testing.simulator.checks.succession import check_succession
 from testing.simulator.clients.history import PROBES, SimClient
 from testing.simulator.cluster.actor_factory import ActorFactory, ProductionActorFactory
 from testing.simulator.cluster.settings import NODE_COUNTS, draw_config
@@ -46,7 +47,10 @@ def run_seed(
     report = new_report(world, options)
     with reporting(world, report):
         run_fault_phase(world, options)
-        heal(world, report)
+        repair(world)
+        if "kill_leader" in fault_plan.rates:
+            check_succession(world)
+        wait_until_live(world, report)
         converge(world, report)
         check_answers(world)
     return report

@@ -139,6 +139,22 @@ def test_messages_of_all_sizes_arrive_in_order(certificates: Certificates, make_
     assert pair.failures("in") | pair.failures("out") == set()
 
 
+@pytest.mark.parametrize("scheme", ["tcp", "tls"])
+def test_member_is_gone_when_it_refuses_connections_and_has_closed_its_own(
+    certificates: Certificates, make_pair: MakePair, scheme: str
+) -> None:
+    """First only its port closes, as when a proxy in front of it restarts."""
+    config = certificates.member()
+    pair = make_pair(config, config, (scheme, scheme))
+    wait_until(pair.exchange, WAIT_S, "a message arrives")
+    assert pair.listener.hears(ONE)
+    pair.listener.close()
+    wait_until(lambda: pair.exchange() or pair.links.refusing, WAIT_S, "an attempt is refused")
+    assert pair.links.take_gone(hears=lambda _member: True) == []
+    assert pair.links.take_gone(hears=lambda _member: False) == [TWO]
+    assert not pair.listener.hears(ONE)
+
+
 def test_member_without_certificate_is_refused(certificates: Certificates, make_pair: MakePair) -> None:
     """Both sides count the reason: the refused one learns it from the TLS alert."""
     pair = make_pair(PeerTlsConfig(), certificates.member())

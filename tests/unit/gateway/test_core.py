@@ -149,16 +149,6 @@ def test_txn_with_duplicate_keys_or_too_many_operations_is_refused_in_both_branc
         gateway.cancel(1)
 
 
-def test_proposed_call_fails_at_leader_change_and_ignores_late_result(gateway: Gateway) -> None:
-    """The outcome of the proposal is unknown; the call gets one answer only."""
-    gateway.submit(1, method("Put"), put(), Millis(0), None)
-    (message,) = turn(gateway)
-    lead(gateway, 2, 7)
-    assert gateway.answers == [(1, ErrorCode.LEADER_CHANGED, b"")]
-    gateway.handle(applied(message.batch_number, 0), Source("applier"), Millis(1))  # type: ignore[attr-defined]
-    assert len(gateway.answers) == 1
-
-
 def test_refused_batch_is_proposed_again_with_the_same_number(gateway: Gateway) -> None:
     """With the same number, the applier recognises a duplicate."""
     gateway.submit(1, method("Put"), put(), Millis(0), None)

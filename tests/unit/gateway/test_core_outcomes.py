@@ -234,12 +234,47 @@ def test_stopped_gateway_fails_open_and_new_calls(gateway: Gateway) -> None:
     assert sorted(gateway.answers) == [(call_id, ErrorCode.STOPPED, b"") for call_id in (1, 2, 3, 4)]
 
 
-def test_proposals_fail_only_if_leader_or_term_changes(gateway: Gateway) -> None:
+def test_next_leader_gets_the_same_batch_before_new_ones_and_the_call_gets_its_result(gateway: Gateway) -> None:
     ask(gateway, 1, "Put", put())
-    turn(gateway)
+    first = only_turn(gateway)
     lead(gateway, 1)
+    assert turn(gateway) == []
+    lead(gateway, 1, 0)
+    ask(gateway, 2, "Put", put())
+    assert turn(gateway, 900) == []
+    lead(gateway, 2, OTHER, 901)
+    again, new = turn(gateway, 901)
+    assert (again.batch_number, again.data) == (first.batch_number, first.data)
+    assert new.batch_number > first.batch_number
+    gateway.wake(Millis(2000))
+    tell(gateway, "applier", applied(first.batch_number, 0), 2000)
+    assert gateway.answers == [(1, 0, b"response")]
+
+
+def test_busy_leader_does_not_fail_a_batch_that_its_predecessor_may_have_logged(gateway: Gateway) -> None:
+    """The error "too many requests" would tell the client that its write has had no effect."""
+    ask(gateway, 1, "Put", put())
+    number = only_turn(gateway).batch_number
+    lead(gateway, 2, OTHER)
+    turn(gateway)
+    tell(gateway, "raft", gateway_raft.ProposalRefused(batch_number=number, code=ErrorCode.TOO_MANY_REQUESTS))
+    assert [again.batch_number for again in turn(gateway, 100)] == [number]
     assert gateway.answers == []
-    lead(gateway, 2)
+
+
+@pytest.mark.parametrize("is_sudden", [False, True])
+def test_member_fails_its_proposals_after_an_election_timeout_without_a_leader(
+    gateway: Gateway, is_sudden: bool
+) -> None:
+    ask(gateway, 1, "Put", put())
+    number = only_turn(gateway).batch_number
+    tell(gateway, "raft", gateway_raft.LeadershipChanged(term=1, leader=0, members=(), is_sudden=is_sudden))
+    assert gateway.streams.require_leader.refuses_calls is not is_sudden
+    gateway.wake(Millis(999))
+    assert gateway.answers == []
+    gateway.wake(Millis(1000))
+    assert gateway.streams.require_leader.refuses_calls
+    tell(gateway, "applier", applied(number, 0), 1001)
     assert gateway.answers == [(1, ErrorCode.LEADER_CHANGED, b"")]
     assert gateway.metrics.counters["etcd_server_proposals_failed_total"] == 1
 

@@ -111,14 +111,13 @@ def test_commit_report_for_another_entry_is_ignored(gateway: Gateway) -> None:
     assert gateway.answers == []
 
 
-def test_commit_report_after_a_leader_change_is_ignored(gateway: Gateway) -> None:
-    """The call has already failed."""
+def test_commit_report_after_a_leader_change_answers_the_call(gateway: Gateway) -> None:
+    """The next leader has committed the first copy. The second one gets no early reply, because it has no effect."""
     batch_number = propose(gateway)
     lead(gateway, 4, OTHER)
-    assert gateway.answers == [(1, ErrorCode.LEADER_CHANGED, b"")]
+    assert only_turn(gateway).after is None
     tell(gateway, "raft", committed(batch_number))
-    assert len(gateway.answers) == 1
-    assert gateway.watermark.applied == 8
+    assert [(call_id, code) for call_id, code, _ in gateway.answers] == [(1, 0)]
 
 
 def test_repeated_proposal_gets_no_early_reply(gateway: Gateway) -> None:

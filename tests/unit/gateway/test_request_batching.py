@@ -216,7 +216,7 @@ def test_call_fails_if_raft_has_too_many_requests(gateway: Gateway, kind: str) -
 def test_refusal_of_a_failed_batch_is_ignored(gateway: Gateway) -> None:
     ask(gateway, 1, "Put", put())
     batch_number = only_turn(gateway).batch_number
-    lead(gateway, 2, OTHER)
+    gateway.writes.fail_proposed(ErrorCode.LEADER_CHANGED)
     tell(gateway, "raft", gateway_raft.ProposalRefused(batch_number=batch_number, code=ErrorCode.NO_LEADER))
     ask(gateway, 2, "Put", put())
     assert len(turn(gateway)) == 1
