@@ -23,6 +23,7 @@ from storage.snapshot_dirs import snapshot_path
 from storage.snapshot_file import etcd_file
 
 PIECE_BYTES: Final = 512 * 1024
+"""A piece has at least this size, unless it is the last, and less than twice as much."""
 
 
 class SnapshotExporter:
@@ -90,11 +91,13 @@ class SnapshotExporter:
     def _pieces(self, name: str) -> Generator[ExportPiece, None, None]:
         with closing(self._open_engine(snapshot_path(name))) as engine:
             file = etcd_file(engine)
-            remaining, buffer = file.size, bytearray()
+            remaining, size = file.size, 0
+            parts: list[bytes] = []
             for node in file.pieces():
-                buffer += node
-                while 0 < (size := min(PIECE_BYTES, remaining)) <= len(buffer):
-                    data = bytes(memoryview(buffer)[:size])
-                    del buffer[:size]
-                    remaining -= size
-                    yield ExportPiece(name=name, data=data, remaining_bytes=remaining)
+                for at in range(0, len(node), PIECE_BYTES):
+                    parts.append(node[at : at + PIECE_BYTES])
+                    size += len(parts[-1])
+                    if size >= min(PIECE_BYTES, remaining):
+                        remaining -= size
+                        yield ExportPiece(name=name, data=b"".join(parts), remaining_bytes=remaining)
+                        parts, size = [], 0

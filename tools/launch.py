@@ -52,6 +52,7 @@ PRODUCTION_ROLES: Final[Mapping[str, Role]] = MappingProxyType({**ROLES, "gatewa
 ACTOR_MODULES: Final = (
     "actors.applier.actor",
     "actors.raft.actor",
+    "actors.snapshot_export",
     "actors.wal",
     "storage.engine.disk",
     "storage.engine.rocksdb",

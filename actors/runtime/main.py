@@ -220,6 +220,8 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
         return engine
 
     os.nice(EXPORTER_NICENESS)
+    # Once it has freed a large block, glibc reuses the memory of pieces instead of mapping each anew (mallopt(3)).
+    bytes(EXPORTER_CACHE_BYTES)
     return run_actor_loop(context, SnapshotExporter(open_engine), connects_to_peers=False, listens_to_peers=False)
 
 

@@ -6,8 +6,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+import psutil
 import pytest
-from clusters import ACTORS, Cluster, put_until_acknowledged, running, wait_until
+from clusters import ACTORS, STABLE_LEADER, Cluster, put_until_acknowledged, running, wait_until
 from loads import GrpcLoadClient, Load, LoadClient, NotAnswered, ZmqLoadClient
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -144,6 +145,30 @@ def test_follower_behind_the_log_gets_a_snapshot(make_cluster: MakeCluster) -> N
         cluster.await_serving(behind)
         load.await_more(30)
     load.check()
+
+
+@pytest.mark.long
+def test_follower_needs_one_snapshot_although_the_log_is_cut_during_the_transfer(make_cluster: MakeCluster) -> None:
+    """The receiver is paused while clients write twenty times as much as the leader's log keeps."""
+    cluster = make_cluster(raft={"max_log_bytes": 1 << 20, **STABLE_LEADER})
+    cluster.start_separately()
+    leader = cluster.await_leader()
+    behind = next(name for name in cluster.names if name != leader)
+    cluster.kill_node(behind)
+    with cluster.client(leader) as client:
+        for number in range(100):
+            put_until_acknowledged(client, f"before/{number}", os.urandom(1 << 20))
+        launcher = cluster.launch(behind)
+        wait_until(lambda: cluster.pid("snapshot_receiver", behind) is not None, 60, "the transfer begins")
+        receiver = psutil.Process(cluster.pid("snapshot_receiver", behind))
+        receiver.suspend()
+        for number in range(200):
+            put_until_acknowledged(client, f"meanwhile/{number}", os.urandom(100_000))
+        receiver.resume()
+        cluster.await_serving(behind)
+    with cluster.client(behind) as client:
+        assert client.get("meanwhile/199") is not None
+    assert launcher.log.count("snapshot_offered") == 1
 
 
 def kill_helper(cluster: Cluster, helper: str, nodes: list[str]) -> None:
