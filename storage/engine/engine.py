@@ -40,7 +40,7 @@ SLICE_ROWS: Final = 500
 """Small rows per slice of a long read or a compaction; about 0.5 ms."""
 SLICE_BYTES: Final = 250 * 1024
 """Bytes of large rows per slice."""
-ROW_BYTES: Final = SLICE_BYTES // SLICE_ROWS
+ROW_BYTES: Final = max(1, SLICE_BYTES // SLICE_ROWS)
 """A row counts as one more for each of this number of bytes."""
 LOOKUP_ROWS: Final = 4
 """A row for which another one is looked up or deleted counts as this many more."""
