@@ -279,7 +279,10 @@ class BackupActor:
         else:
             began_ms = max(self._unix_ms, read.generation + 1, *(each.began_ms + 1 for each in catalog.histories))
             while (read := (yield from self._read(NOWHERE))).generation != began_ms:
-                self._effects.append(Send("raft", BeginGeneration(generation=began_ms)))
+                if self._stop_at is None:
+                    self._effects.append(Send("raft", BeginGeneration(generation=began_ms)))
+                else:
+                    self._stop_at = self._now  # if this member leads again, another one may have begun a generation
                 yield SOON_MS
             self._generation = self._generation._replace(began_ms=began_ms)
         if self._end == NOWHERE:

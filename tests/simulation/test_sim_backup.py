@@ -11,10 +11,18 @@ from backup import plans
 from backup.archive import Archive
 from backup.bucket import BucketFailed
 from protocol.entries import EntryKind
+from testing.simulator.cluster.network import NO_NETWORK_FAULTS
+from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.runs.backup import run_backup_seed
 from testing.simulator.runs.options import Options
 
 write_log, entries, deletions = Archive.write_log, Archive.entries, plans.deletions
+TWO_LEADERS = Options(nodes=3, fault_plan=FaultPlan(NO_NETWORK_FAULTS, {"false_refusal": 1.5}))
+"""Leaders are replaced while they still run."""
+
+
+def test_leader_that_was_deposed_before_its_generation_began_continues_that_of_its_successor() -> None:
+    assert run_backup_seed(16, TWO_LEADERS).failure is None
 
 
 def test_every_restorable_moment_has_the_state_of_the_cluster() -> None:
@@ -102,7 +110,7 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     ("plant", "seed", "rule"),
     [
         (name_with_another_revision, 0, "what is restorable restores"),
-        (overlap_counts_as_duplicate, 1, "a kept moment loses no part"),
+        (overlap_counts_as_duplicate, 36, "a kept moment loses no part"),
         (replay_decides_on_leases, 1, "a restore has the cluster's state"),
         (failed_upload_counts_as_done, 8, "the backup has what it reports"),
         (clean_up_takes_too_much, 1, "a kept moment loses no part"),
@@ -111,6 +119,6 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
 )
 def test_planted_bug_is_found(plant: Callable, seed: int, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    failure = run_backup_seed(seed).failure
+    failure = run_backup_seed(seed, TWO_LEADERS if plant is overlap_counts_as_duplicate else None).failure
     assert failure is not None
     assert failure.rule == rule
