@@ -3,7 +3,7 @@
 //	go_client [OPTIONS] LOAD URL...
 //
 // Requests go to the first URL. Each second, and at its end, the program prints a line of JSON with the time and the
-// new samples by kind; durations are in ms. The first error ends it with status 1, except in `updatePods`.
+// new samples by kind; durations are in ms. The first error ends it with status 1, except in `putPods` and `updatePods`.
 package main
 
 import (

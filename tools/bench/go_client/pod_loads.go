@@ -21,7 +21,8 @@ import (
 const (
 	pagePods       = 500
 	smallKeysInTxn = 16
-	updatesMax     = 1000 // in flight; more are noted as "dropped", so that a stopped server does not fill our memory
+	updatesMax     = 4000 // in flight; more are noted as "dropped", so that a stopped server does not fill our memory
+	putAttempts    = 30   // a timeout near the end must not waste a load of many minutes
 	updateTimeout  = 30 * time.Second
 )
 
@@ -55,7 +56,16 @@ func putPods(urls []string) {
 	etcd := pb.NewKVClient(connect(urls[0]).ActiveConnection()) // copies a value less often than `Put` of the client
 	put := func(number int) {
 		key, value := podKey(number), podValue(number)
-		must(etcd.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value}))
+		for attempts := 1; ; attempts++ {
+			_, err := etcd.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value})
+			if err == nil || attempts == putAttempts {
+				must(0, err)
+				break
+			}
+			log.Printf("put: %v", err)
+			note("failed", 1)
+			time.Sleep(time.Second)
+		}
 		note("bytes", float64(len(key)+len(value)))
 	}
 	forEach(*pods, put)
@@ -201,7 +211,7 @@ func follow(url string, known *cache) *atomic.Int64 {
 		for response := range events {
 			for _, event := range must(response.Events, response.Err()) {
 				if seen.Swap(event.Kv.ModRevision) >= event.Kv.ModRevision || event.PrevKv == nil {
-					log.Fatal("an event is repeated, or lacks its previous value")
+					log.Fatalf("the event of revision %d is repeated, or lacks its previous value", event.Kv.ModRevision)
 				}
 				noteSince("event", known.sent(event.Kv.Key))
 			}

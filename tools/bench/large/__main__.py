@@ -70,6 +70,7 @@ class Run:
             "logical size, GB": sum(self.timeline.samples("bytes", LOADING)) / 1e9,
             "loading, s": time.monotonic() - began,
             "loading: CPU, s": self._cpu_s() - before,
+            "loading: puts that were repeated, count": len(self.timeline.samples("failed", LOADING)),
             "loading: most memory, MiB": max(second.memory_mib for second in self.timeline.seconds),
             "disk after loading, GB": self.timeline.usage()[1],
         }
@@ -81,7 +82,7 @@ class Run:
 
     def steady(self, seconds: float, compact_every_s: float) -> Figures:
         """Follow the load for `seconds`, and until the compactions that began meanwhile have ended."""
-        self._await_updates("reading the keys")
+        self._await_updates("start")
         began, before = time.monotonic(), self._cpu_s()
 
         def is_over() -> bool:

@@ -130,13 +130,15 @@ def plot(seconds: list[Second], title: str, file: Path) -> None:
     memory.plot(minutes, [window[-1].memory_mib for window in windows])
     disk.plot(minutes, [window[-1].disk_gb for window in windows])
     starts = {second.phase: minute(second.time) for second in reversed(seconds)}
-    for phase, start in starts.items():
+    for number, (phase, start) in enumerate(starts.items()):
         latency.axvline(start, color="gray", linewidth=0.5)
-        latency.annotate(phase, (start, 0.98), xycoords=("data", "axes fraction"), rotation=90, va="top", fontsize=8)
+        height = 0.75 if number % 2 else 0.98  # short phases would cover each other's names
+        latency.annotate(phase, (start, height), xycoords=("data", "axes fraction"), rotation=90, va="top", fontsize=8)
     spans = [(second.time - took / 1000, second.time) for second in seconds for took in second.samples["compaction"]]
     for number, span in enumerate(spans):
         latency.axvspan(*map(minute, span), color="gray", alpha=0.25, label=None if number else "compaction")
     latency.set(title=title, ylabel=f"ms, in windows of {USAGE_EVERY_S} s")
+    latency.yaxis.set_major_formatter("{x:,g}")
     memory.set(ylabel="memory, MiB", ylim=(0, 1.1 * max(second.memory_mib for second in seconds) + 1))
     disk.set(ylabel="disk, GB", ylim=(0, 1.1 * max(second.disk_gb for second in seconds)), xlabel="minutes")
     figure.legend(loc="outside lower center", ncols=5, fontsize=8)
