@@ -7,7 +7,6 @@ puts. Its timeouts do not count as errors.
 """
 
 import itertools
-import os
 import shutil
 import signal
 import tempfile
@@ -32,7 +31,7 @@ from testing.chaos.verdict.call_records import History, Record, now_us
 from testing.chaos.verdict.linearizability_checks import linearizability
 from testing.chaos.workloads.register import RegisterWorkload
 from testing.launcher.cluster import Cluster
-from testing.launcher.process import WAIT_S, wait_for
+from testing.launcher.process import WAIT_S, send_signal, wait_for
 from tools.bench.target import Actd, Etcd, Tls
 from tools.command import Command
 
@@ -160,9 +159,10 @@ def kill_leader(cluster: Cluster, load: Load, how: Signal) -> Kill:
     load.await_writes()
     victim = cluster.await_leader()
     process = cluster.launcher_of(victim)
-    began_us = load.now_us()
+    # Children first, and not by the process group: a supervisor has its own, and stops in order when its parent dies.
+    processes, began_us = reversed(process.tree()), load.now_us()
     if how is Signal.KILL:
-        os.killpg(process.pid, signal.SIGKILL)
+        send_signal(processes, signal.SIGKILL)
     else:
         process.terminate()
     process.wait(WAIT_S)
