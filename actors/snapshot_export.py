@@ -15,7 +15,14 @@ from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import Corruption, DiskFailed
 from protocol.message import Message
-from protocol.messages.gateway_applier import ContinueExport, DropExport, ExportFailed, ExportPiece, ExportSnapshot
+from protocol.messages.gateway_applier import (
+    ContinueExport,
+    DropExport,
+    ExportClosed,
+    ExportFailed,
+    ExportPiece,
+    ExportSnapshot,
+)
 from protocol.messages.lifecycle import StopActor
 from protocol.types import Millis
 from storage.engine.engine import Engine
@@ -86,7 +93,7 @@ class SnapshotExporter:
 
     def _on_drop(self, message: DropExport) -> list[Effect]:
         self._exports.pop(message.name).close()
-        return []
+        return [Send("applier", ExportClosed(name=message.name))]
 
     def _pieces(self, name: str) -> Generator[ExportPiece, None, None]:
         with closing(self._open_engine(snapshot_path(name))) as engine:

@@ -1,7 +1,8 @@
 """The applier's part of `etcdctl snapshot save`: it makes the checkpoints, and runs the helper that reads them.
 
 The helper sends the pieces directly to the gateway.
-Invariants: the helper runs only while there are exports; a checkpoint is deleted when its stream has ended.
+Invariants: the helper runs only while there are exports; a checkpoint is deleted when its stream has ended and the
+helper can no longer open it, because opening creates files, even for reading.
 """
 
 from collections.abc import Callable
@@ -9,7 +10,7 @@ from typing import Final
 
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Send, SpawnHelper
-from protocol.messages.gateway_applier import ContinueExport, DropExport, ExportFailed, ExportSnapshot
+from protocol.messages.gateway_applier import ContinueExport, DropExport, ExportClosed, ExportFailed, ExportSnapshot
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, StopActor
 
 HELPER: Final = "snapshot_exporter"
@@ -25,6 +26,8 @@ class SnapshotExports:
         self._exports: dict[str, ExportSnapshot] = {}
         self._checkpointed: list[str] = []
         """The helper has these exports, or gets them when it has started."""
+        self._closing: list[str] = []
+        """The checkpoints of ended streams that the helper may still use."""
         self._is_spawned = False
         self._has_started = False
 
@@ -32,6 +35,7 @@ class SnapshotExports:
         handlers.add(ExportSnapshot, self._on_export)
         handlers.add(ContinueExport, lambda message: [Send(HELPER, message)])
         handlers.add(DropExport, lambda message: self._drop([message.name]))
+        handlers.add(ExportClosed, lambda message: self._delete_closed([message.name]))
         handlers.add(HelperEnded, self._on_helper_ended)
 
     def checkpointed(self, name: str, *, has_failed: bool) -> list[Effect]:
@@ -48,7 +52,8 @@ class SnapshotExports:
         if message.actor != HELPER:
             return []
         self._has_started = True
-        return [*[Send(HELPER, self._exports[name]) for name in self._checkpointed], *self._drop([])]
+        effects = self._delete_closed(self._closing)  # the supervisor has killed a helper that was still stopping
+        return [*effects, *[Send(HELPER, self._exports[name]) for name in self._checkpointed], *self._drop([])]
 
     def _on_export(self, message: ExportSnapshot) -> list[Effect]:
         self._exports[message.name] = message
@@ -57,10 +62,16 @@ class SnapshotExports:
         return [*spawn, *self._checkpoint(message.name)]
 
     def _on_helper_ended(self, message: HelperEnded) -> list[Effect]:
+        effects = self._delete_closed(self._closing)
         if not message.failure:
-            return []
+            return effects
         self._is_spawned = self._has_started = False
-        return self._fail(list(self._exports))
+        return effects + self._fail(list(self._exports))
+
+    def _delete_closed(self, names: list[str]) -> list[Effect]:
+        closed = [name for name in self._closing if name in names]
+        self._closing = [name for name in self._closing if name not in names]
+        return [effect for name in closed for effect in self._delete(name)]
 
     def _fail(self, names: list[str]) -> list[Effect]:
         return [*[Send("gateway", ExportFailed(name=name)) for name in names], *self._drop(names)]
@@ -72,9 +83,11 @@ class SnapshotExports:
             self._exports.pop(name, None)
             if name in self._checkpointed:
                 self._checkpointed.remove(name)
-                effects += self._delete(name)
                 if self._has_started:
+                    self._closing.append(name)
                     effects.append(Send(HELPER, DropExport(name=name)))
+                else:
+                    effects += self._delete(name)
         if self._has_started and not self._exports:
             self._is_spawned = self._has_started = False
             effects.append(Send(HELPER, StopActor()))

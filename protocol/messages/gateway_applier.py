@@ -257,7 +257,13 @@ class ExportFailed(LocalMessage):
 
 
 class DropExport(LocalMessage):
-    """From gateway to applier to exporter: the stream has ended, so its checkpoint can be deleted."""
+    """From gateway to applier to exporter: the stream has ended, so its checkpoint is no longer needed."""
+
+    name: str
+
+
+class ExportClosed(LocalMessage):
+    """From exporter to applier, after `DropExport`: the checkpoint can be deleted."""
 
     name: str
 

@@ -22,6 +22,7 @@ from protocol.messages.gateway_applier import (
     CallAnswered,
     CommandsApplied,
     DropExport,
+    ExportClosed,
     ExportFailed,
     ExportSnapshot,
     ReadsServed,
@@ -427,11 +428,29 @@ def test_ended_export_leaves_no_checkpoint_and_no_helper(node: Node, end: Messag
     if is_flushed:
         assert sent(node.run_background(), ExportSnapshot) == [export]
     effects = node.turn(end)
+    if sent(effects, DropExport):
+        effects += node.turn(ExportClosed(name="export-1"))
     while node.background:
         effects += node.run_background()
     assert list((node.root / "snapshots").iterdir()) == []
     assert len(sent(effects, ExportFailed if isinstance(end, HelperEnded) else StopActor)) == 1
     assert SpawnHelper("snapshot_exporter") in node.turn(ExportSnapshot(name="export-2", pieces=1))
+
+
+@pytest.mark.parametrize(
+    "release",
+    [ExportClosed(name="export-1"), HelperEnded(helper="snapshot_exporter", failure=""), EXPORTER_STARTED],
+    ids=lambda release: release.kind,
+)
+def test_checkpoint_of_a_cancelled_export_stays_while_the_helper_can_open_it(node: Node, release: Message) -> None:
+    """Opening creates the directory and a file, which stayed if the deletion came first."""
+    node.turn(ExportSnapshot(name="export-1", pieces=1), EXPORTER_STARTED)
+    node.run_background()
+    node.turn(DropExport(name="export-1"))
+    assert not node.background
+    node.turn(release)
+    node.run_background()
+    assert list((node.root / "snapshots").iterdir()) == []
 
 
 def test_exports_share_one_helper_and_wait_for_its_start(node: Node) -> None:
