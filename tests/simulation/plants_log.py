@@ -12,7 +12,7 @@ from actors.snapshot_transfer import SnapshotReceiver
 from actors.wal import WalActor
 from protocol.entries import HardState
 from protocol.messages import raft_wal
-from protocol.messages.lifecycle import SpawnRequested
+from protocol.messages.peer import OfferSnapshot
 from protocol.messages.raft_wal import LogRecovered
 from protocol.node import NodeIdentity
 from protocol.types import NO_MEMBER, MemberId, Millis
@@ -219,17 +219,13 @@ class _AnyChecksum:
     __hash__ = None  # type: ignore[assignment]
 
 
-class _AcceptsDamagedChunks(ProductionActorFactory):
-    """The production actors with a snapshot receiver that ignores checksums."""
-
-    def make_helper(self, node: SimNode, identity: NodeIdentity, request: SpawnRequested) -> Actor:
-        helper = super().make_helper(node, identity, request)
-        if isinstance(helper, SnapshotReceiver):
-            helper._files = [(name, size, cast("int", _AnyChecksum())) for name, size, _ in helper._files]
-        return helper
-
-
 @planted("a damaged snapshot chunk that is accepted", SNAPSHOTS, {"no actor halts", "no actor raises"}, 50)
-def accepts_damaged_chunks(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
+def accepts_damaged_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Received files are not compared with their checksums."""
-    return _AcceptsDamagedChunks
+    accept = SnapshotReceiver._accept
+
+    def accept_any_checksum(self: SnapshotReceiver, offer: OfferSnapshot) -> None:
+        accept(self, offer)
+        self._files = tuple((name, size, cast("int", _AnyChecksum())) for name, size, _ in self._files)
+
+    monkeypatch.setattr(SnapshotReceiver, "_accept", accept_any_checksum)

@@ -12,7 +12,7 @@ from protocol.commands import Command, CommandKind, decode_batch
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_applier, gateway_raft
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Index, MemberId, Millis, Revision
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision
 
 MINUTE_MS = 60_000
 QUOTA = 4096
@@ -76,8 +76,10 @@ def test_member_raises_its_own_alarm_beside_that_of_another(full: Gateway) -> No
 def test_put_over_the_quota_is_refused_if_the_alarm_fails(full: Gateway) -> None:
     ask(full, 1, "Put", put())
     batch = only_turn(full)
-    lead(full, 2)
+    lead(full, 2, NO_MEMBER)
+    full.wake(Millis(full.config.raft.election_timeout_ms))
     assert full.answers == [(1, ErrorCode.NO_SPACE, b"")]
+    lead(full, 2)
     ask(full, 2, "Put", put())
     assert only_turn(full).batch_number != batch.batch_number
 

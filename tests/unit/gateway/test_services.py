@@ -14,7 +14,7 @@ from protocol.messages import gateway_applier, gateway_raft, lifecycle
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Incarnation
+from protocol.types import Incarnation, Millis
 
 pytestmark = pytest.mark.sources
 
@@ -129,7 +129,9 @@ def test_lock_survives_a_change_of_leader(world: ServiceWorld) -> None:
     waiting = world.start(wants(leases[1]))
     world.core.holding = True
     asking = world.start(wants(leases[2]))
-    world.lead(2, 9)
+    world.lead(2, 0)
+    world.now = Millis(world.now + world.core.config.raft.election_timeout_ms)
+    world.core.wake(world.now)  # the outcome of the first request is unknown from now on
     world.core.holding = False
     world.core.carry_out(world.now)
     world.run()
