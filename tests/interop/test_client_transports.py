@@ -316,6 +316,7 @@ def test_client_leaves_a_member_that_is_paused(kind: str, tmp_path: Path) -> Non
 def test_client_finds_the_other_members_and_continues_there(kind: str, tmp_path: Path) -> None:
     with running(kind, tmp_path, 3) as servers, Client(servers.endpoint, timeout_s=TIMEOUT_S) as client:
         cluster = servers.cluster
+        wait_until(lambda: all(member.client_urls for member in client.members()), TIMEOUT_S, "all have published")
         members = {member.name: own for member, own in client.by_member().items()}
         assert {name: own.endpoints for name, own in members.items()} == {
             name: (servers.endpoint_of(name),) for name in cluster.names
@@ -328,6 +329,7 @@ def test_client_finds_the_other_members_and_continues_there(kind: str, tmp_path:
             assert revisions[1] in (event.revision for event in watch)
             assert client.lease_keep_alive(lease).ttl_s == 60
 
+        assert members["n3"].get("k").value == b"after"
         cluster.kill_node("n2")
         wait_until(lambda: client.metrics().value("etcd_server_has_leader") == 0, TIMEOUT_S, "the quorum is gone")
         assert members["n3"].get("k", serializable=True).value == b"after"

@@ -53,7 +53,7 @@ def ignores_old_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(V2Waits, "handle", handle)
 
 
-@planted("a v2 directory that replaces a key below a file", V2_CLIENTS, "v2 directories form a tree", 12)
+@planted("a v2 directory that replaces a key below a file", V2_CLIENTS, "v2 directories form a tree", 12, first=20)
 def makes_directory_below_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its row has none above it."""
     monkeypatch.setattr(V2Command, "has_strict_tree", False)

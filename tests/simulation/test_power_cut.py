@@ -228,8 +228,8 @@ def install(machine: Machine) -> None:
     """Receive the donor's snapshot and install it, in the same order as raft."""
     receiver = SnapshotReceiver(IDENTITY, machine.faulty_disk, {**OFFER.__dict__, "sender": 9})
     machine.perform(receiver, list(receiver.start(Millis(0))))
-    for chunk in CHUNKS:
-        machine.perform(receiver, list(receiver.handle(chunk, Source("raft"), Millis(0))))
+    for message in (OFFER, *CHUNKS):
+        machine.perform(receiver, list(receiver.handle(message, Source("raft"), Millis(0))))
     staged = machine.last(raft_applier.SnapshotStaged)
     mark = LogMark(staged.index, staged.term, staged.configuration, staged.stage)
     machine.deliver(machine.wal, raft_wal.CutLog(ticket=2, mark=mark))
