@@ -109,7 +109,7 @@ class StorageConfig(BaseModel):
         60_000, ge=0, description="interval at which members compare the hashes of a part of their stores; 0: never"
     )
     wal_segment_bytes: int = Field(64 << 20, ge=4096, description="size of one preallocated log file")
-    block_cache_bytes: int = Field(32 << 20, ge=1 << 20, description="RocksDB block cache")
+    block_cache_bytes: int = Field(32 << 20, ge=1 << 20, description="RocksDB block cache; grows with the files")
     memtable_bytes: int = Field(32 << 20, ge=1 << 16, description="RocksDB write buffer")
 
 

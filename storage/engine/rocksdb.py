@@ -56,6 +56,8 @@ _DEFAULT_WINDOW_BITS: Final = -14
 _ZSTD_LEVEL: Final = 1
 _DICTIONARY_BYTES: Final = 32 << 10
 """The block cache holds one for each file that is read, and a larger one gains little."""
+_DISK_BYTES_PER_CACHE_BYTE: Final = 32
+"""Indexes, filters and dictionaries grow with the store. With 32 MiB for 7 GB, each update read ten blocks again."""
 _SYNC_EVERY_BYTES: Final = 1 << 20
 _DELETIONS_IN_A_ROW: Final = 4096
 """A file in which so many of twice as many neighbours are deletions is merged early, because scans must skip them.
@@ -64,7 +66,7 @@ Far fewer would make each compaction of revisions rewrite all values, because it
 """
 
 
-def rocks_options(config: StorageConfig) -> Options:
+def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     """Return the options of a store, chosen for little memory first, then for point reads and short scans."""
     options = Options(raw_mode=True)
     options.create_if_missing(True)
@@ -96,7 +98,7 @@ def rocks_options(config: StorageConfig) -> Options:
     options.set_compression_options(_DEFAULT_WINDOW_BITS, _ZSTD_LEVEL, 0, _DICTIONARY_BYTES)
     options.add_compact_on_deletion_collector_factory(2 * _DELETIONS_IN_A_ROW, _DELETIONS_IN_A_ROW, 0.0)
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(config.block_cache_bytes))
+    table.set_block_cache(cache or Cache(config.block_cache_bytes))
     table.set_block_size(_BLOCK_BYTES)
     table.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)
     # Index and filter are in the cache, so they are split into small blocks. Whole ones are larger than a shard of
@@ -120,7 +122,9 @@ class RocksEngine:
         self.on_progress: ProgressCallback = no_report
         self.timings = Timings(perf_counter)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
-        options = rocks_options(config)
+        self._cache = Cache(config.block_cache_bytes)
+        self._cache_bytes_min = config.block_cache_bytes
+        options = rocks_options(config, self._cache)
         try:
             # Without options for the column family, rocksdict takes those in the files of an existing store, with a
             # cache of 8 MiB and without bloom filters.
@@ -131,6 +135,11 @@ class RocksEngine:
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property since 0.3.29
         self.get: Callable[[bytes], bytes | None] = self._db.get
         """`get(key)`: RocksDB's own method, to save a Python call on the hottest path."""
+        if not read_only:  # a checkpoint is read once
+            self._fit_cache()
+
+    def _fit_cache(self) -> None:
+        self._cache.set_capacity(max(self._cache_bytes_min, self.disk_bytes() // _DISK_BYTES_PER_CACHE_BYTE))
 
     def classify_error(self, error: Exception) -> Exception:
         """Return our error for a bare `Exception`, which is what `get` of rocksdict raises."""
@@ -189,6 +198,7 @@ class RocksEngine:
             self._db.flush(True)
         except Exception as error:
             raise _failure("flush failed", error) from error
+        self._fit_cache()
 
     def checkpoint(self, path: str) -> None:
         """Hard-link the store to `path`, relative to the root."""

@@ -91,3 +91,14 @@ def test_reopened_store_has_bloom_filters_and_the_configured_sizes(tmp_path: Pat
         assert "# entries for filter=1000;" in str(tables)
         assert f"  write_buffer_size={2 << 20}\n" in max((tmp_path / "store").glob("OPTIONS-*")).read_text()
     engine.close()
+
+
+def test_cache_grows_with_the_files_of_the_store(tmp_path: Path) -> None:
+    config = StorageConfig(block_cache_bytes=1 << 20)
+    for _ in range(2):  # after a flush, and after a start
+        engine = RocksEngine(tmp_path, "store", config)
+        if engine.get(b"00") is None:
+            engine.write([(b"%02d" % number, bytes(1 << 20)) for number in range(64)])
+            engine.flush()
+        assert engine._db.property_int_value("rocksdb.block-cache-capacity") == pytest.approx(2 << 20, rel=0.05)
+        engine.close()
