@@ -83,6 +83,8 @@ its limits, and one wake-up of raft per entry would be the largest cost of a sin
 
 CONVERSION_PAUSE_MS: Final = 3
 """Time between two slices of a conversion. Without it RocksDB would fall behind, and then stop all writes."""
+WALKED_PER_WRITTEN: Final = 2
+"""A compaction walks at least so many revisions for each that is written meanwhile, or a busy store would only grow."""
 COMPACTION_SLICES_PER_FLUSH: Final = 5000
 """A crash loses this much of a compaction: a few seconds. Its deletions are so small that they fill no memtable."""
 
@@ -298,6 +300,8 @@ class ApplierActor:
         self._pace = Pace(self._bulk_work())
         self.compaction_slices_per_flush = COMPACTION_SLICES_PER_FLUSH
         self._unflushed_slices = 0
+        self._walk_began: tuple[int, int] | None = None
+        """The cursor and the revision at the first slice of the running compaction."""
         self._auth_known_to = Incarnation(0)
         """The incarnation of the gateway that has received the authentication state."""
         self._now = Millis(0)
@@ -311,7 +315,7 @@ class ApplierActor:
             BulkWork(self._reads.has_work, self._advance_reads, is_upkeep=False),
             BulkWork(self._v2_waits.has_work, self._v2_waits.advance, is_upkeep=False),
             BulkWork(lambda _store: hash_checks.busy, lambda _store: hash_checks.advance(), is_upkeep=True),
-            BulkWork(self._may_compact, self._advance_compaction, is_upkeep=True),
+            BulkWork(self._may_compact, self._advance_compaction, is_upkeep=True, is_behind=self._is_walk_behind),
             BulkWork(self._may_convert, self._advance_conversion, is_upkeep=True, pause_ms=CONVERSION_PAUSE_MS),
         ]
 
@@ -472,7 +476,6 @@ class ApplierActor:
         effects: list[Effect] = []
         leads = self._leases.lessor.leader_term is not None
         reports, clock = self._reports, store.engine.timings.clock
-        first_began = clock()
         for entry in message.entries:
             began = clock()
             reports.unreported_bytes += len(entry.data)
@@ -503,7 +506,7 @@ class ApplierActor:
                     ),
                 )
             )
-        self._pace.served(self._now, clock() - first_began)
+        self._pace.served(self._now)
         if self.keeps_backlog:
             effects += self._checkpoints.backlog.add(message.entries, store.size_in_use)
         if store.has_hash_checks:
@@ -535,7 +538,7 @@ class ApplierActor:
                 revision=Revision(0),
             )
             return [Send("gateway", nothing)]
-        self._pace.served(self._now, 0.0)
+        self._pace.served(self._now)
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
         effects = [self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())]
@@ -571,12 +574,19 @@ class ApplierActor:
         needed = self._oldest_needed(store)
         return needed == store.compacted or store.cursor <= needed
 
+    def _is_walk_behind(self, store: MvccStore) -> bool:
+        began = self._walk_began
+        return began is not None and store.cursor - began[0] < WALKED_PER_WRITTEN * (store.revision - began[1])
+
     def _advance_compaction(self, store: MvccStore) -> list[Effect]:
         effects: list[Effect] = []
+        if self._walk_began is None:
+            self._walk_began = (store.cursor, store.revision)
         for wait in store.compact_step(SLICE_ROWS, self._oldest_needed(store)):
             ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
             effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
         if not store.compacting:
+            self._walk_began = None
             effects.append(Log("info", "compaction_finished", {"revision": store.finished}))
         self._unflushed_slices += 1
         if self._unflushed_slices >= self.compaction_slices_per_flush and not self._held_for_job:

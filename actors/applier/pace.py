@@ -4,8 +4,8 @@ All bulk work is cut into slices (`storage.engine.engine.SLICE_ROWS`), and one r
 first, and a turn has one slice, of each kind in turn. Upkeep, for which no reader waits, also rests between its slices
 while there are requests, because all members do it at the same moment, and it would take their cores.
 
-Writes are what makes work for a compaction, so they earn it time, or a busy store would only grow. Earned time
-needs no rest, and if no turn is free of requests, every second one has slices in proportion to its entries.
+Writes are what makes work for a compaction, so no share of the time is enough for every store. A kind that is behind
+the writes does not rest, and if no turn is free of requests, every second one has several of its slices.
 Invariant: a kind that has work gets a slice after a bounded number of turns, however many requests arrive.
 """
 
@@ -20,10 +20,9 @@ from storage.mvcc.store import MvccStore
 BUSY_MS: Final = 20
 """Upkeep rests only within this time after a request."""
 UPKEEP_PERIOD_FACTOR: Final = 4
-"""It then begins a slice after this many times the duration of the last one, not counting earned time."""
-EARNED_FACTOR: Final = 2
-"""Seconds of bulk work that one second of applying entries earns."""
-EARNED_S_MAX: Final = 0.02
+"""It then begins a slice after this many times the duration of the last one."""
+CATCH_UP_S_MAX: Final = 0.02
+"""Limit for the slices of one turn."""
 REST_MS_MAX: Final = 100
 
 
@@ -37,12 +36,14 @@ class BulkWork:
         *,
         is_upkeep: bool,
         pause_ms: int = 0,
+        is_behind: Callable[[MvccStore], bool] = lambda _store: False,
     ) -> None:
         """Its slices are at least `pause_ms` apart, also without requests."""
         self.has_work = has_work
         self.run_slice = run_slice
         self.is_upkeep = is_upkeep
         self.pause_ms = pause_ms
+        self.is_behind = is_behind
         self.due = Millis(0)
 
 
@@ -55,20 +56,14 @@ class Pace:
         self._has_answers = False
         """Whether this turn has served requests. Their answers leave only at its end."""
         self._has_given_way = False
-        self._earned_in_turn_s = 0.0
-        self._earned_s = 0.0
-        """What upkeep has not spent yet."""
         self._busy_until = Millis(0)
 
-    def served(self, now: Millis, applied_s: float) -> None:
-        """Note that this turn has served requests, and has spent `applied_s` on applying entries."""
+    def served(self, now: Millis) -> None:
+        """Note that this turn has served requests."""
         self._has_answers = True
         self._busy_until = Millis(now + BUSY_MS)
-        self._earned_in_turn_s = min(self._earned_in_turn_s + EARNED_FACTOR * applied_s, EARNED_S_MAX)
-        self._earned_s = min(self._earned_s + EARNED_FACTOR * applied_s, EARNED_S_MAX)
 
     def end_turn(self) -> None:
-        self._earned_in_turn_s = 0.0
         self._has_answers = False
 
     def deadline(self, store: MvccStore, now: Millis) -> Millis | None:
@@ -76,7 +71,7 @@ class Pace:
         due: Millis | None = None
         for kind in self._kinds:
             if kind.has_work(store):
-                due = earlier(due, max(now, kind.due))
+                due = earlier(due, now if kind.is_behind(store) else max(now, kind.due))
         return due
 
     def run(self, store: MvccStore, now: Millis, effects: list[Effect]) -> None:
@@ -84,26 +79,22 @@ class Pace:
         self._has_given_way = self._has_answers and not self._has_given_way
         if self._has_given_way:
             return
+        kind = self._next_kind(store, now)
+        if kind is None:
+            return
         began = store.clock()
-        turn_ends = began + self._earned_in_turn_s
-        while (kind := self._next_kind(store, now)) is not None:
-            effects += kind.run_slice(store)
-            ended = store.clock()
-            rest_ms = self._rest_ms(ended - began) if kind.is_upkeep and now < self._busy_until else 0
-            kind.due = Millis(now + max(kind.pause_ms, rest_ms))
-            if ended >= turn_ends:
-                return
-            began = ended
-
-    def _rest_ms(self, took_s: float) -> int:
-        """Pay for a slice of upkeep with earned time, and return the rest that pays for what remains."""
-        paid_s = min(took_s, self._earned_s)
-        self._earned_s -= paid_s
-        return min(int(UPKEEP_PERIOD_FACTOR * 1000 * (took_s - paid_s)), REST_MS_MAX)
+        effects += kind.run_slice(store)
+        rests = kind.is_upkeep and now < self._busy_until
+        rest_ms = min(int(UPKEEP_PERIOD_FACTOR * 1000 * (store.clock() - began)), REST_MS_MAX) if rests else 0
+        kind.due = Millis(now + max(kind.pause_ms, rest_ms))
+        if self._has_answers:
+            for each in self._kinds:
+                while each.is_behind(store) and each.has_work(store) and store.clock() - began < CATCH_UP_S_MAX:
+                    effects += each.run_slice(store)
 
     def _next_kind(self, store: MvccStore, now: Millis) -> BulkWork | None:
         for position, kind in enumerate(self._kinds):
-            if now >= kind.due and kind.has_work(store):
+            if (now >= kind.due or kind.is_behind(store)) and kind.has_work(store):
                 self._kinds.append(self._kinds.pop(position))
                 return kind
         return None

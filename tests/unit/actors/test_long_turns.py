@@ -326,7 +326,7 @@ def test_compaction_is_faster_than_writes_that_never_pause(images: dict[str, Any
     while applier.store.compacting:
         applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"/%04d" % number) for number in range(200)])
         applier.now = Millis((applier.engine.work_us - began_us) // 1000)
-    assert applier.store.revision - revision < revision
+    assert applier.store.revision - revision <= revision // 2 + 400, "two are walked for each, in every second turn"
 
 
 def test_compaction_continues_after_a_crash_and_the_first_read_does_not_wait(images: dict[str, Any]) -> None:
