@@ -476,6 +476,7 @@ class ApplierActor:
         effects: list[Effect] = []
         leads = self._leases.lessor.leader_term is not None
         reports, clock = self._reports, store.engine.timings.clock
+        first_began = clock()
         for entry in message.entries:
             began = clock()
             reports.unreported_bytes += len(entry.data)
@@ -506,7 +507,7 @@ class ApplierActor:
                     ),
                 )
             )
-        self._pace.served(self._now)
+        self._pace.served(self._now, clock() - first_began)
         if self.keeps_backlog:
             effects += self._checkpoints.backlog.add(message.entries, store.size_in_use)
         if store.has_hash_checks:
@@ -538,7 +539,7 @@ class ApplierActor:
                 revision=Revision(0),
             )
             return [Send("gateway", nothing)]
-        self._pace.served(self._now)
+        self._pace.served(self._now, 0.0)
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
         effects = [self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())]

@@ -4,8 +4,9 @@ All bulk work is cut into slices (`storage.engine.engine.SLICE_ROWS`), and one r
 first, and a turn has one slice, of each kind in turn. Upkeep, for which no reader waits, also rests between its slices
 while there are requests, because all members do it at the same moment, and it would take their cores.
 
-Writes are what makes work for a compaction, so no share of the time is enough for every store. A kind that is behind
-the writes does not rest, and if no turn is free of requests, every second one has several of its slices.
+If no turn is free of requests, every second one has slices for as long as its entries took, or a long read would
+starve. Writes make the work of a compaction, so no share of the time is enough for every store: a kind that is behind
+the writes does not rest, and gets further slices in such a turn.
 Invariant: a kind that has work gets a slice after a bounded number of turns, however many requests arrive.
 """
 
@@ -21,7 +22,7 @@ BUSY_MS: Final = 20
 """Upkeep rests only within this time after a request."""
 UPKEEP_PERIOD_FACTOR: Final = 4
 """It then begins a slice after this many times the duration of the last one."""
-CATCH_UP_S_MAX: Final = 0.02
+TURN_S_MAX: Final = 0.02
 """Limit for the slices of one turn."""
 REST_MS_MAX: Final = 100
 
@@ -56,15 +57,17 @@ class Pace:
         self._has_answers = False
         """Whether this turn has served requests. Their answers leave only at its end."""
         self._has_given_way = False
+        self._applied_s = 0.0
         self._busy_until = Millis(0)
 
-    def served(self, now: Millis) -> None:
-        """Note that this turn has served requests."""
+    def served(self, now: Millis, applied_s: float) -> None:
+        """Note that this turn has served requests, and has spent `applied_s` on applying entries."""
         self._has_answers = True
+        self._applied_s += applied_s
         self._busy_until = Millis(now + BUSY_MS)
 
     def end_turn(self) -> None:
-        self._has_answers = False
+        self._has_answers, self._applied_s = False, 0.0
 
     def deadline(self, store: MvccStore, now: Millis) -> Millis | None:
         """Return when the next slice is due, or None if there is no work."""
@@ -79,18 +82,23 @@ class Pace:
         self._has_given_way = self._has_answers and not self._has_given_way
         if self._has_given_way:
             return
-        kind = self._next_kind(store, now)
-        if kind is None:
-            return
-        began = store.clock()
-        effects += kind.run_slice(store)
-        rests = kind.is_upkeep and now < self._busy_until
-        rest_ms = min(int(UPKEEP_PERIOD_FACTOR * 1000 * (store.clock() - began)), REST_MS_MAX) if rests else 0
-        kind.due = Millis(now + max(kind.pause_ms, rest_ms))
-        if self._has_answers:
-            for each in self._kinds:
-                while each.is_behind(store) and each.has_work(store) and store.clock() - began < CATCH_UP_S_MAX:
-                    effects += each.run_slice(store)
+        turn_began = began = store.clock()
+        while (kind := self._next_kind(store, now)) is not None:
+            effects += kind.run_slice(store)
+            ended = store.clock()
+            rests = kind.is_upkeep and now < self._busy_until
+            rest_ms = min(int(UPKEEP_PERIOD_FACTOR * 1000 * (ended - began)), REST_MS_MAX) if rests else 0
+            kind.due = Millis(now + max(kind.pause_ms, rest_ms))
+            if ended - turn_began >= self._slices_s(store):
+                return
+            began = ended
+
+    def _slices_s(self, store: MvccStore) -> float:
+        """Return the time after which this turn begins no further slice."""
+        for kind in self._kinds:
+            if self._has_answers and kind.is_behind(store) and kind.has_work(store):
+                return TURN_S_MAX
+        return min(self._applied_s, TURN_S_MAX)
 
     def _next_kind(self, store: MvccStore, now: Millis) -> BulkWork | None:
         for position, kind in enumerate(self._kinds):

@@ -326,7 +326,16 @@ def test_compaction_is_faster_than_writes_that_never_pause(images: dict[str, Any
     while applier.store.compacting:
         applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"/%04d" % number) for number in range(200)])
         applier.now = Millis((applier.engine.work_us - began_us) // 1000)
-    assert applier.store.revision - revision <= revision // 2 + 400, "two are walked for each, in every second turn"
+    assert applier.store.revision - revision <= revision // 2 + 4 * 200, "two for each, a few turns later"
+
+
+def test_long_read_gets_several_slices_beside_writes_that_never_pause(images: dict[str, Any]) -> None:
+    applier, turns = opened(images["small values"]), 0
+    applier.read(ReadKind.RANGE, rpc.RangeRequest(**ALL))
+    while not any(isinstance(message, CallAnswered) for message in applier.sent):
+        applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"other")] * 2000)
+        turns += 1
+    assert turns < 4000 // SLICE_ROWS, "with one slice in every second turn it takes twice as many"
 
 
 def test_compaction_continues_after_a_crash_and_the_first_read_does_not_wait(images: dict[str, Any]) -> None:
