@@ -41,6 +41,7 @@ NOT_FOR_A_CLIENT = (
 """The calls of these functions get nothing from a client, unless they handle a message."""
 SHARED = (
     "ZmqEndpoint.flush",
+    "ZmqEndpoint._on_readable",
     "ZmqEndpoint._receive",
     "ZmqEndpoint._run_scheduled_receive",
     "ZmqEndpoint._schedule_receive",
