@@ -152,7 +152,7 @@ def hash_response_slices(engine: Engine, state: StoreState, _request: HashReques
     timings = engine.timings
     began = timings.clock()
     crc = yield from hash_slices(engine, state.revision, state.compacted, SLICE_ROWS)
-    budget = SliceBudget(SLICE_ROWS)
+    budget = SliceBudget(engine.timings)
     for start, end in _COMMON_TABLES:
         for key, value in engine.scan(start, end):
             row = key + value
@@ -190,7 +190,7 @@ def _extend(
     engine: Engine, crc: int, first: bytes, last: int, revision: int, compacted: int, rows: int
 ) -> Generator[None, None, int]:
     """Return `crc` extended by what counts for the hash at `revision`, from log key `first` to revision `last`."""
-    budget = SliceBudget(rows)
+    budget = SliceBudget(engine.timings, rows)
     for row_key, row in engine.scan(first, log_key(last + 1, 0)):
         main, sub = parse_log_key(row_key)
         is_tombstone = trailer(row).kind == TOMBSTONE
@@ -232,7 +232,7 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
     """Return the hash, or `INCONSISTENT_STORE`. No compaction can write while this runs."""
     crc = 0
     parts: list[bytes] = []
-    budget = SliceBudget(SLICE_ROWS)
+    budget = SliceBudget(engine.timings)
     for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
         version = trailer(row)
         superseded = 0

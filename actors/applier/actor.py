@@ -84,7 +84,7 @@ its limits, and one wake-up of raft per entry would be the largest cost of a sin
 CONVERSION_PAUSE_MS: Final = 3
 """Time between two slices of a conversion. Without it RocksDB would fall behind, and then stop all writes."""
 WALKED_PER_WRITTEN: Final = 2
-"""A compaction walks at least so many revisions for each that is written meanwhile, or a busy store would only grow."""
+"""A compaction that has walked fewer revisions for each that was written meanwhile is behind: the store would grow."""
 COMPACTION_SLICES_PER_FLUSH: Final = 5000
 """A crash loses this much of a compaction: a few seconds. Its deletions are so small that they fill no memtable."""
 
@@ -444,6 +444,7 @@ class ApplierActor:
 
     def _use(self, store: MvccStore) -> None:
         self.store = store
+        self._walk_began = None
         self._event_publisher.store_opened(store)
         self._hash_checks.store_opened()
         self._reports.raft_knows = store.applied
@@ -651,8 +652,9 @@ class ApplierActor:
     def _on_watch_message(self, message: EventRequest) -> list[Effect]:
         store, publisher = self.store, self._event_publisher
         answers: list[LocalMessage]
+        slices = self._pace.take_watcher_slices() if isinstance(message, ReadEvents) else 1
         try:
-            answers = publisher.handle(message, store)
+            answers = publisher.handle(message, store, slices)
         except Exception as error:
             if store is None:
                 raise

@@ -187,11 +187,12 @@ class EventPublisher:
 
     # --- requests of the gateway -------------------------------------------------------------------
 
-    def handle(self, message: EventRequest, store: MvccStore | None) -> list[LocalMessage]:
+    def handle(self, message: EventRequest, store: MvccStore | None, slices: int = 1) -> list[LocalMessage]:
+        """Return the answers to the gateway. A read of the history can take `slices`."""
         if isinstance(message, SubscribeEvents):
             return self.follow(message, store)
         if isinstance(message, ReadEvents):
-            return [self.read(message, store)]
+            return [self.read(message, store, slices)]
         if message.session != self._session:
             return []
         if isinstance(message, EventsConsumed):
@@ -231,8 +232,8 @@ class EventPublisher:
         if store is not None:
             store.on_commit = None
 
-    def read(self, message: ReadEvents, store: MvccStore | None) -> EventsRead:
-        """Return a slice of the history. It ends at the published revision, where live events continue."""
+    def read(self, message: ReadEvents, store: MvccStore | None, slices: int = 1) -> EventsRead:
+        """Return `slices` of the history. It ends at the published revision, where live events continue."""
         if store is None:
             return _read(message, HistorySlice([], [], message.main, message.sub), 0, 0)
         kept_after = self._kept_after(store)
@@ -241,7 +242,7 @@ class EventPublisher:
             return _read(message, HistorySlice([], [], message.main, message.sub), store.compacted, kept_from)
         through = self._published_revision if self.active and self._is_session_confirmed else store.revision
         ranges, begin = ranges_of(message.ranges), (message.main, message.sub)
-        found = read_history(store.engine, ranges, begin, through, kept_after, previous=message.previous)
+        found = read_history(store.engine, ranges, begin, through, kept_after, previous=message.previous, slices=slices)
         return _read(message, found, store.compacted, kept_from)
 
 

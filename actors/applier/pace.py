@@ -1,12 +1,13 @@
 """When the applier does bulk work, and how much of it in one turn.
 
-All bulk work is cut into slices (`storage.engine.engine.SLICE_ROWS`), and one rule covers every kind: requests come
+All bulk work is cut into slices (`storage.engine.engine.SliceBudget`), and one rule covers every kind: requests come
 first, and a turn has one slice, of each kind in turn. Upkeep, for which no reader waits, also rests between its slices
 while there are requests, because all members do it at the same moment, and it would take their cores.
 
 If no turn is free of requests, every second one has slices for as long as its entries took, or a long read would
 starve. Writes make the work of a compaction, so no share of the time is enough for every store: a kind that is behind
-the writes does not rest, and gets further slices in such a turn.
+the writes does not rest, and gets a multiple of that time. So a request waits for one slice, or in proportion to
+the writes that it has to wait for anyway.
 Invariant: a kind that has work gets a slice after a bounded number of turns, however many requests arrive.
 """
 
@@ -16,15 +17,19 @@ from typing import Final
 from actors.runtime.actor import earlier
 from actors.runtime.effects import Effect
 from protocol.types import Millis
+from storage.engine.engine import SLICE_S
 from storage.mvcc.store import MvccStore
 
 BUSY_MS: Final = 20
 """Upkeep rests only within this time after a request."""
 UPKEEP_PERIOD_FACTOR: Final = 4
 """It then begins a slice after this many times the duration of the last one."""
+BEHIND_FACTOR: Final = 8
+"""Work that is behind the writes gets up to this many times the time that they have taken."""
 TURN_S_MAX: Final = 0.02
 """Limit for the slices of one turn."""
 REST_MS_MAX: Final = 100
+WATCHER_SLICES_MAX: Final = 4
 
 
 class BulkWork:
@@ -58,13 +63,23 @@ class Pace:
         """Whether this turn has served requests. Their answers leave only at its end."""
         self._has_given_way = False
         self._applied_s = 0.0
+        self._applied_since_watcher_s = 0.0
         self._busy_until = Millis(0)
 
     def served(self, now: Millis, applied_s: float) -> None:
         """Note that this turn has served requests, and has spent `applied_s` on applying entries."""
         self._has_answers = True
         self._applied_s += applied_s
+        self._applied_since_watcher_s += applied_s
         self._busy_until = Millis(now + BUSY_MS)
+
+    def take_watcher_slices(self) -> int:
+        """Return how many slices a watcher that is behind can read now.
+
+        The gateway asks for one read after the other, so with a fixed size it would never catch up with busy writers.
+        """
+        applied_s, self._applied_since_watcher_s = self._applied_since_watcher_s, 0.0
+        return min(1 + int(BEHIND_FACTOR * applied_s / SLICE_S), WATCHER_SLICES_MAX)
 
     def end_turn(self) -> None:
         self._has_answers, self._applied_s = False, 0.0
@@ -96,8 +111,8 @@ class Pace:
     def _slices_s(self, store: MvccStore) -> float:
         """Return the time after which this turn begins no further slice."""
         for kind in self._kinds:
-            if self._has_answers and kind.is_behind(store) and kind.has_work(store):
-                return TURN_S_MAX
+            if kind.is_behind(store) and kind.has_work(store):
+                return min(BEHIND_FACTOR * self._applied_s, TURN_S_MAX)
         return min(self._applied_s, TURN_S_MAX)
 
     def _next_kind(self, store: MvccStore, now: Millis) -> BulkWork | None:

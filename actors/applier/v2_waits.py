@@ -18,7 +18,7 @@ from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.gateway_applier import BeginV2Wait, EndV2Wait, V2WaitAnswered
 from protocol.v2 import V2_REMOVALS, V2Error, V2ErrorCode, is_root, parent_of
-from storage.engine.engine import LOOKUP_ROWS, SLICE_ROWS
+from storage.engine.engine import LOOKUP_ROWS, SLICE_ROWS, SliceBudget
 from storage.mvcc.records import log_key
 from storage.mvcc.store import MvccStore
 from storage.v2.apply import V2Response
@@ -145,12 +145,12 @@ class V2Waits:
             self._later[number] = wait
             insort(self._later_order, (wait.main, wait.sub, number))
             return
-        changes = read_events(store.engine, wait.main, wait.sub, store.revision)
-        for rows, (main, sub, event) in enumerate(changes, start=1):
+        budget = SliceBudget(store.engine.timings, SLICE_ROWS)
+        for main, sub, event in read_events(store.engine, wait.main, wait.sub, store.revision):
             if event is not None and concerns(event, wait.path, recursive=wait.recursive):
                 effects.append(_event_answer((number,), event, store))
                 return
-            if rows * LOOKUP_ROWS >= SLICE_ROWS:
+            if budget.is_spent_after(LOOKUP_ROWS):
                 self._searching[number] = wait._replace(main=main, sub=sub + 1)
                 return
         if not self._parked:
@@ -171,10 +171,12 @@ class V2Waits:
             return
         last_main = self._next_main
         ordered: list[_Group] = []
-        for rows, (main, _, event) in enumerate(read_events(store.engine, last_main, 0, store.revision)):
-            if rows * LOOKUP_ROWS >= SLICE_ROWS and main != last_main:
+        budget, is_spent = SliceBudget(store.engine.timings, SLICE_ROWS), False
+        for main, _, event in read_events(store.engine, last_main, 0, store.revision):
+            if is_spent and main != last_main:
                 self._next_main = main
                 return
+            is_spent |= budget.is_spent_after(LOOKUP_ROWS)
             last_main = self._next_main = main
             if event is not None:
                 self._publish(event, ordered, store, effects)

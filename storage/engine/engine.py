@@ -4,8 +4,8 @@
 `Timings`, the durations of the store's operations; that of a simulated engine never advances.
 
 Long scans run in slices, between which the applier serves other requests, and report their progress, because a process
-without reports is considered stalled. `SliceBudget` counts bytes too, since a limit of rows is not enough: 500 values
-of 10 kB took 40 ms, and a value can have 1.5 MB.
+without reports is considered stalled. `SliceBudget` ends a slice by its rows and bytes, which limits its memory and is
+the same in every run, and by the clock, because a row that is not in memory takes a hundred times as long.
 
 Invariant: after a crash the store has the state after some prefix of the writes, which includes all writes before the
 last `flush`.
@@ -40,6 +40,10 @@ SLICE_ROWS: Final = 500
 """Small rows per slice of a long read or a compaction; about 0.5 ms."""
 SLICE_BYTES: Final = 250 * 1024
 """Bytes of large rows per slice."""
+SLICE_S: Final = 0.001
+"""A slice of slower rows ends after this time."""
+SLICE_ROWS_MIN: Final = 32
+"""Fewer are one slice at any speed, or a small read would become a long one whenever the process loses its core."""
 ROW_BYTES: Final = max(1, SLICE_BYTES // SLICE_ROWS)
 """A row counts as one more for each of this number of bytes."""
 LOOKUP_ROWS: Final = 4
@@ -156,19 +160,29 @@ def row_cost(size_bytes: int) -> int:
 
 
 class SliceBudget:
-    """Divides one scan into slices that cost as much as `rows` small rows."""
+    """Divides one scan into slices that cost as much as `rows` small rows, and take as long as those may."""
 
-    def __init__(self, rows: int) -> None:
+    def __init__(self, timings: Timings, rows: int = SLICE_ROWS) -> None:
+        self._clock = timings.clock
         self._rows = rows
+        self._ends_at = 0.0
+        """0: the slice has had no row yet. Its time begins with the first, because others run between the slices."""
         self.spent = 0
         """What the current slice has cost so far, in small rows."""
 
     def is_spent_by(self, row: bytes | None, lookups: int = 0) -> bool:
         """Count a row, which is None if it was skipped, and its lookups. Return whether it ends its slice."""
-        self.spent += (1 if row is None else row_cost(len(row))) + lookups * LOOKUP_ROWS
-        if self.spent < self._rows:
+        return self.is_spent_after((1 if row is None else row_cost(len(row))) + lookups * LOOKUP_ROWS)
+
+    def is_spent_after(self, rows: int) -> bool:
+        """Count work that costs as much as `rows` small rows. Return whether it ends its slice."""
+        self.spent += rows
+        now = self._clock()
+        if not self._ends_at:
+            self._ends_at = now + SLICE_S * max(1.0, self._rows / SLICE_ROWS)
+        if self.spent < self._rows and (now < self._ends_at or self.spent < SLICE_ROWS_MIN):
             return False
-        self.spent = 0
+        self.spent, self._ends_at = 0, 0.0
         return True
 
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from protocol.documents.history import PREVIEW_BYTES, Change, Changes, ChangesRequest, Position
 from protocol.documents.rpc import encode
-from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget
+from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc import records
 from storage.mvcc.postponed import Slices
 from storage.mvcc.stamps import stamp_of
@@ -33,7 +33,7 @@ def changes_slices(store: MvccStore, request: ChangesRequest) -> Slices:
     start, end = records.request_bounds(request.key, request.range_end)
     changes: list[Change] = []
     following = None
-    budget, slices, key_bytes = SliceBudget(SLICE_ROWS), 0, 0
+    budget, slices, key_bytes = SliceBudget(engine.timings), 0, 0
     for row in versions:
         key = records.record_key(row)
         is_wanted = start <= key and (end is None or key < end)

@@ -14,7 +14,7 @@ from protocol.commands import Origin
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Revision
 from protocol.versions import V0_3
-from storage.engine.engine import LOOKUP_ROWS, Engine, row_cost
+from storage.engine.engine import Engine, SliceBudget, row_cost
 from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes
 from storage.mvcc.records import (
     STUB,
@@ -75,7 +75,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
     """
     changes: dict[bytes, bytes | None] = {}
     freed_bytes = freed_revisions = 0
-    walked = 0
+    budget, is_spent = SliceBudget(engine.timings, rows), False
     next_cursor = target + 1
     hashed = compacted_changes(engine, target)
     can_split = unpack_cluster_version(engine.get(VERSION_KEY)).number >= V0_3
@@ -86,12 +86,12 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
     for row_key, record in engine.scan(next_to_walk(within, cursor, target), log_key(target + 1, 0)):
         main, sub = parse_log_key(row_key)
         is_within = main == last_main
-        if (walked >= rows or main > needed) and (can_split or not is_within):
+        if (is_spent or main > needed) and (can_split or not is_within):
             next_cursor = main
             if is_within:
                 changes[WALKED_KEY] = log_key(target, 0) + row_key
             break
-        walked += row_cost(len(record) + record_bytes(record) // _HASHED_PER_READ_BYTE)
+        is_spent |= budget.is_spent_after(row_cost(len(record) + record_bytes(record) // _HASHED_PER_READ_BYTE))
         last_main = main
         version = trailer(record)
         if hashed is not None and main > hashed.previous:
@@ -103,7 +103,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
         if version.previous_main:
             dropped = _drop(engine, changes, key, version.previous_main, version.previous_sub)
             if dropped is not None:
-                walked += row_cost(len(dropped)) + LOOKUP_ROWS
+                is_spent |= budget.is_spent_by(dropped, lookups=1)
                 freed_bytes += record_bytes(dropped) + LOG_KEY_BYTES
                 freed_revisions += 1
         if is_tombstone:

@@ -8,15 +8,13 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from protocol.errors import Corruption
-from storage.engine.engine import SLICE_BYTES, SLICE_ROWS, Engine, row_cost
+from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, row_cost
 from storage.key_ranges import KeyRanges
 from storage.mvcc.records import frame, log_key, main_and_sub, parse_log_key, record_key, trailer
 from storage.mvcc.values import with_value
 
 HISTORY_ROWS_MAX: Final = SLICE_ROWS
-"""Limit for the small revisions that one slice scans."""
-HISTORY_BYTES_MAX: Final = SLICE_BYTES
-"""A slice ends with the event that reaches this size; the pair that an event replaced counts too."""
+"""The size of a slice, in small revisions. The pair that an event has replaced counts too."""
 
 
 class HistorySlice(NamedTuple):
@@ -41,24 +39,32 @@ def ranges_of(pairs: Sequence[tuple[bytes, bytes]]) -> KeyRanges[bool]:
 
 
 def read_history(
-    engine: Engine, ranges: KeyRanges[bool], begin: tuple[int, int], revision: int, compacted: int, *, previous: bool
+    engine: Engine,
+    ranges: KeyRanges[bool],
+    begin: tuple[int, int],
+    revision: int,
+    compacted: int,
+    *,
+    previous: bool,
+    slices: int = 1,
 ) -> HistorySlice:
-    """Return the records for `ranges` from the main and sub-revision `begin` up to `revision`, at most one slice."""
+    """Return the records for `ranges` from the main and sub-revision `begin` up to `revision`, in at most `slices`."""
     records: list[bytes] = []
     pairs: list[bytes] = []
-    rows = size = last_main = 0
+    budget, is_spent = SliceBudget(engine.timings, slices * HISTORY_ROWS_MAX), False
+    last_main = 0
     for row_key, record in engine.scan(log_key(*begin), log_key(revision + 1, 0)):
         row_main, row_sub = parse_log_key(row_key)
-        if rows >= HISTORY_ROWS_MAX or size >= HISTORY_BYTES_MAX:
+        if is_spent:
             return HistorySlice(records, pairs, row_main, row_sub if row_main == last_main else 0)
-        last_main = row_main
-        rows += row_cost(len(record))
+        last_main, size = row_main, len(record)
         if ranges.contains(record_key(record)):
             records.append(with_value(engine, record))
-            size += len(records[-1])
+            size = len(records[-1])
             if previous:
                 pairs.append(previous_pair(engine, record, compacted))
                 size += len(pairs[-1])
+        is_spent = budget.is_spent_after(row_cost(size))
     return HistorySlice(records, pairs, max(revision + 1, begin[0]), 0)
 
 

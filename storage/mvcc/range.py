@@ -1,7 +1,7 @@
 """Range reads at the current or an old revision, in slices.
 
-Implements docs/reference/etcd-semantics.md, rules 5 to 12. A long read is a generator that yields after `SLICE_ROWS`
-rows, so that the caller can do other work. It keeps no more than one slice of its response, unless it has to sort.
+Implements docs/reference/etcd-semantics.md, rules 5 to 12. A long read is a generator that yields after each
+slice, so that the caller can do other work. It keeps no more than one slice of its response, unless it has to sort.
 `RangeStream` reads page after page at one revision, each with as many pairs as fit into `PAGE_BYTES` and without a
 count of the whole range, so the cost of a page depends only on its size.
 
@@ -115,7 +115,7 @@ def range_slices(
         before = None
     if end is not None and end <= start:
         return header
-    budget = budget or SliceBudget(SLICE_ROWS)
+    budget = budget or SliceBudget(view.reader.timings)
     if request.count_only:
         count = yield from _count(view, start, end, before, budget)
         return header + range_tail(False, count)
@@ -510,7 +510,7 @@ def page_slices(request: RangeRequest, view: View, header: bytes) -> Slices:
     strip = request.keys_only and not sorts_by_value
     size = 0
     more = False
-    budget = SliceBudget(SLICE_ROWS)
+    budget = SliceBudget(view.reader.timings)
     for row in records:
         record = row if strip or row is None else with_value(view.reader, row)
         if budget.is_spent_by(record):

@@ -64,12 +64,13 @@ def lease_list_slices(store: MvccStore, header: bytes, identity: Identity) -> Sl
     With authentication, the user must be able to read all keys attached to them.
     """
     found: list[LeaseId] = []
+    budget = SliceBudget(store.engine.timings)
     # One scan, so that the list is of one moment although entries are applied between the slices.
     for row_key in store.engine.scan_keys(LEASE, LEASE_END):
         found.append(parse_lease_key(row_key))
         if store.auth.enabled:
             store.permissions.require_read_attached(identity, store.engine, found[-1])
-        if len(found) % SLICE_ROWS == 0:
+        if budget.is_spent_by(row_key):
             yield None
     found = yield from sorted_in_slices(found, store.leases.order)
     piece = header
@@ -87,7 +88,7 @@ def lease_key_slices(engine: Engine, times: LeaseTimeToLiveResponse, header: byt
     if lease_record(engine, times.ID) is None:
         return header + LeaseTimeToLiveResponse(ID=times.ID, TTL=-1).SerializeToString()
     fields = [header, times.SerializeToString()]
-    budget = SliceBudget(SLICE_ROWS)
+    budget = SliceBudget(engine.timings)
     for row_key in engine.scan_keys(*attachment_bounds(times.ID)):
         if budget.is_spent_by(row_key):
             yield b"".join(fields)

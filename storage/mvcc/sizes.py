@@ -64,7 +64,7 @@ def _live_versions(
     store: MvccStore, start: bytes, end: bytes | None, rows: _Rows
 ) -> Generator[None, None, bytes | None]:
     """Add a page of live versions to `rows`; return the next key, if there is one."""
-    budget, slices = SliceBudget(SLICE_ROWS), 0
+    budget, slices = SliceBudget(store.engine.timings, SLICE_ROWS), 0
     for row_key, record in store.keys.live_pairs(store.engine, start, end):
         if slices == PAGE_SLICES:
             return row_key[1:]
@@ -77,7 +77,7 @@ def _live_versions(
 
 def _old_versions(store: MvccStore, start: bytes, end: bytes, rows: _Rows) -> Generator[None, None, bytes | None]:
     """Add a page of old versions to `rows`; return the next row, if there is one."""
-    budget, slices = SliceBudget(SLICE_ROWS), 0
+    budget, slices = SliceBudget(store.engine.timings, SLICE_ROWS), 0
     for row_key in store.engine.scan_keys(start, end):
         if slices == 4 * PAGE_SLICES:
             return row_key

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Protocol
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
-from storage.engine.engine import SLICE_ROWS, SliceBudget
+from storage.engine.engine import SliceBudget
 from storage.mvcc.compare import SCANNED_PAIRS_MIN, Compares
 from storage.mvcc.encoding import inner_header_bytes
 from storage.mvcc.key_count import KeyCount
@@ -144,7 +144,7 @@ class TxnRun:
         revision = self._revision()
         header = inner_header_bytes(revision)
         if (room.rows_left > 0 or not request.range_end) and room.take(1):
-            budget = SliceBudget(SLICE_ROWS)
+            budget = SliceBudget(writer.unwritten.timings)
             view = View(writer.unwritten, writer.keys, revision, store.compacted)
             slices = range_slices(request, view, header, None, budget)
             try:

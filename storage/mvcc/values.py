@@ -116,7 +116,7 @@ class Conversion:
         """Between entries, convert a slice that costs as much as `rows` small rows, unless the engine is behind."""
         if self._engine.is_behind():
             return
-        engine, budget = self._engine, SliceBudget(rows)
+        engine, budget = self._engine, SliceBudget(self._engine.timings, rows)
         changes: dict[bytes, bytes | None] = {}
         following = LOG_END
         for row_key, row in engine.scan(self._next, self._end):

@@ -9,11 +9,14 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final, Protocol
 
-from storage.engine.engine import Engine
+from storage.engine.engine import Engine, Timings
 
 
 class Reader(Protocol):
     """Read access to the engine, with or without unwritten changes."""
+
+    @property
+    def timings(self) -> Timings: ...
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
@@ -50,6 +53,10 @@ class UnwrittenChanges:
         self.changes: dict[bytes, bytes | None] = {}
         self._order: list[bytes] = []
         self._ordered = 0
+
+    @property
+    def timings(self) -> Timings:
+        return self.engine.timings
 
     def get(self, key: bytes) -> bytes | None:
         """Return the unwritten value of `key`, or the stored one."""

@@ -15,7 +15,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest
 from protocol.types import Revision
 from protocol.varint import varint
-from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget
+from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc.encoding import key_value_frame, mod_revision_field, tombstone_frame, value_and_lease_fields
 from storage.mvcc.history import replaced_pair
 from storage.mvcc.key_count import KeyCount
@@ -284,7 +284,7 @@ def _replaced_pairs(writer: KeyWriter, tag: bytes, first: int) -> Postponed:
 
 def _replaced_pair_slices(engine: Engine, tag: bytes, bounds: tuple[bytes, bytes]) -> Slices:
     fields: list[bytes] = []
-    budget = SliceBudget(SLICE_ROWS)
+    budget = SliceBudget(engine.timings)
     for _, record in engine.scan(*bounds):
         pair = replaced_pair(engine, record)
         fields.append(tag + pair[1:])

@@ -67,7 +67,8 @@ def _listing_slices(engine: Engine, revision: int, node: Node, read: V2Read, hea
     below: list[Node] = []
     size = value_bytes = 0
     found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
-    for rows, child in enumerate(found, start=1):
+    budget = SliceBudget(engine.timings, SLICE_ROWS)
+    for child in found:
         if child is not None:
             below.append(child)
             size += NODE_JSON_BYTES_MIN + len(child.path)
@@ -76,11 +77,11 @@ def _listing_slices(engine: Engine, revision: int, node: Node, read: V2Read, hea
                 child.unload(revision)
         if size > SORTED_BYTES_MAX:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
-        if rows % SLICE_ROWS == 0:
+        if budget.is_spent_by(None):
             yield None
     below = yield from sorted_in_slices(below, _place_in_tree, reverse=True)
     pieces = [head]
-    budget = SliceBudget(SLICE_ROWS)
+    budget = SliceBudget(engine.timings, SLICE_ROWS)
     for piece in read_pieces(node, below, read.now_ns):
         pieces.append(piece)
         if budget.is_spent_by(piece):

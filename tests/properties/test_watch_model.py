@@ -25,7 +25,6 @@ values = st.sampled_from([b"1", b"22", b"\xff" * 60])
 
 TIGHT = (
     (history, "HISTORY_ROWS_MAX", 3),
-    (history, "HISTORY_BYTES_MAX", 150),
     (events, "EVENT_MESSAGE_BYTES", 150),
     (events, "TURN_BYTES_MAX", 600),
     (events, "TURN_EVENTS_MAX", 8),

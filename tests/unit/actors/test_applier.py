@@ -1,5 +1,6 @@
 """The applier actor over RocksDB in a real directory: messages in, effects out."""
 
+import itertools
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -88,11 +89,14 @@ class Node:
 
     def _make(self) -> ApplierActor:
         identity = NodeIdentity(ClusterId(7), MEMBER, "n1", StoreId(1), Incarnation(1), ())
-        actor = ApplierActor(
-            identity, PosixDisk(self.root), lambda path: RocksEngine(self.root, path, StorageConfig()), CONFIG
-        )
+        actor = ApplierActor(identity, PosixDisk(self.root), self._open_engine, CONFIG)
         assert actor.start(self.now) == []
         return actor
+
+    def _open_engine(self, path: str) -> RocksEngine:
+        engine = RocksEngine(self.root, path, StorageConfig())
+        engine.timings.clock = itertools.count(1.0, 1e-9).__next__  # a busy machine ends no slice
+        return engine
 
     def open(self, mark: LogMark = NO_MARK) -> list[Effect]:
         effects = self.turn(OpenStore(mark=mark))

@@ -18,7 +18,7 @@ from protocol.documents.rpc import encode
 from protocol.entries import Entry, EntryKind, LogMark, encode_hash_check
 from protocol.errors import ErrorCode
 from protocol.message import Message
-from protocol.messages.gateway_applier import BeginV2Wait, CallAnswered, ReadEvents, ReadsServed
+from protocol.messages.gateway_applier import BeginV2Wait, CallAnswered, EventsRead, ReadEvents, ReadsServed
 from protocol.messages.raft_applier import ApplyEntries, OpenStore, ServeReads
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
@@ -38,6 +38,8 @@ TURN_US_MAX = 3000
 """Of the engine's work. One slice has 500 to 1,500; a turn that begins a read can also count keys."""
 ROW_US, LOOKUP_US, BYTES_PER_US = 1, 2, 500
 """About what RocksDB takes for what is in memory."""
+COLD_FACTOR = 50
+"""So much longer it takes for what has to be read and decompressed."""
 IDENTITY = NodeIdentity(ClusterId(7), MemberId(1), "n1", StoreId(1), Incarnation(1), ())
 CONFIG = ClusterConfig(nodes=(NodeConfig(name="n1", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3"),))
 STORES = {"small values": (4000, 10, NEWEST), "pods": (400, 6000, NEWEST), "pods of 0.2": (400, 6000, V0_2)}
@@ -52,11 +54,12 @@ class MeteredEngine(SimEngine):
     def __init__(self, disk: SimDisk, path: str) -> None:
         super().__init__(disk, path)
         self.work_us = 0
+        self.read_factor = 1
         self.timings = Timings(lambda: self.work_us / 1e6)
 
     def get(self, key: bytes) -> bytes | None:
         value = super().get(key)
-        self.work_us += LOOKUP_US + len(value or b"") // BYTES_PER_US
+        self.work_us += self.read_factor * (LOOKUP_US + len(value or b"") // BYTES_PER_US)
         return value
 
     def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -257,6 +260,31 @@ def test_no_other_work_makes_a_long_turn(images: dict[str, Any], store: str, nam
     assert 100 < applier.longest_turn_us <= TURN_US_MAX
 
 
+@pytest.mark.parametrize("store", STORES)
+def test_slow_lookups_make_no_turn_longer_and_change_no_answer(images: dict[str, Any], store: str) -> None:
+    warm, cold, turns_us = opened(images[store]), opened(images[store]), {}
+    cold.engine.read_factor = COLD_FACTOR
+    for name, (kind, request) in LONG_READS.items():
+        cold.longest_turn_us = 0
+        # A page of these ends after a number of slices.
+        assert cold.answer(kind, request) == warm.answer(kind, request) or name in ("du", "changes"), name
+        turns_us[name] = cold.longest_turn_us
+    for name, begin in OTHER_WORK.items():
+        cold = opened(images[store])
+        cold.engine.read_factor = COLD_FACTOR
+        begin(cold)
+        cold.finish()
+        turns_us[name] = cold.longest_turn_us
+    assert {name: us for name, us in turns_us.items() if us > 3 * TURN_US_MAX} == {}, "a batch tries four reads"
+
+
+def test_small_read_is_answered_at_once_however_slow_it_is(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    applier.engine.timings.clock = lambda: applier.engine.work_us / 1000
+    applier.read(ReadKind.RANGE, rpc.RangeRequest(key=b"/0000", range_end=b"/0020"))
+    assert [each.results[0][0] for each in applier.sent if isinstance(each, ReadsServed)] == [ErrorCode.OK]
+
+
 @pytest.mark.parametrize("compacts_again", [False, True])
 def test_compaction_walks_one_large_deletion_in_slices(images: dict[str, Any], compacts_again: bool) -> None:
     """Neither a restart nor a later compaction in the middle of the revision changes the hash or leaves a row."""
@@ -327,6 +355,25 @@ def test_compaction_is_faster_than_writes_that_never_pause(images: dict[str, Any
         applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"/%04d" % number) for number in range(200)])
         applier.now = Millis((applier.engine.work_us - began_us) // 1000)
     assert applier.store.revision - revision <= revision // 2 + 4 * 200, "two for each, a few turns later"
+
+
+def test_compaction_that_is_behind_adds_little_to_a_turn_with_few_writes(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    applier.compact()
+    applier.turn()
+    applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"other")] * 2000)
+    applier.turn()
+    assert max(applier.write(CommandKind.PUT, rpc.PutRequest(key=b"other")) for _ in range(4)) <= TURN_US_MAX
+
+
+def test_watcher_catches_up_with_writes_of_more_than_a_slice_in_each_turn(images: dict[str, Any]) -> None:
+    applier = opened(images["pods"])
+    main, puts = Revision(2), [rpc.PutRequest(key=b"/%04d" % number, value=bytes(6000)) for number in range(100)]
+    for _ in range(30):
+        applier.write(CommandKind.PUT, *puts)
+        applier.turn(ReadEvents(read_number=1, main=main, sub=0, ranges=((b"/", b"0"),), previous=False))
+        main = [each for each in applier.sent if isinstance(each, EventsRead)][-1].next_main
+    assert applier.store.revision - main < 800, "it was so far behind"
 
 
 def test_long_read_gets_several_slices_beside_writes_that_never_pause(images: dict[str, Any]) -> None:

@@ -220,6 +220,7 @@ def test_rule_27_compaction_does_not_read_unchanged_keys(store: StoreDriver) -> 
         store.put(b"7", bytes(700_000))
     before = store.hash_kv(104).response
     store.compact(104)
+    store.store.engine.timings.clock = lambda: 0.0  # only the rows end this slice
     store.store.compact_step(5 * row_cost(700_000))
     assert not store.store.compacting
     assert store.hash_kv(104).response == before
