@@ -36,7 +36,12 @@ from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Tim
 _BACKGROUND_JOBS_MAX: Final = 3
 """One flush and two compactions. RocksDB starts the second compaction only when it falls behind."""
 _LEVEL_0_FILES: Final = 8
-"""So many are merged at once. Each merge also rewrites the next level's small rows, which cost more than the values."""
+"""So many small ones are merged at once; large ones when they have `_FIRST_LEVEL_BYTES` together."""
+_FIRST_LEVEL_BYTES: Final = 64 << 20
+"""Each merge of level 0 rewrites all small rows of the next level, and RocksDB passes them on only after the values.
+
+With its default of 256 MiB, those of a million keys stayed there, and took half a core at 1,000 updates a second.
+"""
 _LEVEL_0_FILES_SLOWDOWN: Final = 40
 _LEVEL_0_FILES_STOP: Final = 60
 """A write that RocksDB delays also delays all reads. Level 0 grows by two files a second while a store is loaded."""
@@ -82,6 +87,7 @@ def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_max_bytes_for_level_base(_FIRST_LEVEL_BYTES)
     options.set_level_zero_file_num_compaction_trigger(_LEVEL_0_FILES)
     options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_FILES_SLOWDOWN)
     options.set_level_zero_stop_writes_trigger(_LEVEL_0_FILES_STOP)
@@ -92,10 +98,11 @@ def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     options.set_paranoid_checks(True)
     options.set_skip_stats_update_on_db_open(True)
     options.set_avoid_unnecessary_blocking_io(True)  # otherwise the end of a scan deletes files in the caller's thread
-    # Level 0 is rewritten soon, and has what is read most. Below it, each file has a dictionary of samples of its own
-    # rows, so what is deleted also leaves the dictionaries (docs/decisions/0051).
-    options.set_compression_per_level([DBCompressionType.none(), DBCompressionType.zstd()])
-    options.set_compression_options(_DEFAULT_WINDOW_BITS, _ZSTD_LEVEL, 0, _DICTIONARY_BYTES)
+    # The upper levels are rewritten soon, and have what is read most. In the last, each file has a dictionary of
+    # samples of its own rows, so what is deleted also leaves the dictionaries (docs/decisions/0051).
+    options.set_compression_per_level([DBCompressionType.none(), DBCompressionType.lz4()])
+    options.set_bottommost_compression_type(DBCompressionType.zstd())
+    options.set_bottommost_compression_options(_DEFAULT_WINDOW_BITS, _ZSTD_LEVEL, 0, _DICTIONARY_BYTES, True)
     options.add_compact_on_deletion_collector_factory(2 * _DELETIONS_IN_A_ROW, _DELETIONS_IN_A_ROW, 0.0)
     table = BlockBasedOptions()
     table.set_block_cache(cache or Cache(config.block_cache_bytes))

@@ -47,7 +47,9 @@ def test_values_are_compressed_across_rows_and_readable_with_the_options_of_0_2(
     common = rng.randbytes(12_000)
     rows = {b"%04d" % number: common + rng.randbytes(1000) for number in range(300)}
     engine = RocksEngine(tmp_path, "store", StorageConfig())
-    engine.write(rows.items())
+    for _ in range(2):  # RocksDB moves the only file of a store without rewriting it
+        engine.write(rows.items())
+        engine.flush()
     engine.compact_range(None, None)
     assert engine.disk_bytes() < sum(map(len, rows.values())) / 5
     engine.close()
