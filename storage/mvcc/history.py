@@ -11,7 +11,7 @@ from protocol.errors import Corruption
 from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, row_cost
 from storage.key_ranges import KeyRanges
 from storage.mvcc.records import frame, log_key, main_and_sub, parse_log_key, record_key, trailer
-from storage.mvcc.values import with_value
+from storage.mvcc.values import LARGE_BYTES, record_bytes, value_key, with_value
 
 HISTORY_ROWS_MAX: Final = SLICE_ROWS
 """The size of a slice, in small revisions. The pair that an event has replaced counts too."""
@@ -82,7 +82,10 @@ def replaced_pair(engine: Engine, record: bytes) -> bytes:
     _, main, _, previous_main, previous_sub = trailer(record)
     if not previous_main:
         return b""
-    replaced = engine.get(log_key(previous_main, previous_sub))
+    row_key = log_key(previous_main, previous_sub)
+    # A large value has mostly replaced a large one, whose stub then need not be read.
+    replaced = engine.get(value_key(row_key)) if record_bytes(record) >= LARGE_BYTES else None
+    replaced = replaced or engine.get(row_key)
     if replaced is None:
         raise Corruption(f"revision {previous_main}.{previous_sub} is missing: {main} replaced it")
     return frame(with_value(engine, replaced))

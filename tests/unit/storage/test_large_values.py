@@ -14,7 +14,7 @@ from protocol.errors import Corruption
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index
 from protocol.v2 import V2Read, encode_v2_read
-from protocol.versions import V0_2, V0_3, Version
+from protocol.versions import NEWEST, V0_2, V0_3, Version
 from storage.engine.engine import SLICE_BYTES
 from storage.hash import HashCheck, hash_check_slices
 from storage.mvcc.history import ranges_of, read_history
@@ -131,6 +131,16 @@ def answers(driver: StoreDriver) -> list[object]:
         checked(driver),
         driver.store.size_in_use,
     ]
+
+
+def test_replaced_pair_is_found_whichever_of_the_two_values_is_large() -> None:
+    driver, engine = filled(NEWEST)
+    values = [b"small", b"1" * 600, b"2" * 600, b"small again"]
+    for value in values:
+        driver.put(b"k", value)
+    revision = driver.store.revision
+    found = read_history(engine, ranges_of([(b"k", b"")]), (revision - 2, 0), revision, -1, previous=True)
+    assert [rpc.PutResponse.FromString(pair).prev_kv.value for pair in found.previous] == values[:-1]
 
 
 @pytest.mark.parametrize(("version", "copies_of_live"), [(V0_2, 2), (V0_3, 1)])
