@@ -75,6 +75,11 @@ class Run:
             "disk after loading, GB": self.timeline.usage()[1],
         }
 
+    def compact(self) -> None:
+        """Compact up to the history, as in a store that has been in use. That only walks the first versions."""
+        request = rpc.CompactionRequest(revision=self._pods, physical=True).SerializeToString()
+        unary(self._cluster.client_address("n1"), "/etcdserverpb.KV/Compact", request, self._patience_s)
+
     def updates(self, compact_every_s: float) -> list[str]:
         """Return the command of the load that goes on during the steps below."""
         sizes = {"pods": self._pods, "history": self._pods, "listed": LISTED_PODS}
@@ -239,7 +244,9 @@ def main(
     try:
         run.start()
         if not loaded.exists():
-            loaded.write_text(json.dumps(run.fill()))
+            figures = run.fill()
+            run.compact()
+            loaded.write_text(json.dumps(figures))
         record(lambda: json.loads(loaded.read_text()))
         with run.timeline.load(run.updates(compact_every)):
             record(lambda: run.steady(minutes * 60, compact_every))
