@@ -161,9 +161,10 @@ class TxnRun:
         return Postponed(partial(self._read_later, request, header, (store.revision + 1, self._changes_made)))
 
     def _read_later(self, request: RangeRequest, header: bytes, before: Position) -> Slices:
+        """A generator, because a view is valid only in the turn in which it is made, and the caller may begin later."""
         # The request's revision was checked when the txn ran; a compaction since then waits for this read.
         view = View(self._writer.unwritten.engine, self._writer.keys, self._store.revision, 0)
-        return range_slices(request, view, header, before)
+        return (yield from range_slices(request, view, header, before))
 
     def _revision(self) -> int:
         return self._store.revision + (self._changes_made > 0)

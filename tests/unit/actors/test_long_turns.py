@@ -1,6 +1,7 @@
 """No turn of the applier is long, whatever bulk work it has. The engine's work is what advances the clock."""
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -126,15 +127,22 @@ class Applier:
         data = encode_batch(Origin(IDENTITY.member, Incarnation(1), 1), _flat(kind, requests))
         return self.turn(ServeReads(batch_number=1, data=data))
 
-    def answer(self, kind: ReadKind, request: Any) -> bytes:
-        """Return the response to a read, which must succeed; b"" if it is in a spool."""
+    def answer(self, kind: ReadKind, request: Any, meanwhile: Callable[[], object] = lambda: None) -> bytes:
+        """Return the response to a read, which must succeed. `meanwhile` is called after its first turn."""
         self.sent = []
         self.read(kind, request)
+        meanwhile()
         self.finish()
         results = [message.results[0] for message in self.sent if isinstance(message, ReadsServed)]
-        results += [(message.code, message.body) for message in self.sent if isinstance(message, CallAnswered)]
+        results += [(message.code, self._body(message)) for message in self.sent if isinstance(message, CallAnswered)]
         assert results[-1][0] == ErrorCode.OK, request
         return results[-1][1]
+
+    def _body(self, answered: CallAnswered) -> bytes:
+        if answered.spool is None:
+            return answered.body
+        file = self.disk.open(answered.spool)
+        return file.read_at(0, file.size())
 
     def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
         return rpc.RangeResponse.FromString(self.answer(ReadKind.RANGE, request))
@@ -276,6 +284,21 @@ def test_slow_lookups_make_no_turn_longer_and_change_no_answer(images: dict[str,
         cold.finish()
         turns_us[name] = cold.longest_turn_us
     assert {name: us for name, us in turns_us.items() if us > 3 * TURN_US_MAX} == {}, "a batch tries four reads"
+
+
+@pytest.mark.parametrize("name", sorted(LONG_READS.keys() - {"du", "hash"}))  # those are of no one revision
+def test_write_between_two_slices_changes_no_answer(images: dict[str, Any], name: str) -> None:
+    applier = opened(images["pods"])
+    kind, request = LONG_READS[name]
+
+    def write_after(turns: int) -> None:
+        for _ in range(turns):
+            applier.turn()
+        applier.write(CommandKind.PUT, rpc.PutRequest(key=b"/0000%d" % turns, value=b"new"))
+
+    for turns in range(5):
+        undisturbed = applier.answer(kind, request)
+        assert applier.answer(kind, request, partial(write_after, turns)) == undisturbed, turns
 
 
 def test_small_read_is_answered_at_once_however_slow_it_is(images: dict[str, Any]) -> None:
