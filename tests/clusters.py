@@ -101,14 +101,20 @@ class Cluster(ActdCluster):
     # --- running -----------------------------------------------------------------------------------
 
     def start(self, *names: str) -> None:
-        """Start nodes under one launcher and wait until there is a leader."""
+        """Start nodes under one launcher, and wait until they serve."""
         self.launch(*names)
-        self.await_leader()
+        self._await_all(names or self.names)
 
     def start_separately(self) -> None:
-        """Start each node under its own launcher."""
+        """Start each node under its own launcher, and wait until they serve."""
         self.launch_separately()
+        self._await_all(self.names)
+
+    def _await_all(self, names: Sequence[str]) -> None:
+        """A leader needs only a majority, and the others may then have no processes or ports yet."""
         self.await_leader()
+        for name in names:
+            self.await_serving(name)
 
     @property
     def log(self) -> str:
