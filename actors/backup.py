@@ -355,10 +355,10 @@ class BackupActor:
         try:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
-            point, hashed = yield partial(self._hash, path)
+            point, hashed, files = yield partial(self._describe, path)
             catalog = yield self._list
             taken_ms = max(self._unix_ms, point.unix_ms)
-            steps = self._archive.write_copy(catalog, self._generation, self._disk, path, point, hashed, taken_ms)
+            steps = self._archive.write_copy(catalog, self._generation, self._disk, files, point, hashed, taken_ms)
             yield from _step_by_step(steps, check_space)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
@@ -379,9 +379,10 @@ class BackupActor:
             or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
         )
 
-    def _hash(self, path: str) -> tuple[Point, int]:
+    def _describe(self, path: str) -> tuple[Point, int, list[str]]:
+        """Return the point, the hash and the files of a checkpoint."""
         with closing(self._open_engine(path)) as engine:
-            return Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
+            return Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine)), engine.files()
 
     def _space_check(self) -> Callable[..., None]:
         """Return a function that fails if half of the space that is free now is gone."""

@@ -12,8 +12,8 @@ Invariants:
 """
 
 from bisect import bisect_right
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from typing import Final, cast
 
 import google_crc32c
@@ -22,12 +22,13 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
 from protocol import codec
-from protocol.errors import DiskFailed, PeerFault
+from protocol.errors import Corruption, DiskFailed, PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import Index, MemberId, Millis, Term
 from storage.engine.disk import Disk, DiskFile
+from storage.engine.engine import Engine
 from storage.snapshot_dirs import PARTIAL_SUFFIX, STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
 
 CHUNK_BYTES: Final = 256 * 1024
@@ -74,10 +75,13 @@ class SnapshotSender:
 
     name = "snapshot_sender"
 
-    def __init__(self, identity: NodeIdentity, disk: Disk, arguments: dict[str, object]) -> None:
+    def __init__(
+        self, identity: NodeIdentity, disk: Disk, open_engine: Callable[[str], Engine], arguments: dict[str, object]
+    ) -> None:
         self.metrics = ActorMetrics()
         self.deadline: Millis | None = None
         self._disk = disk
+        self._open_engine = open_engine
         self._to = cast("MemberId", arguments["to"])
         self._snapshot = str(arguments["name"])
         self._index = cast("Index", arguments["index"])
@@ -104,7 +108,11 @@ class SnapshotSender:
 
     def start(self, now: Millis) -> list[Effect]:
         """List the files of the snapshot; `wake` hashes them."""
-        self._to_hash = self._disk.list(snapshot_path(self._snapshot))
+        try:
+            with closing(self._open_engine(snapshot_path(self._snapshot))) as engine:
+                self._to_hash = engine.files()
+        except (DiskFailed, Corruption) as error:
+            return self._end(delivered=False, reason=str(error))
         self._progress_at = now
         self.deadline = now
         return []
@@ -170,15 +178,15 @@ class SnapshotSender:
         assert self._acknowledged <= self._sent <= self._acknowledged + WINDOW_CHUNKS, "too many unacknowledged chunks"
 
     def _hash_one(self) -> None:
-        name = self._to_hash.pop(0)
-        file = self._disk.open(f"{snapshot_path(self._snapshot)}/{name}")
+        path = self._to_hash.pop(0)
+        file = self._disk.open(path)
         size = file.size()
         crc = 0
         for offset in range(0, size, CHUNK_BYTES):
             crc = int(google_crc32c.extend(crc, file.read_at(offset, min(CHUNK_BYTES, size - offset))))
         file.close()
         self._first_chunks.append(self._chunk_count)
-        self._files.append((name, size, crc))
+        self._files.append((path.rpartition("/")[2], size, crc))
         self._chunk_count += _chunks_of(size)
 
     def _offer(self) -> Effect:

@@ -96,9 +96,16 @@ class Archive:
         return _log_file(self._put_encoded(stem, msgpack.packb(entries)))
 
     def write_copy(
-        self, catalog: Catalog, generation: Generation, disk: Disk, path: str, point: Point, hashed: int, now_ms: int
+        self,
+        catalog: Catalog,
+        generation: Generation,
+        disk: Disk,
+        paths: list[str],
+        point: Point,
+        hashed: int,
+        now_ms: int,
     ) -> Iterator[None]:
-        """Write the checkpoint in `path`, whose hash is `hashed`; yield after each piece.
+        """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
         Pieces that `catalog` shows are not sent again, so a call with a new catalog continues one that has failed.
         """
@@ -109,8 +116,9 @@ class Archive:
             pieces = history.pieces.items()
             present = {each.fingerprint: name for name, each in pieces if name in shared or each.copy_index >= since}
         files = []
-        for name in disk.list(path):
-            with closing(disk.open(f"{path}/{name}")) as file:
+        for path in paths:
+            name = path.rpartition("/")[2]
+            with closing(disk.open(path)) as file:
                 stored = StoreFile(name=name, size=file.size(), pieces=[])
                 for offset in range(0, stored.size, PIECE_BYTES):
                     fingerprint = self._fingerprint(name, file, offset)

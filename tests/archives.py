@@ -1,6 +1,7 @@
 """A store whose history is written to an archive, as the backup actor does, for tests without a cluster."""
 
 from collections.abc import Callable
+from contextlib import closing
 
 from backup.archive import Archive
 from backup.names import Generation, LogFile, Point
@@ -19,6 +20,7 @@ class Recorder(StoreDriver):
     def __init__(self, archive: Archive, disk: Disk, open_engine: Callable[[str], Engine]) -> None:
         super().__init__(lambda: open_engine("store"))
         self.archive, self.disk, self.generation = archive, disk, GENERATION
+        self._open_engine = open_engine
         self.unix_ms = START_MS
         self.archived = 0
 
@@ -38,9 +40,11 @@ class Recorder(StoreDriver):
     def copy(self, hashed: int | None = None) -> int:
         """Archive the store; return the number of pieces that were sent."""
         self.disk.remove_tree("checkpoint")
-        self.store.engine.flush()
-        self.store.engine.checkpoint("checkpoint")
-        arguments = (self.generation, self.disk, "checkpoint", self.point, hashed or self.hash, self.unix_ms)
+        self.disk.make_dir("checkpoint")
+        assert self.store.engine.checkpoint("checkpoint")()
+        with closing(self._open_engine("checkpoint")) as engine:
+            files = engine.files()
+        arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.unix_ms)
         return len(list(self.archive.write_copy(self.archive.catalog(), *arguments)))
 
     def seconds(self, count: int, pause_ms: int = 1000) -> list[LogFile]:

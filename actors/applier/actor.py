@@ -48,7 +48,7 @@ from protocol.messages.gateway_raft import AwaitEntry
 from protocol.messages.lifecycle import ActorStarted, StopActor
 from protocol.messages.raft_applier import (
     ApplyEntries,
-    CheckpointFlushed,
+    CheckpointAttempted,
     CompactionFlushed,
     EntriesApplied,
     InstallSnapshot,
@@ -92,7 +92,7 @@ SLOW_APPLY_S: Final = 0.1
 """etcd's default of --warning-apply-duration."""
 _ALARM: Final = "etcd_debugging_server_alarms{"
 
-BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointFlushed, CompactionFlushed, TableDefragmented)
+BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, CompactionFlushed, TableDefragmented)
 """Results of background jobs; other messages may wait for them."""
 
 
@@ -330,7 +330,7 @@ class ApplierActor:
         handlers.add(ServeLeaseRequests, self._on_serve_lease_requests)
         handlers.add(UpkeepRefused, self._on_upkeep_refused)
         handlers.add(StoreFlushed, self._on_store_flushed)
-        handlers.add(CheckpointFlushed, self._on_checkpoint_flushed)
+        handlers.add(CheckpointAttempted, self._on_checkpoint_attempted)
         handlers.add(CompactionFlushed, self._on_compaction_flushed)
         handlers.add(TableDefragmented, self._on_table_defragmented)
         handlers.add(InstallSnapshot, self._on_install_snapshot)
@@ -697,9 +697,8 @@ class ApplierActor:
         self._checkpoints.flushing -= 1
         return [Send("raft", message), *self._handle_after_background()]
 
-    def _on_checkpoint_flushed(self, message: CheckpointFlushed) -> list[Effect]:
-        self._checkpoints.flushing -= 1
-        return self._checkpoints.make(message.name) + self._handle_after_background()
+    def _on_checkpoint_attempted(self, message: CheckpointAttempted) -> list[Effect]:
+        return self._checkpoints.on_attempted(message) + self._handle_after_background()
 
     # --- start, stop, metrics --------------------------------------------------------------------
 

@@ -57,7 +57,7 @@ class SnapshotExports:
 
     def _on_export(self, message: ExportSnapshot) -> list[Effect]:
         self._exports[message.name] = message
-        spawn = [] if self._is_spawned else [SpawnHelper(HELPER)]  # it starts during the flush
+        spawn = [] if self._is_spawned else [SpawnHelper(HELPER)]  # it starts during the checkpoint
         self._is_spawned = True
         return [*spawn, *self._checkpoint(message.name)]
 

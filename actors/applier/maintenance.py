@@ -10,6 +10,7 @@ other work waits for one table at most; only the newest hash check runs, and com
 
 from collections.abc import Callable, Generator
 from contextlib import suppress
+from typing import Final
 
 from actors.applier.backlog import Backlog
 from actors.applier.exports import SnapshotExports
@@ -22,8 +23,8 @@ from protocol.message import Message
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, TableDefragmented
 from protocol.messages.raft_applier import (
     BuildSnapshot,
+    CheckpointAttempted,
     CheckpointDeleted,
-    CheckpointFlushed,
     DropSnapshot,
     FlushStore,
     SnapshotBuilt,
@@ -35,7 +36,10 @@ from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import HashCheck, hash_check_slices
 from storage.mvcc.records import TABLES
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import EXPORT_PREFIX, SNAPSHOT_DIR, snapshot_path
+from storage.snapshot_dirs import EXPORT_PREFIX, snapshot_path
+
+BACKGROUND_ATTEMPTS: Final = 4
+"""A checkpoint is begun again if later writes are flushed before it is complete. After so many, the writes wait."""
 
 
 class Defragmentation:
@@ -76,12 +80,12 @@ class Defragmentation:
 
 
 class Checkpoints:
-    """The flushes in progress. Each checkpoint begins with a flush."""
+    """The flushes and checkpoints in progress."""
 
     def __init__(self, store: Callable[[], MvccStore], disk: Disk) -> None:
         """`store` returns the open store."""
         self.flushing = 0
-        """The number of flushes whose result the applier has not got yet."""
+        """The number of flushes and checkpoints whose result the applier has not got yet."""
         self.exports = SnapshotExports(self._begin, self._delete)
         self.backlog = Backlog(disk, self._delete)
         self._disk = disk
@@ -95,10 +99,7 @@ class Checkpoints:
         self.exports.add_handlers(handlers)
         self.backlog.add_handlers(handlers)
 
-    def _begin(self, name: str) -> list[Effect]:
-        return self.flush(CheckpointFlushed(name=name), "build_snapshot")
-
-    def flush(self, result: Message, label: str = "flush_store") -> list[Effect]:
+    def flush(self, result: Message) -> list[Effect]:
         """Return the job that makes all applied entries durable, and ends with `result`."""
         store = self._store()
         store.save_counts()
@@ -109,7 +110,7 @@ class Checkpoints:
             return result
 
         self.flushing += 1
-        return [RunInBackground(job, label)]
+        return [RunInBackground(job, "flush_store")]
 
     def _delete(self, name: str) -> list[Effect]:
         """Return the job that deletes a checkpoint: it can have the last links to gigabytes."""
@@ -122,26 +123,41 @@ class Checkpoints:
 
         return [RunInBackground(job, "delete_checkpoint")]
 
-    def make(self, name: str) -> list[Effect]:
-        """Make a checkpoint on this thread: after the flush little is left to write."""
-        store = self._store()
-        path = snapshot_path(name)
-        answer = BackupCheckpointBuilt if name.startswith(BACKUP) else SnapshotBuilt
-        try:
-            self._disk.make_dir(SNAPSHOT_DIR)
-            self._disk.remove_tree(path)
-            store.engine.checkpoint(path)
-        except DiskFailed as error:
-            log = Log("error", "snapshot_failed", {"name": name, "reason": str(error)})
-            if name.startswith(EXPORT_PREFIX):
-                return [*self.exports.checkpointed(name, has_failed=True), log]
-            return [Send("raft", answer(name=name, index=None, term=store.term)), log]
-        if name.startswith(EXPORT_PREFIX):
-            return self.exports.checkpointed(name, has_failed=False)
-        if not name.startswith(BACKUP):
+    def _begin(self, name: str, attempt: int = 1) -> list[Effect]:
+        """Begin a checkpoint at the applied entry, and return the job that completes it."""
+        store, disk, path = self._store(), self._disk, snapshot_path(name)
+        store.save_counts()
+        complete = store.engine.checkpoint(path)
+        if not name.startswith((BACKUP, EXPORT_PREFIX)):
             self.backlog.begin(name, LogPosition(store.term, store.applied))
-        built = answer(name=name, index=store.applied, term=store.term)
-        return [Send("raft", built), Log("info", "snapshot_built", {"name": name, "index": store.applied})]
+        applied, term = store.applied, store.term
+
+        def job() -> CheckpointAttempted:
+            try:
+                if attempt == 1:
+                    disk.remove_tree(path)
+                    disk.make_dir(path)
+                return CheckpointAttempted(name=name, attempt=attempt, index=applied if complete() else None, term=term)
+            except DiskFailed as error:
+                return CheckpointAttempted(name=name, attempt=attempt, index=None, term=term, failure=str(error))
+
+        self.flushing += 1
+        return [RunInBackground(job, "build_snapshot")] if attempt <= BACKGROUND_ATTEMPTS else self.on_attempted(job())
+
+    def on_attempted(self, message: CheckpointAttempted) -> list[Effect]:
+        """Begin the checkpoint again, or answer the one who has asked for it."""
+        self.flushing -= 1
+        name, index = message.name, message.index
+        if index is None and not message.failure:
+            return self._begin(name, message.attempt + 1)
+        if index is None:
+            log = Log("error", "snapshot_failed", {"name": name, "reason": message.failure})
+        else:
+            log = Log("info", "snapshot_built", {"name": name, "index": index, "attempts": message.attempt})
+        if name.startswith(EXPORT_PREFIX):
+            return [*self.exports.checkpointed(name, has_failed=index is None), log]
+        answer = BackupCheckpointBuilt if name.startswith(BACKUP) else SnapshotBuilt
+        return [Send("raft", answer(name=name, index=index, term=message.term)), log]
 
 
 class HashChecks:

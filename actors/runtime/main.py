@@ -93,6 +93,15 @@ class ProcessContext:
 
         return RocksEngine(self.data_dir, path, self.config.storage)
 
+    def open_checkpoint(self, path: str) -> "RocksEngine":
+        """Return the checkpoint in the directory `path` of the data directory, for reading."""
+        from storage.engine.rocksdb import RocksEngine
+
+        config = self.config.storage.model_copy(update={"block_cache_bytes": CHECKPOINT_CACHE_BYTES})
+        engine = RocksEngine(self.data_dir, path, config, read_only=True)
+        engine.on_progress = self.supervisor_link.progress.step  # a scan skips compacted rows without a turn
+        return engine
+
     def open_links(self, sockets: SocketPoller, context: "zmq.Context[zmq.Socket[bytes]]", actor: str) -> LocalLinks:
         """Return the links of this process's actor, connected to the node's other actors."""
         with_pyzmq = self.config.links.sockets == "pyzmq"
@@ -197,7 +206,7 @@ def run_applier(context: ProcessContext) -> int:
 def run_snapshot_sender(context: ProcessContext) -> int:
     from actors.snapshot_transfer import SnapshotSender
 
-    actor = SnapshotSender(context.identity, context.disk(), context.arguments)
+    actor = SnapshotSender(context.identity, context.disk(), context.open_checkpoint, context.arguments)
     return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
 
 
@@ -211,18 +220,12 @@ def run_snapshot_receiver(context: ProcessContext) -> int:
 def run_snapshot_exporter(context: ProcessContext) -> int:
     """Stream snapshots to clients, at low CPU priority."""
     from actors.snapshot_export import SnapshotExporter
-    from storage.engine.rocksdb import RocksEngine
-
-    def open_engine(path: str) -> RocksEngine:
-        config = context.config.storage.model_copy(update={"block_cache_bytes": EXPORTER_CACHE_BYTES})
-        engine = RocksEngine(context.data_dir, path, config, read_only=True)
-        engine.on_progress = context.supervisor_link.progress.step  # the export skips compacted rows without a turn
-        return engine
 
     os.nice(EXPORTER_NICENESS)
     # Once it has freed a large block, glibc reuses the memory of pieces instead of mapping each anew (mallopt(3)).
-    bytes(EXPORTER_CACHE_BYTES)
-    return run_actor_loop(context, SnapshotExporter(open_engine), connects_to_peers=False, listens_to_peers=False)
+    bytes(CHECKPOINT_CACHE_BYTES)
+    actor = SnapshotExporter(context.open_checkpoint)
+    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 
 def run_backup(context: ProcessContext) -> int:
@@ -244,8 +247,8 @@ def run_backup(context: ProcessContext) -> int:
 
 
 EXPORTER_NICENESS = 10
-EXPORTER_CACHE_BYTES = 16 << 20
-"""For each export, which reads most blocks once."""
+CHECKPOINT_CACHE_BYTES = 16 << 20
+"""For each reader of a checkpoint, which reads most blocks once."""
 ROLES: dict[str, Role] = {
     "raft": run_raft,
     "wal": run_wal,

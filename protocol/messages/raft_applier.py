@@ -117,15 +117,22 @@ class StoreFlushed(LocalMessage):
 
 
 class BuildSnapshot(LocalMessage):
-    """Flush the store, then write a checkpoint of it to the directory `name` in the node's `snapshots/`."""
+    """Write a checkpoint of the store to the directory `name` in the node's `snapshots/`."""
 
     name: str
 
 
-class CheckpointFlushed(LocalMessage):
-    """From the applier's background thread to the applier: the flush before the checkpoint `name` has ended."""
+class CheckpointAttempted(LocalMessage):
+    """From the applier's background thread to the applier: an attempt at the checkpoint `name` has ended.
+
+    It has the store at `index`; None if it has failed, or if later writes have got in.
+    """
 
     name: str
+    attempt: int
+    index: Index | None
+    term: Term
+    failure: str = ""
 
 
 class CompactionFlushed(LocalMessage):

@@ -133,8 +133,17 @@ class Engine(Protocol):
         """Make all earlier writes durable. Can be called from another thread."""
         ...
 
-    def checkpoint(self, path: str) -> None:
-        """Create `path`, which must not exist, with a complete copy of the flushed store; it can share files."""
+    def checkpoint(self, path: str) -> Callable[[], bool]:
+        """Begin a copy of the store as of this call, and return the function that completes it, in any thread.
+
+        That function needs the directory `path`, empty or left by an earlier attempt, and raises `DiskFailed`. It
+        returns False if later writes may be in the copy, which needs a write and a flush since this call. The copy is
+        not durable, and shares files with the store: open it only for reading, and pass on only its `files`.
+        """
+        ...
+
+    def files(self) -> list[str]:
+        """Return the paths of the files of which a checkpoint consists; its directory can have others."""
         ...
 
     def compact_range(self, start: bytes | None, end: bytes | None) -> None:

@@ -4,14 +4,14 @@ Owns all RocksDB options. Invariants: there is only one column family, because `
 only one, even with atomic flush, and the applied index must not become durable before its data. The status of iterators
 is always checked, because an unreadable block otherwise looks like the end of the data.
 
-rocksdict holds the GIL in write, get, iteration and checkpoint, and releases it in flush, compact_range and close.
+rocksdict holds the GIL in write, get and iteration, and releases it in flush, compact_range and close.
 """
 
 import os
 import resource
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import Any, Final
 
 from rocksdict import (
@@ -19,7 +19,6 @@ from rocksdict import (
     BlockBasedIndexType,
     BlockBasedOptions,
     Cache,
-    Checkpoint,
     DBCompressionType,
     Options,
     Rdict,
@@ -30,6 +29,7 @@ from rocksdict import (
 
 from config.cluster import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StoreDamaged
+from storage.engine.checkpoint import CURRENT, link_store, manifest_of
 from storage.engine.disk import DISK_HINTS
 from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Timings, no_report
 
@@ -64,6 +64,7 @@ _DICTIONARY_BYTES: Final = 32 << 10
 _DISK_BYTES_PER_CACHE_BYTE: Final = 32
 """Indexes, filters and dictionaries grow with the store. With 32 MiB for 7 GB, each update read ten blocks again."""
 _SYNC_EVERY_BYTES: Final = 1 << 20
+_FLUSH_POLL_S: Final = 0.002
 _DELETIONS_IN_A_ROW: Final = 4096
 """A file in which so many of twice as many neighbours are deletions is merged early, because scans must skip them.
 
@@ -125,7 +126,7 @@ class RocksEngine:
     """A RocksDB store at `root/path`. Opens or creates it; `close` must be called."""
 
     def __init__(self, root: Path, path: str, config: StorageConfig, *, read_only: bool = False) -> None:
-        self._root = root
+        self._root, self._path = root, path
         self.on_progress: ProgressCallback = no_report
         self.timings = Timings(perf_counter)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
@@ -207,14 +208,38 @@ class RocksEngine:
             raise _failure("flush failed", error) from error
         self._fit_cache()
 
-    def checkpoint(self, path: str) -> None:
-        """Hard-link the store to `path`, relative to the root."""
-        began = perf_counter()
+    def checkpoint(self, path: str) -> Callable[[], bool]:
+        """Begin a new memtable. The files have the store as of now from the flush of the old one to that of the new."""
+        db, began = self._db, perf_counter()
+        sequence, errors = db.latest_sequence_number(), self._count("background-errors")
         try:
-            Checkpoint(self._db).create_checkpoint(str(self._root / path))
-        except Exception as error:
-            raise _failure(f"{path}: checkpoint failed", error) from error
-        self.timings.note(SNAPSHOT, perf_counter() - began)
+            db.flush(False)
+        except Exception:  # noqa: BLE001 - RocksDB refuses while it stops writes; another error comes again
+            self.flush()
+
+        def has_same_memtable() -> bool:
+            # Each change has a sequence number. In this order, a write between the two calls gives a harmless False.
+            return bool(self._count("num-entries-active-mem-table") == db.latest_sequence_number() - sequence)
+
+        def complete() -> bool:
+            # `flush(True)` would begin another memtable.
+            while self._count("num-immutable-mem-table") and has_same_memtable():
+                if self._count("background-errors") > errors:
+                    raise DiskFailed(f"{path}: checkpoint failed: the store cannot be flushed")
+                sleep(_FLUSH_POLL_S)
+            is_flushed = not self._count("num-immutable-mem-table")
+            try:
+                link_store(self._root / self._path, self._root / path)
+            except OSError as error:
+                raise _failure(f"{path}: checkpoint failed", error) from error
+            self.timings.note(SNAPSHOT, perf_counter() - began)
+            return is_flushed and has_same_memtable()
+
+        return complete
+
+    def files(self) -> list[str]:
+        tables = sorted(table["name"].lstrip("/") for table in self._db.live_files())
+        return [f"{self._path}/{name}" for name in (*tables, manifest_of(self._root / self._path), CURRENT)]
 
     def compact_range(self, start: bytes | None, end: bytes | None) -> None:
         """Merge the files of the range; releases the GIL."""
@@ -225,15 +250,17 @@ class RocksEngine:
 
     def is_behind(self) -> bool:
         """Return whether a memtable waits for its flush, or level 0 has twice its usual files."""
-        unflushed = self._db.property_int_value("rocksdb.num-immutable-mem-table")
         level_0_files = int(self._db.property_value("rocksdb.num-files-at-level0") or 0)
-        return bool(unflushed) or level_0_files >= 2 * _LEVEL_0_FILES
+        return bool(self._count("num-immutable-mem-table")) or level_0_files >= 2 * _LEVEL_0_FILES
 
     def disk_bytes(self) -> int:
         """Return the size of table files and memtables."""
-        files = self._db.property_int_value("rocksdb.total-sst-files-size") or 0
-        memory = self._db.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
-        return files + memory
+        return self._count("total-sst-files-size") + self._count("cur-size-all-mem-tables")
+
+    def _count(self, name: str) -> int:
+        count = self._db.property_int_value(f"rocksdb.{name}")
+        assert count is not None, f"RocksDB has no property {name}"
+        return count
 
     def close(self) -> None:
         """Flush and close."""

@@ -4,6 +4,7 @@ import gc
 import os
 import random
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 
@@ -146,29 +147,32 @@ def test_closed_store_keeps_flushed_and_unflushed_writes(open_engine: OpenEngine
     engine.close()
 
 
-def test_checkpoint_is_independent_of_store(open_engine: OpenEngine) -> None:
-    engine = open_engine("store")
-    engine.write([(b"a", b"1"), (b"b", b"2")])
-    engine.flush()
-    engine.checkpoint("copy")
+def rows_of_checkpoint(open_engine: OpenEngine) -> list[tuple[bytes, bytes]]:
+    with closing(open_engine("copy")) as copy:
+        return list(copy.scan(b"", b"\xff"))
+
+
+def test_checkpoint_has_the_store_as_of_its_beginning(engine: Engine, open_engine: OpenEngine, tmp_path: Path) -> None:
+    (tmp_path / "copy").mkdir()
+    before = list(engine.scan(b"", b"\xff"))
+    complete = engine.checkpoint("copy")
     engine.write([(b"a", b"3")])
-    copy = open_engine("copy")
-    assert list(copy.scan(b"", b"\xff")) == [(b"a", b"1"), (b"b", b"2")]
-    copy.write([(b"c", b"4")])
-    assert engine.get(b"c") is None
-    copy.close()
-    engine.close()
+    engine.delete_range(b"b", b"z")
+    assert complete()
+    engine.compact_range(None, None)
+    assert rows_of_checkpoint(open_engine) == before
 
 
-def test_checkpoint_includes_unflushed_writes(open_engine: OpenEngine) -> None:
-    """The applier reports the current applied index for a checkpoint."""
-    engine = open_engine("store")
-    engine.write([(b"a", b"1")])
-    engine.checkpoint("copy")
-    engine.close()
-    copy = open_engine("copy")
-    assert copy.get(b"a") == b"1"
-    copy.close()
+def test_overtaken_checkpoint_is_begun_again(engine: Engine, open_engine: OpenEngine, tmp_path: Path) -> None:
+    (tmp_path / "copy").mkdir()
+    complete = engine.checkpoint("copy")
+    engine.write([(b"a", b"3")])
+    engine.flush()
+    assert not complete()
+    complete = engine.checkpoint("copy")
+    engine.flush()
+    assert complete(), "a flush without a write changes nothing"
+    assert rows_of_checkpoint(open_engine) == list(engine.scan(b"", b"\xff"))
 
 
 def test_compact_range_changes_no_data(engine: Engine) -> None:

@@ -54,8 +54,8 @@ def child(root: Path, step: str) -> None:
         engine.flush()
     elif step == "checkpoint":
         durable = driver.store.applied
-        engine.flush()
-        engine.checkpoint("copy")
+        (root / "copy").mkdir()
+        assert engine.checkpoint("copy")()
     elif step == "compact_range":
         durable = driver.store.applied
         engine.flush()

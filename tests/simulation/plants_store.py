@@ -82,14 +82,14 @@ class _SplitEngine(SimEngine):
         self._before = self._values.get(STATE_KEY)
         super().write(changes)
 
-    def _write_image(self, path: str) -> None:
+    def _image(self) -> bytes:
         now = self._values.get(STATE_KEY)
         if now is None or self._before is None:
-            super()._write_image(path)
-            return
+            return super()._image()
         self._values[STATE_KEY] = self._before
-        super()._write_image(path)
+        image = super()._image()
         self._values[STATE_KEY] = now
+        return image
 
 
 @planted("an applied index that is not atomic with its data", FLUSHES, DIFFERS, 50)

@@ -170,7 +170,7 @@ def donor_transfer() -> tuple[OfferSnapshot, list[Message]]:
     built = donor.last(raft_applier.SnapshotBuilt)
     assert built.index == DONOR_INDEX
     arguments = {"to": 2, "name": "given", "index": built.index, "term": built.term, "configuration": b"configuration"}
-    sender = SnapshotSender(IDENTITY, donor.faulty_disk, arguments)
+    sender = SnapshotSender(IDENTITY, donor.faulty_disk, lambda path: SimEngine(donor.faulty_disk, path), arguments)
     sender.start(Millis(0))
     sent: list[Message] = []
     offer = None

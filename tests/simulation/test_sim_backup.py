@@ -110,7 +110,7 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     ("plant", "seed", "rule"),
     [
         (name_with_another_revision, 0, "what is restorable restores"),
-        (overlap_counts_as_duplicate, 36, "a kept moment loses no part"),
+        (overlap_counts_as_duplicate, 2, "a kept moment loses no part"),
         (replay_decides_on_leases, 1, "a restore has the cluster's state"),
         (failed_upload_counts_as_done, 8, "the backup has what it reports"),
         (clean_up_takes_too_much, 1, "a kept moment loses no part"),

@@ -35,8 +35,8 @@ app = Command("restore", __doc__)
 
 
 def fill(directory: Path, size_bytes: int) -> Point:
-    """Write the checkpoint `copy`, with values that do not compress."""
-    with closing(RocksEngine(directory, "store", StorageConfig())) as engine:
+    """Write the store `copy`, with values that do not compress."""
+    with closing(RocksEngine(directory, "copy", StorageConfig())) as engine:
         driver = StoreDriver(lambda: engine)
         driver.check = lambda: None  # type: ignore[method-assign]  # it reads the whole store
         while 2 * VALUE_BYTES * driver.store.revision < size_bytes:  # a value is in two tables
@@ -44,9 +44,6 @@ def fill(directory: Path, size_bytes: int) -> Point:
             driver.do(*(PutRequest(key=key, value=random.randbytes(VALUE_BYTES)) for key in keys))
             driver.entries.clear()
         driver.store.save_counts()
-        engine.flush()
-        engine.checkpoint("copy")
-    shutil.rmtree(directory / "store")
     return Point.of(driver.store.state())
 
 
@@ -67,12 +64,14 @@ def main(gigabytes: Annotated[float, typer.Option(help="size of the store's file
         directory, key = Path(name), pyrage.x25519.Identity.generate()
         point = fill(directory, int(gigabytes * 1e9))
         (directory / "key").write_text(str(key))
-        size = sum(file.stat().st_size for file in (directory / "copy").iterdir())
+        with closing(RocksEngine(directory, "copy", StorageConfig(), read_only=True)) as engine:
+            files = engine.files()
+        size = sum((directory / file).stat().st_size for file in files)
         for label, recipients in (("plain", []), ("encrypted", [str(key.to_public())])):
             url = f"file://{directory}/bucket"
             archive = Archive(open_bucket(url), recipients)
             list(
-                archive.write_copy(archive.catalog(), Generation(CLUSTER, 1), PosixDisk(directory), "copy", point, 0, 1)
+                archive.write_copy(archive.catalog(), Generation(CLUSTER, 1), PosixDisk(directory), files, point, 0, 1)
             )
             copy_s, copy_cpu_s = seconds_of(directory, "sh", "-c", "cp -r --reflink=never copy result && sync result/*")
             restore = (sys.executable, "-m", "tools.restore", url, "--identity=key", "--data-dir=result")

@@ -4,6 +4,7 @@ Only this module calls the constructors of production actors. Tests of the check
 """
 
 import random
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from actors.applier.actor import ApplierActor
@@ -99,13 +100,13 @@ class ProductionActorFactory:
 
     def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
         """Return a snapshot sender, receiver or exporter."""
+        open_engine = partial(SimEngine, node.faulty_disk)
         if request.helper == "snapshot_sender":
-            return SnapshotSender(identity, node.faulty_disk, request.arguments)
+            return SnapshotSender(identity, node.faulty_disk, open_engine, request.arguments)
         if request.helper == "backup" and node.world.make_backup is not None:
             return node.world.make_backup(node, request.arguments)
         if request.helper == "snapshot_exporter":
-            disk = node.faulty_disk
-            return SnapshotExporter(lambda path: SimEngine(disk, path))
+            return SnapshotExporter(open_engine)
         assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
         return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
 

@@ -12,7 +12,7 @@ from weakref import WeakSet
 import google_crc32c
 import msgpack
 
-from protocol.errors import StoreDamaged
+from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import Disk
 from storage.engine.engine import PROGRESS_ROWS, ProgressCallback, Timings, no_report
 
@@ -31,6 +31,7 @@ class SimEngine:
         self._disk = disk
         self._path = path
         self._closed = False
+        self._writes = self._flushed_writes = 0
         self._scans: WeakSet[_Scan] = WeakSet()
         self._values: dict[bytes, bytes] = {}
         if not disk.exists(path):
@@ -79,6 +80,7 @@ class SimEngine:
         """Apply `changes` atomically."""
         assert not self._closed, "the engine is closed"
         self._pin_scans()
+        self._writes += 1
         for key, value in changes:
             if value is None:
                 if self._values.pop(key, None) is not None:
@@ -94,14 +96,25 @@ class SimEngine:
     def flush(self) -> None:
         """Write the durable image."""
         assert not self._closed, "the engine is closed"
-        self._write_image(self._path)
+        self._flushed_writes = self._writes
+        self._write_image(self._path, self._image())
 
-    def checkpoint(self, path: str) -> None:
-        """Write an image of the current state to the new directory `path`."""
-        assert not self._disk.exists(path), f"{path} exists"
-        self._disk.make_dir(path)
-        self._write_image(path)
-        self._disk.sync_dir(_parent(path))
+    def checkpoint(self, path: str) -> Callable[[], bool]:
+        """Return the function that writes an image of the current state, or of a later one that was flushed."""
+        image, writes = self._image(), self._writes
+        self._flushed_writes = writes  # in RocksDB each checkpoint begins a flush
+
+        def complete() -> bool:
+            is_exact = self._flushed_writes <= writes
+            self._write_image(path, image if is_exact else self._image())
+            return is_exact
+
+        return complete
+
+    def files(self) -> list[str]:
+        if not self._disk.exists(f"{self._path}/{IMAGE}"):
+            raise DiskFailed(f"{self._path} has no image")
+        return [f"{self._path}/{IMAGE}"]
 
     def compact_range(self, start: bytes | None, end: bytes | None) -> None:
         """Do nothing: deleted keys take no space."""
@@ -132,9 +145,11 @@ class SimEngine:
             scan.pin()
         self._scans.clear()
 
-    def _write_image(self, path: str) -> None:
-        body = msgpack.packb([part for key in self._keys for part in (key, self._values[key])])
-        data = google_crc32c.value(body).to_bytes(4, "big") + body
+    def _image(self) -> bytes:
+        body: bytes = msgpack.packb([part for key in self._keys for part in (key, self._values[key])])
+        return int(google_crc32c.value(body)).to_bytes(4, "big") + body
+
+    def _write_image(self, path: str, data: bytes) -> None:
         disk = self._disk
         if disk.exists(f"{path}/{_PARTIAL}"):
             disk.remove(f"{path}/{_PARTIAL}")

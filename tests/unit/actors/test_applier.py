@@ -3,12 +3,14 @@
 import itertools
 import random
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from actors.applier.actor import CONVERSION_PAUSE_MS, REPORT_DELAY_MS, REPORT_ENTRIES, ApplierActor
+from actors.applier.maintenance import BACKGROUND_ATTEMPTS
 from actors.applier.pace import BUSY_MS
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SpawnHelper
@@ -64,6 +66,7 @@ from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import STATE_KEY, unpack_state
 
 MEMBER = MemberId(0xA1)
 OTHER = MemberId(0xB2)
@@ -407,13 +410,26 @@ def test_snapshot_opens_as_a_store_at_its_index(node: Node) -> None:
     node.turn(BuildSnapshot(name="s1"))
     node.apply(node.puts(b"c"))
     (built,) = sent(node.run_background(), SnapshotBuilt)
-    assert (built.name, built.index, built.term) == ("s1", 3, 2)
-    engine = RocksEngine(node.root, "snapshots/s1", StorageConfig())
-    assert engine.get(b"kc") is not None
+    assert (built.name, built.index, built.term) == ("s1", 2, 2)
+    engine = RocksEngine(node.root, "snapshots/s1", StorageConfig(), read_only=True)
+    assert (engine.get(b"kb") is None, engine.get(b"kc") is None) == (False, True)
     engine.close()
     node.turn(DropSnapshot(name="s1"))
     node.run_background()
     assert not (node.root / "snapshots" / "s1").exists()
+
+
+def test_checkpoint_that_is_always_overtaken_ends_while_the_writes_wait(node: Node) -> None:
+    node.turn(BuildSnapshot(name="s1"))
+    built: list[SnapshotBuilt] = []
+    for _ in range(BACKGROUND_ATTEMPTS):
+        assert not built
+        node.apply(node.puts(b"a"))
+        node.actor.store.engine.flush()
+        built += sent(node.run_background(), SnapshotBuilt)
+    with closing(RocksEngine(node.root, "snapshots/s1", StorageConfig(), read_only=True)) as engine:
+        assert [each.index for each in built] == [unpack_state(engine.get(STATE_KEY)).applied] == [node.index]
+    assert not node.background
 
 
 EXPORTER_STARTED = ActorStarted(actor="snapshot_exporter", incarnation=Incarnation(9))
@@ -425,11 +441,11 @@ EXPORT_ENDS = [
 
 
 @pytest.mark.parametrize("end", EXPORT_ENDS, ids=lambda end: end.kind)
-@pytest.mark.parametrize("is_flushed", [False, True])
-def test_ended_export_leaves_no_checkpoint_and_no_helper(node: Node, end: Message, is_flushed: bool) -> None:
+@pytest.mark.parametrize("is_built", [False, True])
+def test_ended_export_leaves_no_checkpoint_and_no_helper(node: Node, end: Message, is_built: bool) -> None:
     export = ExportSnapshot(name="export-1", pieces=1)
     assert SpawnHelper("snapshot_exporter") in node.turn(export, EXPORTER_STARTED)
-    if is_flushed:
+    if is_built:
         assert sent(node.run_background(), ExportSnapshot) == [export]
     effects = node.turn(end)
     if sent(effects, DropExport):

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Iterable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,6 +22,7 @@ from protocol.message import Message
 from protocol.messages import peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from storage.engine.engine import Engine
 from storage.snapshot_dirs import partial_path, snapshot_path, stage_path
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -45,12 +47,13 @@ class Transfer:
         self.now = Millis(1000)
         self.from_disk, self.to_disk = SimDisk(random.Random(seed)), SimDisk(random.Random(seed + 1))
         self.from_disk.make_dir(snapshot_path("s"))
-        for name, data in CONTENT.items():
+        for name, data in {**CONTENT, "000008.sst": b"of a merge that has not ended"}.items():
             file = self.from_disk.open(f"{snapshot_path('s')}/{name}", create=True)
             file.write_at(0, data)
             file.sync()
         arguments = {"to": FOLLOWER, "name": "s", "index": Index(70), "term": Term(4), "configuration": b"who"}
-        self.sender = SnapshotSender(identity(LEADER), self.from_disk, dict(arguments))
+        checkpoint = Mock(Engine, files=lambda: [f"{snapshot_path('s')}/{name}" for name in CONTENT])
+        self.sender = SnapshotSender(identity(LEADER), self.from_disk, lambda _path: checkpoint, dict(arguments))
         self.sender.start(self.now)
         self.receiver: SnapshotReceiver | None = None
         self.staged: list[raft_applier.SnapshotStaged] = []

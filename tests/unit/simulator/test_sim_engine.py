@@ -44,14 +44,3 @@ def test_power_cut_during_flush_leaves_old_or_new_image(operations: int, seed: i
     left = rows(SimEngine(disk, "store"))
     new = [(b"a", b"2" * 2000), (b"b", b"3")]
     assert left == new or (not completed and left == [(b"a", b"1" * 2000)])
-
-
-def test_completed_checkpoint_survives_crash() -> None:
-    disk = SimDisk(random.Random(1))
-    engine = SimEngine(disk, "store")
-    engine.write([(b"a", b"1")])
-    disk.make_dir("snapshots")
-    disk.sync_dir(".")
-    engine.checkpoint("snapshots/s1")
-    disk.crash()
-    assert rows(SimEngine(disk, "snapshots/s1")) == [(b"a", b"1")]
