@@ -83,8 +83,6 @@ its limits, and one wake-up of raft per entry would be the largest cost of a sin
 
 CONVERSION_PAUSE_MS: Final = 3
 """Time between two slices of a conversion. Without it RocksDB would fall behind, and then stop all writes."""
-WALKED_PER_WRITTEN: Final = 2
-"""A compaction that has walked fewer revisions for each that was written meanwhile is behind: the store would grow."""
 COMPACTION_SLICES_PER_FLUSH: Final = 5000
 """A crash loses this much of a compaction: a few seconds. Its deletions are so small that they fill no memtable."""
 
@@ -577,8 +575,9 @@ class ApplierActor:
         return needed == store.compacted or store.cursor <= needed
 
     def _is_walk_behind(self, store: MvccStore) -> bool:
+        """Return whether the compaction has walked fewer revisions than were written meanwhile: the store grows."""
         began = self._walk_began
-        return began is not None and store.cursor - began[0] < WALKED_PER_WRITTEN * (store.revision - began[1])
+        return began is not None and store.cursor - began[0] < store.revision - began[1]
 
     def _advance_compaction(self, store: MvccStore) -> list[Effect]:
         effects: list[Effect] = []

@@ -370,14 +370,16 @@ def test_compaction_takes_a_quarter_of_the_time_beside_requests_and_all_without_
         applier.turn()
 
 
-def test_compaction_is_faster_than_writes_that_never_pause(images: dict[str, Any]) -> None:
-    applier = opened(images["small values"])
+def test_compaction_keeps_pace_with_writes_that_overload_the_member(images: dict[str, Any]) -> None:
+    applier, puts = opened(images["small values"]), 500
+    applier.engine.read_factor = COLD_FACTOR
     applier.compact()
     revision, began_us = applier.store.revision, applier.engine.work_us
     while applier.store.compacting:
-        applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"/%04d" % number) for number in range(200)])
+        first = applier.store.revision
+        applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"new%06d" % (first + number)) for number in range(puts)])
         applier.now = Millis((applier.engine.work_us - began_us) // 1000)
-    assert applier.store.revision - revision <= revision // 2 + 4 * 200, "two for each, a few turns later"
+        assert applier.store.revision - revision <= revision + 4 * puts, "one for each, a few turns later"
 
 
 def test_compaction_that_is_behind_adds_little_to_a_turn_with_few_writes(images: dict[str, Any]) -> None:
