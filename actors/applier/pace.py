@@ -28,6 +28,8 @@ BEHIND_FACTOR: Final = 8
 """Work that is behind the writes gets up to this many times the time that they have taken."""
 TURN_S_MAX: Final = 0.02
 """Limit for the slices of one turn, unless work is behind: an overloaded member has too few turns for it."""
+BEHIND_EXTRA_S_MAX: Final = 0.1
+"""Then they take at most so much longer than the turn's entries, or one large entry would stop requests for seconds."""
 REST_MS_MAX: Final = 100
 WATCHER_SLICES_MAX: Final = 4
 
@@ -112,7 +114,7 @@ class Pace:
         """Return the time after which this turn begins no further slice."""
         for kind in self._kinds:
             if kind.is_behind(store) and kind.has_work(store):
-                return BEHIND_FACTOR * self._applied_s
+                return min(BEHIND_FACTOR * self._applied_s, self._applied_s + BEHIND_EXTRA_S_MAX)
         return min(self._applied_s, TURN_S_MAX)
 
     def _next_kind(self, store: MvccStore, now: Millis) -> BulkWork | None:

@@ -391,6 +391,16 @@ def test_compaction_that_is_behind_adds_little_to_a_turn_with_few_writes(images:
     assert max(applier.write(CommandKind.PUT, rpc.PutRequest(key=b"other")) for _ in range(4)) <= TURN_US_MAX
 
 
+def test_compaction_that_is_behind_does_not_multiply_a_long_turn(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    entries = [[rpc.PutRequest(key=b"new%d/%d" % (entry, number)) for number in range(1000)] for entry in range(8)]
+    applier.engine.read_factor = COLD_FACTOR
+    applier.compact()
+    applier.turn()
+    alone_us, *_, with_slices_us = sorted(applier.write(CommandKind.PUT, *puts) for puts in entries)
+    assert 2 * alone_us < with_slices_us <= 2 * alone_us + 100_000 + 3 * TURN_US_MAX
+
+
 def test_watcher_catches_up_with_writes_of_more_than_a_slice_in_each_turn(images: dict[str, Any]) -> None:
     applier = opened(images["pods"])
     main, puts = Revision(2), [rpc.PutRequest(key=b"/%04d" % number, value=bytes(6000)) for number in range(100)]
