@@ -264,9 +264,8 @@ class PosixDisk:
             raise _failed("remove", self.root / path, error) from error
 
     def _target(self, path: str) -> Path:
-        """Return the path of a directory. It can be a link to a directory that does not exist yet."""
-        full = self.root / path
-        return full.resolve() if full.is_symlink() else full
+        """Return the path of a directory. It or a parent can be a link to a directory that does not exist yet."""
+        return (self.root / path).resolve()
 
     def sync_dir(self, path: str) -> None:
         """Make the names in a directory durable, and those of the directories to which it has links."""

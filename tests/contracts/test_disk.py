@@ -34,6 +34,13 @@ def test_open_of_missing_file_fails_with_its_path(disk: Disk) -> None:
         disk.open("nowhere")
 
 
+@pytest.mark.parametrize("path", ["link", "link/below"])
+def test_directory_is_made_behind_link_whose_target_is_missing(tmp_path: Path, path: str) -> None:
+    (tmp_path / "link").symlink_to(tmp_path / "elsewhere")
+    PosixDisk(tmp_path).make_dir(path)
+    assert (tmp_path / path).is_dir()
+
+
 def test_allocation_extends_with_zeros_and_keeps_content(disk: Disk) -> None:
     file = disk.open("f", create=True)
     file.write_at(0, b"abc")
