@@ -1,6 +1,9 @@
 """Queues of calls, and the batches in which they travel to raft and the applier.
 
 Calls that fit into one batch travel in the order of their arrival. If more wait, their clients take turns.
+
+Under overload the writes wait here, not in the log, and those that have lost half of their time are refused. Otherwise
+the member would apply only writes whose clients have given up.
 """
 
 from collections import deque
@@ -19,6 +22,8 @@ from protocol.types import Incarnation, Index, Millis
 
 BATCH_STALL_MS: Final = 50
 """A full batcher sends again when it has received no answer for this time, because its batches may be lost."""
+FULL_STALL_MS: Final = 1000
+"""The same if it has as much in the log as full batches would hold: more would only time out behind a slow applier."""
 UNANSWERED_BATCHES_MAX: Final = 128
 """A stalled batcher sends no more than this many batches without an answer: the receiver may only be slow."""
 RETRY_MS: Final = 20
@@ -163,10 +168,10 @@ class Batcher:
         # Decided once a turn, so that a second batch can follow a full one.
         is_delaying = self._is_for_log and self.waiting < self.unanswered
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
-            stalls_at = Millis(self._progress_at + BATCH_STALL_MS)
+            stalls_at = Millis(self._progress_at + self._stall_ms())
             if now < stalls_at and (is_delaying or len(self.inflight) >= self._inflight_max):
                 return stalls_at
-            calls = self._take()
+            calls = self._take(now)
             if calls:
                 batch = self._numbers.new_batch(calls, now)
                 self.inflight[batch.number] = batch
@@ -176,7 +181,11 @@ class Batcher:
                 self._send(batch)
         return None
 
-    def _take(self) -> list[Call]:
+    def _stall_ms(self) -> int:
+        full_batches = max(self.unanswered_bytes // BATCH_BYTES_MAX, self.unanswered // self._calls_max)
+        return FULL_STALL_MS if self._is_for_log and full_batches >= self._inflight_max else BATCH_STALL_MS
+
+    def _take(self, now: Millis) -> list[Call]:
         arrived: list[Call] = []
         size = 0
         for call in self._queue:
@@ -195,6 +204,8 @@ class Batcher:
             if chosen and size + len(backlog.peek().request) > BATCH_BYTES_MAX:
                 break
             call = backlog.popleft()
+            if self._is_for_log and call.is_open and now > call.half_time and not call.can_take_effect:
+                self._calls.evict(call)
             if call.is_open:
                 chosen.append(call)
                 size += len(call.request)

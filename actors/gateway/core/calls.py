@@ -63,6 +63,8 @@ class Call:
         self.is_open = False
         self.is_finished = False
         self.bucket = 0
+        self.half_time = 0
+        """When half of the time for its current step is over."""
         self.steps: Steps | None = None
         """Gets the answer to the current step, instead of the caller."""
         self.begin_again: Callable[[Call], None] | None = None
@@ -109,7 +111,7 @@ class Calls:
         self._timeout_ms = TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
         self._calls_max = config.limits.max_pending_requests
         self._bytes_max = config.limits.max_pending_bytes
-        self._limit: SharedLimit[Call] = SharedLimit(self._calls_max * self._bytes_max, self._evict)
+        self._limit: SharedLimit[Call] = SharedLimit(self._calls_max * self._bytes_max, self.evict)
         """A call counts with its part of the calls or of the bytes, whichever is larger."""
         self._of_clients: dict[int, Call] = {}
         self._buckets: dict[int, dict[Call, ErrorCode]] = {}
@@ -148,6 +150,7 @@ class Calls:
             self._expire_at(call, now + timeout_ms, ErrorCode.TIMEOUT)
 
     def _expire_at(self, call: Call, due: int, code: ErrorCode) -> None:
+        call.half_time = (self.scheduler.now + due) // 2
         call.bucket = bucket = -(-due // BUCKET_MS)
         waiting = self._buckets.get(bucket)
         if waiting is None:
@@ -248,10 +251,10 @@ class Calls:
     def all_open(self) -> list[Call]:
         return [call for bucket in self._buckets.values() for call in bucket if call.is_open]
 
-    def _evict(self, call: Call) -> None:
+    def evict(self, call: Call) -> None:
         """Let a call that has lost its place expire in this turn.
 
-        It is not finished here, because its `on_answer` would run within another client's `open`.
+        It is not finished here, because its `on_answer` would run within another client's `open`, or within a batcher.
         """
         self.close(call)
         self._expire_at(call, 0, ErrorCode.TIMEOUT if call.can_take_effect else ErrorCode.TOO_MANY_REQUESTS)

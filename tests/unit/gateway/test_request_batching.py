@@ -1,6 +1,8 @@
 """Batches of the gateway: size, order, limits in flight, refusals and losses."""
 
+from collections import Counter, deque
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -23,7 +25,7 @@ from core_parts import (
 )
 
 from actors.gateway.actor import Gateway
-from actors.gateway.core.batches import BATCH_STALL_MS, UNANSWERED_BATCHES_MAX
+from actors.gateway.core.batches import BATCH_STALL_MS, FULL_STALL_MS, UNANSWERED_BATCHES_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch
@@ -116,6 +118,36 @@ def test_full_batcher_sends_again_after_stall_time(gateway: Gateway) -> None:
     assert due is not None
     assert due <= 60
     assert len(turn(gateway, 60)) == 1
+
+
+def test_batcher_that_has_lost_full_batches_sends_again_after_a_second(gateway: Gateway) -> None:
+    for call_id in range(9):
+        ask(gateway, call_id, "Put", put(b"large", bytes(BATCH_BYTES_MAX)))
+    assert len(turn(gateway)) == 8
+    assert turn(gateway, FULL_STALL_MS - 1) == []
+    assert len(turn(gateway, FULL_STALL_MS)) == 1
+
+
+@pytest.mark.parametrize(("value_bytes", "offered", "capacity"), [(16_000, 1000, 300), (10, 5000, 2500)])
+@pytest.mark.parametrize("turn_ms", [100, 700])
+def test_overloaded_member_answers_what_it_applies(
+    gateway: Gateway, value_bytes: int, offered: int, capacity: int, turn_ms: int
+) -> None:
+    """More writes arrive each second than the applier's capacity. The others are refused; none times out."""
+    log: deque[tuple[int, int]] = deque()
+    body, ids, seconds, credit = put(b"key", bytes(value_bytes)), count(), 20, 0
+    for now in range(0, 1000 * seconds, 50):
+        for _ in range(offered // 20):
+            ask(gateway, next(ids), "Put", body, now=now)
+        credit += capacity // 20
+        while now % turn_ms == 0 and log and log[0][1] <= credit:
+            number, calls = log.popleft()
+            credit -= calls
+            gateway.handle(applied(number, *[0] * calls), Source("applier"), Millis(now))
+        log += [(sent.batch_number, len(decode_batch(sent.data).commands)) for sent in turn(gateway, now)]
+    codes = Counter(code for _, code, _ in gateway.answers)
+    assert set(codes) == {ErrorCode.OK, ErrorCode.TOO_MANY_REQUESTS}
+    assert codes[ErrorCode.OK] > 0.9 * capacity * seconds
 
 
 @pytest.mark.parametrize("serializable", [False, True])
