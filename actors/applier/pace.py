@@ -31,7 +31,8 @@ TURN_S_MAX: Final = 0.02
 BEHIND_EXTRA_S_MAX: Final = 0.1
 """Then they take at most so much longer than the turn's entries, or one large entry would stop requests for seconds."""
 REST_MS_MAX: Final = 100
-WATCHER_SLICES_MAX: Final = 4
+WATCHER_SLICES_MAX: Final = 32
+"""What a watch stream takes at once (`actors.gateway.core.streams.BURST_BYTES`)."""
 
 
 class BulkWork:
@@ -65,14 +66,15 @@ class Pace:
         """Whether this turn has served requests. Their answers leave only at its end."""
         self._has_given_way = False
         self._applied_s = 0.0
-        self._applied_since_watcher_s = 0.0
+        self._watcher_credit_s = 0.0
+        """What the entries of the last turn with any have taken, until a watcher has read."""
         self._busy_until = Millis(0)
 
     def served(self, now: Millis, applied_s: float) -> None:
         """Note that this turn has served requests, and has spent `applied_s` on applying entries."""
         self._has_answers = True
         self._applied_s += applied_s
-        self._applied_since_watcher_s += applied_s
+        self._watcher_credit_s = self._applied_s or self._watcher_credit_s
         self._busy_until = Millis(now + BUSY_MS)
 
     def take_watcher_slices(self) -> int:
@@ -80,7 +82,7 @@ class Pace:
 
         The gateway asks for one read after the other, so with a fixed size it would never catch up with busy writers.
         """
-        applied_s, self._applied_since_watcher_s = self._applied_since_watcher_s, 0.0
+        applied_s, self._watcher_credit_s = self._watcher_credit_s, 0.0
         return min(1 + int(BEHIND_FACTOR * applied_s / SLICE_S), WATCHER_SLICES_MAX)
 
     def end_turn(self) -> None:

@@ -33,7 +33,8 @@ TIGHT = (
     (hub, "JOB_WATCHERS_MAX", 3),
     (hub, "COST_PER_TURN", 7),
     (delivery, "ENCODED_COST_MAX", 2),
-    (streams, "HIGH_WATER_BYTES", 300),
+    (streams, "HIGH_WATER_BYTES", 200),
+    (streams, "BURST_BYTES", 300),
     (responses, "CHUNK_BYTES", 100),
 )
 """Limits that are so low that a few events reach them."""

@@ -20,6 +20,7 @@ def tighten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set limits that a few events reach: few events are published, streams are full, slices are short."""
     monkeypatch.setattr(applier_events, "TURN_EVENTS_MAX", 1)
     monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 500)
+    monkeypatch.setattr(streams, "BURST_BYTES", 500)
     monkeypatch.setattr(history, "HISTORY_ROWS_MAX", 5)
 
 

@@ -97,6 +97,7 @@ class Core:
         self.spools = ClientSpools.of(identity, disk, config.limits.max_spool_bytes)
         election_timeout_ms = config.raft.election_timeout_ms
         self.streams = StreamTable(config.limits.max_open_streams, election_timeout_ms, self.errors, self.scheduler)
+        self.streams.bursts_below_bytes = config.limits.max_pending_bytes // 8
         self.streams.identify = self.access.identify
         self.meter = self.streams.meter = calls.meter
         self.batch_numbers = numbers = BatchNumbers(identity)

@@ -37,6 +37,11 @@ NO_LEADER_TIMEOUTS: Final = 3
 
 HIGH_WATER_BYTES: Final = 1024 * 1024
 """A service pauses when a stream has this many unsent bytes."""
+BURST_BYTES: Final = 8 * 1024 * 1024
+"""A watch stream pauses only here, unless all streams together have an eighth of the memory for clients.
+
+The events of a busy turn arrive together. A watcher that had to read them from the log would fall further behind.
+"""
 STREAM_UNSENT_BYTES_MAX: Final = 16 * 1024 * 1024
 """A stream is aborted if its client sends a request while more than this is unsent."""
 ALL_UNSENT_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -109,6 +114,7 @@ class Stream:
         "document",
         "events",
         "handler",
+        "has_bursts",
         "head",
         "is_metered",
         "is_sending_spool",
@@ -136,6 +142,8 @@ class Stream:
         self.spools = 0
         """How many of them end with a spool."""
         self.is_sending_spool = False
+        self.has_bursts = False
+        """Whether it can have up to `BURST_BYTES` unsent."""
         self.buffered_bytes = 0
         """Taken by the connection, but not yet by the client."""
         self.outcome: ErrorCode | None = None
@@ -240,9 +248,12 @@ class Stream:
     def is_writable(self) -> bool:
         """Whether the unsent bytes are below the limits."""
         unsent = self.outbox_bytes + self.buffered_bytes
-        if self.outcome is not None or unsent >= HIGH_WATER_BYTES or self.spools:
+        if self.outcome is not None or self.spools or (unsent and self._table.unsent_bytes >= ALL_UNSENT_BYTES_MAX):
             return False
-        return not unsent or self._table.unsent_bytes < ALL_UNSENT_BYTES_MAX
+        if unsent < HIGH_WATER_BYTES:
+            return True
+        has_room = unsent < BURST_BYTES and self._table.unsent_bytes < self._table.bursts_below_bytes
+        return self.has_bursts and has_room and not self.is_sending_spool
 
 
 Opener = Callable[[Stream, Millis], StreamHandler]
@@ -264,6 +275,8 @@ class StreamTable:
         self.dirty: list[Stream] = []
         self.paused: dict[int, None] = {}
         self.unsent_bytes = 0
+        self.bursts_below_bytes = 0
+        """With so many `unsent_bytes`, all streams pause at `HIGH_WATER_BYTES`; set by the core."""
         self._refusal_of: Callable[[StreamMethod], ErrorCode | None] = lambda _method: None
         """Returns the error code for streams of a method that is not served now; see `restrict`."""
         self.require_leader = RequireLeader(election_timeout_ms)

@@ -401,14 +401,20 @@ def test_compaction_that_is_behind_does_not_multiply_a_long_turn(images: dict[st
     assert 2 * alone_us < with_slices_us <= 2 * alone_us + 100_000 + 3 * TURN_US_MAX
 
 
-def test_watcher_catches_up_with_writes_of_more_than_a_slice_in_each_turn(images: dict[str, Any]) -> None:
+def test_watcher_catches_up_with_many_writes_but_takes_little_beside_few(
+    images: dict[str, Any],
+) -> None:
     applier = opened(images["pods"])
-    main, puts = Revision(2), [rpc.PutRequest(key=b"/%04d" % number, value=bytes(6000)) for number in range(100)]
-    for _ in range(30):
+    main, puts = Revision(2), [rpc.PutRequest(key=b"/%04d" % number, value=bytes(6000)) for number in range(400)]
+    read = partial(ReadEvents, read_number=1, sub=0, ranges=((b"/", b"0"),), previous=True)
+    for _ in range(8):
         applier.write(CommandKind.PUT, *puts)
-        applier.turn(ReadEvents(read_number=1, main=main, sub=0, ranges=((b"/", b"0"),), previous=False))
+        applier.turn(read(main=main))
         main = [each for each in applier.sent if isinstance(each, EventsRead)][-1].next_main
-    assert applier.store.revision - main < 800, "it was so far behind"
+    assert main > applier.store.revision
+    for put in puts:
+        applier.write(CommandKind.PUT, put)
+    assert applier.turn(read(main=Revision(2))) <= TURN_US_MAX
 
 
 def test_long_read_gets_several_slices_beside_writes_that_never_pause(images: dict[str, Any]) -> None:

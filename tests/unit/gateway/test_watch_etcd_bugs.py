@@ -26,6 +26,7 @@ def mains(client: WatchClient, watch_id: int = 0) -> list[int]:
 def test_17529_watchers_of_a_slow_stream_lose_no_events(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of 300 watchers gets all events, or is cancelled by the compaction."""
     monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 4000)
+    monkeypatch.setattr(streams, "BURST_BYTES", 4000)
     monkeypatch.setattr(history, "HISTORY_ROWS_MAX", 4)
     client, other = world.connect(), world.connect()
     for _ in range(300):

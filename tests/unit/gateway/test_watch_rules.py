@@ -517,6 +517,7 @@ def test_watchers_over_the_limit_are_refused(world: WatchWorld) -> None:
 @pytest.mark.sources
 def test_slow_client_does_not_delay_others(world: WatchWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 2000)
+    monkeypatch.setattr(streams, "BURST_BYTES", 2000)
     slow, quick = watching(world, b"k"), watching(world, b"k")
     for _ in range(50):
         world.put(b"k", bytes(500))
@@ -531,11 +532,25 @@ def test_slow_client_does_not_delay_others(world: WatchWorld, monkeypatch: pytes
     assert received(slow) == received(quick)
 
 
+@pytest.mark.parametrize(("clients", "behind"), [(1, False), (12, True)])
+def test_burst_of_events_leaves_watchers_synced_while_there_is_memory(
+    world: WatchWorld, clients: int, *, behind: bool
+) -> None:
+    watchers = [watching(world, b"k") for _ in range(clients)]
+    for _ in range(12):
+        world.put(b"k", bytes(500_000))
+        world.settle(reading=False)
+    assert world.hub.slow == (clients if behind else 0)
+    world.settle()
+    assert [len(received(each)) for each in watchers] == [12] * clients
+
+
 @pytest.mark.sources
 def test_slow_watcher_is_cancelled_if_its_events_are_compacted(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "HIGH_WATER_BYTES", 1000)
+    monkeypatch.setattr(streams, "BURST_BYTES", 1000)
     slow, quick = watching(world, b"k"), watching(world, b"k")
     for _ in range(30):
         world.put(b"k", bytes(500))
