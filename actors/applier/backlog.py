@@ -16,7 +16,7 @@ from actors.runtime.effects import Effect, Log, Send
 from protocol.entries import LOG_START, Entry, LogPosition
 from protocol.errors import DiskFailed
 from protocol.messages.raft_applier import BacklogRead, DropBacklog, ReadBacklog
-from protocol.types import Index
+from protocol.types import Index, MemberId
 from raft.follower import ENTRY_OVERHEAD_BYTES
 from storage.engine.disk import Disk
 from storage.snapshot_dirs import snapshot_path
@@ -24,6 +24,8 @@ from storage.spool import FREE_BYTES_MIN
 from storage.wal.format import Frame, pack_frame, read_frame, unpack_frame
 
 BLOCK_BYTES: Final = 1 << 20
+READ_BYTES_MAX: Final = 24 << 20
+"""A read has a block, or twice what was written since the follower's last read: long turns would outrun it."""
 LIMIT_BYTES_MIN: Final = 1 << 30
 """Above this, a backlog is at most as large as the store: a follower that is further behind cannot catch up."""
 
@@ -51,6 +53,8 @@ class Backlog:
         self._tail: list[Entry] = []
         """The entries after `_previous`, which are in no file yet."""
         self._tail_bytes = 0
+        self._written_since_read: dict[MemberId, int] = {}
+        """Bytes, by follower."""
 
     def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
         handlers.add(ReadBacklog, self._on_read)
@@ -85,32 +89,42 @@ class Backlog:
         with closing(self._disk.open(self._path(block), create=True)) as file:
             file.write_at(0, data)
         self._blocks.append(block)
+        for follower in self._written_since_read:
+            self._written_since_read[follower] += len(data)
         self._size_bytes += len(data)
         self._previous, self._tail, self._tail_bytes = self._tail[-1].position, [], 0
 
     def _on_read(self, message: ReadBacklog) -> list[Effect]:
         blocks = self._blocks
         effects: list[Effect] = []
+        wanted_bytes = min(2 * self._written_since_read.get(message.follower, 0), READ_BYTES_MAX)
+        self._written_since_read[message.follower] = 0
         try:
             while blocks and blocks[0].last <= message.needed_after:
                 self._disk.remove(self._path(blocks[0]))
                 self._size_bytes -= blocks.pop(0).size_bytes
-            previous, entries = self._block_after(message.after)
+            previous, entries = self._blocks_after(message.after, wanted_bytes)
         except DiskFailed as error:
             effects, previous, entries = self._give_up(str(error)), LOG_START, ()
         kept = entries if previous.index <= message.after else ()
         return [*effects, Send("raft", BacklogRead(follower=message.follower, previous=previous, entries=kept))]
 
-    def _block_after(self, index: Index) -> tuple[LogPosition, tuple[Entry, ...]]:
-        number = bisect_right(self._blocks, index, key=lambda block: block.last)
-        if number == len(self._blocks):
+    def _blocks_after(self, index: Index, wanted_bytes: int) -> tuple[LogPosition, tuple[Entry, ...]]:
+        first = bisect_right(self._blocks, index, key=lambda block: block.last)
+        if first == len(self._blocks):
             return self._previous, tuple(self._tail)
-        block = self._blocks[number]
-        with closing(self._disk.open(self._path(block))) as file:
-            frame = read_frame(file.read_at(0, block.size_bytes), 0, 0)
-        if frame is None:
-            raise DiskFailed(f"{self._path(block)} is damaged")
-        return block.previous, unpack_frame(frame.payload).entries
+        entries: list[Entry] = []
+        size = 0
+        for block in self._blocks[first:]:
+            with closing(self._disk.open(self._path(block))) as file:
+                frame = read_frame(file.read_at(0, block.size_bytes), 0, 0)
+            if frame is None:
+                raise DiskFailed(f"{self._path(block)} is damaged")
+            entries += unpack_frame(frame.payload).entries
+            size += block.size_bytes
+            if size >= wanted_bytes:
+                break
+        return self._blocks[first].previous, tuple(entries)
 
     def _path(self, block: Block) -> str:
         assert self.name is not None, "entries are kept"
@@ -122,4 +136,5 @@ class Backlog:
     def _drop(self) -> list[Effect]:
         name, self.name = self.name, None
         self._blocks, self._size_bytes, self._tail, self._tail_bytes = [], 0, [], 0
+        self._written_since_read = {}
         return [] if name is None else self._delete(name)

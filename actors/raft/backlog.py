@@ -2,7 +2,7 @@
 
 Each of them has a window: a `Log` that slides over the backlog. As `Progress.backlog` it is the source of ordinary
 appends, so a follower knows nothing of all this.
-Invariants: a window has only committed entries, and about `max_inflight_bytes` of them; it does not begin after the
+Invariants: a window has only committed entries, at most `max_inflight_bytes` and one read; it does not begin after the
 snapshot or the last entry that the follower has acknowledged, whichever is later.
 """
 

@@ -166,7 +166,7 @@ class ReadBacklog(LocalMessage):
 
 
 class BacklogRead(LocalMessage):
-    """A block of entries after `previous`, with the requested one among them; empty if the backlog was given up."""
+    """Entries after `previous`, with the requested one among them; empty if the backlog was given up."""
 
     follower: MemberId
     previous: LogPosition
