@@ -126,6 +126,8 @@ class Batcher:
         self._backlog: FairQueue[Call] = FairQueue()
         """The calls that did not fit into the last batch."""
         self._progress_at = Millis(0)
+        self._full_at = Millis(0)
+        """When calls last had to wait because too many batches were in flight."""
         self._scheduler = calls.scheduler
         self._hook = TurnHook(calls.scheduler, self._send_batches)
         self._timer = Timer(calls.scheduler)
@@ -169,9 +171,11 @@ class Batcher:
         is_delaying = self._is_for_log and self.waiting < self.unanswered
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
             stalls_at = Millis(self._progress_at + self._stall_ms())
-            if now < stalls_at and (is_delaying or len(self.inflight) >= self._inflight_max):
+            is_full = len(self.inflight) >= self._inflight_max
+            if now < stalls_at and (is_delaying or is_full):
+                self._full_at = now if is_full else self._full_at
                 return stalls_at
-            calls = self._take(now)
+            calls = self._take()
             if calls:
                 batch = self._numbers.new_batch(calls, now)
                 self.inflight[batch.number] = batch
@@ -185,7 +189,12 @@ class Batcher:
         full_batches = max(self.unanswered_bytes // BATCH_BYTES_MAX, self.unanswered // self._calls_max)
         return FULL_STALL_MS if self._is_for_log and full_batches >= self._inflight_max else BATCH_STALL_MS
 
-    def _take(self, now: Millis) -> list[Call]:
+    def _can_refuse(self, call: Call) -> bool:
+        """Not the gateway's own calls, which clean up, nor those whose repetition would overtake later ones."""
+        is_unsent_write = self._is_for_log and call.is_open and not call.can_take_effect
+        return is_unsent_write and call.id is not None and not call.credentials.holder.has_one_queue
+
+    def _take(self) -> list[Call]:
         arrived: list[Call] = []
         size = 0
         for call in self._queue:
@@ -204,7 +213,7 @@ class Batcher:
             if chosen and size + len(backlog.peek().request) > BATCH_BYTES_MAX:
                 break
             call = backlog.popleft()
-            if self._is_for_log and call.is_open and now > call.half_time and not call.can_take_effect:
+            if call.half_time < self._full_at and self._can_refuse(call):
                 self._calls.evict(call)
             if call.is_open:
                 chosen.append(call)

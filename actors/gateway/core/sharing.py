@@ -36,6 +36,7 @@ class Holder:
         "address",
         "common_name",
         "group",
+        "has_one_queue",
         "id",
         "in_bytes",
         "is_stranger",
@@ -60,6 +61,8 @@ class Holder:
         self.common_name = common_name
         self.is_stranger = True
         """Whether the client has made no call yet, or none with valid credentials while authentication is enabled."""
+        self.has_one_queue = False
+        """As over ZeroMQ: its writes keep their order, and what its streams have not read counts together."""
         self.user = ""
         self.group: Path = (None, address, self.second)
         """The same for connections that cannot be told apart."""

@@ -42,7 +42,7 @@ BURST_BYTES: Final = 8 * 1024 * 1024
 
 The events of a busy turn arrive together. A watcher that had to read them from the log would fall further behind.
 """
-STREAM_UNSENT_BYTES_MAX: Final = 16 * 1024 * 1024
+STREAM_UNSENT_BYTES_MAX: Final = BURST_BYTES + 16 * 1024 * 1024
 """A stream is aborted if its client sends a request while more than this is unsent."""
 ALL_UNSENT_BYTES_MAX: Final = 256 * 1024 * 1024
 """Unsent bytes of all streams of a gateway."""

@@ -11,7 +11,7 @@ from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 from actd import AsyncClient, Client, ClientClosed, RequestRefused, WatchCompacted, WatchEvent, calls
 from actd.calls import WATCH_METHOD
 from actd.watch import WatchQueue
-from actors.gateway.core.streams import BURST_BYTES
+from actors.gateway.core.streams import HIGH_WATER_BYTES
 from protocol.errors import ErrorCode
 from protocol.messages.client import (
     STREAM_TAKEN_STEP_BYTES,
@@ -181,12 +181,12 @@ def test_watch_resumes_after_restarts_without_gap_or_repetition(client: Client, 
 def test_slow_reader_gets_all_events_in_bounded_memory(client: Client, node: SingleNode) -> None:
     """Events that are not read wait at the server."""
     with client.watch("k") as watch:
-        count = 120
+        count = 60
         for number in range(count):
             client.put("k", b"%03d" % number + bytes(100_000))
         wait_until(lambda: node.on_loop(lambda: node.core.watch.hub.slow) == 1, TIMEOUT_S, "the watch is behind")
         waiting = sum(len(event.value) for event, _, _ in watch._queue.items)
-        assert waiting < BURST_BYTES + STREAM_TAKEN_STEP_BYTES + 300_000
+        assert waiting < HIGH_WATER_BYTES + STREAM_TAKEN_STEP_BYTES + 300_000
 
         values = [fields_of(watch.next(TIMEOUT_S))[2][:3] for _ in range(count)]
 

@@ -26,13 +26,14 @@ from core_parts import (
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.batches import BATCH_STALL_MS, FULL_STALL_MS, UNANSWERED_BATCHES_MAX
+from actors.gateway.core.sharing import NODE
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages import gateway_raft, raft_applier, raft_wal
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Incarnation, Millis
+from protocol.types import NO_MEMBER, Incarnation, Millis
 
 
 @pytest.fixture
@@ -148,6 +149,27 @@ def test_overloaded_member_answers_what_it_applies(
     codes = Counter(code for _, code, _ in gateway.answers)
     assert set(codes) == {ErrorCode.OK, ErrorCode.TOO_MANY_REQUESTS}
     assert codes[ErrorCode.OK] > 0.9 * capacity * seconds
+
+
+def test_writes_that_have_only_waited_for_a_leader_are_not_refused(gateway: Gateway) -> None:
+    lead(gateway, 2, NO_MEMBER)
+    for call_id in range(3):
+        ask(gateway, call_id, "Put", put(b"large", bytes(BATCH_BYTES_MAX)))
+    assert turn(gateway, 4000) == []
+    lead(gateway, 3)
+    assert len(turn(gateway, 4000)) == 3
+
+
+@pytest.mark.parametrize("has_one_queue", [False, True])
+def test_late_write_is_refused_unless_its_order_matters(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch, *, has_one_queue: bool
+) -> None:
+    monkeypatch.setattr(NODE, "has_one_queue", has_one_queue)
+    for call_id in range(10):
+        ask(gateway, call_id, "Put", put(b"large", bytes(BATCH_BYTES_MAX)))
+    for batch in turn(gateway) + turn(gateway, 4000):
+        gateway.handle(applied(batch.batch_number, 0), Source("applier"), Millis(4000))
+    assert len(turn(gateway, 4000)) == has_one_queue
 
 
 @pytest.mark.parametrize("serializable", [False, True])

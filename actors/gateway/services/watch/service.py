@@ -237,7 +237,7 @@ class WatchStream:
 
     def __init__(self, service: WatchService, stream: Stream) -> None:
         self.stream = stream
-        stream.has_bursts = True
+        stream.has_bursts = not stream.head.credentials.holder.has_one_queue
         self.behind: dict[Watcher, None] = {}
         self.lagging: dict[Watcher, None] = {}
         self._service = service

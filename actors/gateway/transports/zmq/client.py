@@ -91,6 +91,7 @@ class ZmqClient:
         self.name = ""
         """What the client calls itself."""
         self.holder = holder
+        self.holder.has_one_queue = True
         self.credentials = Credentials(holder=self.holder)
         self.connected_at = self.last_received_at = now
         self.bytes_sent = 0
