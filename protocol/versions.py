@@ -19,7 +19,7 @@ import msgpack
 
 from protocol.errors import Corruption, NewerVersion
 
-RELEASE: Final = "0.3.0"
+RELEASE: Final = "0.4.0.dev0"
 
 Version = NewType("Version", int)
 """A cluster version: 100 times the first number of the release that has introduced it, plus the second."""
