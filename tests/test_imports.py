@@ -49,19 +49,6 @@ ZMQ_FILES = {
     "actors/gateway/transports/zmq/endpoint.py", "actd/_socket.py", "tools/request_costs.py",
 }  # fmt: skip
 
-CYCLES_LEFT = {
-    "testing.simulator.clients": "alarms history",
-    "testing.simulator.cluster": (
-        "actor_factory actor_process joining_node node peer_packets repairing_node watchdog world"
-    ),
-    "testing.simulator.faults": "injector",
-    "testing.simulator.runs": "status_lines",
-}
-"""Modules that import a module that imports them, directly or through others. Add none.
-
-These are the simulated world, its nodes and their processes, which refer to each other, but only in types. Protocols
-in their place would repeat some thirty members of `World` and `SimNode`, each with a single implementation.
-"""
 GATEWAY = "actors.gateway."
 LAYERS = ("core", "services", "apis", "transports")
 """The gateway's folders from the bottom up. Above them are only the modules that assemble it."""
@@ -151,10 +138,7 @@ def test_raft_knows_nothing_about_gateways() -> None:
 def test_no_module_imports_a_module_that_imports_it() -> None:
     """Each module can then be read after the ones that it imports; also imports that are only for types count."""
     assert modules_in_cycles({"a": {"b"}, "b": {"c"}, "c": {"b", "d"}, "d": set()}) == {"b", "c"}
-    left = {f"{package}.{name}" for package, names in CYCLES_LEFT.items() for name in names.split()}
-    found = modules_in_cycles(import_graph())
-    assert found <= left, f"new import cycle through {sorted(found - left)}"
-    assert found == left, f"remove from CYCLES_LEFT: {sorted(left - found)}"
+    assert not modules_in_cycles(import_graph())
 
 
 def test_pure_modules_import_no_io() -> None:

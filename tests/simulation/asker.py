@@ -4,7 +4,8 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from testing.simulator.clients.history import Call, SimClient
+from testing.simulator.clients.client import SimClient
+from testing.simulator.clients.history import Call
 from testing.simulator.clients.kv_workload import Request
 from testing.simulator.clients.method_table import RESPONSES
 from testing.simulator.cluster.node import SimNode

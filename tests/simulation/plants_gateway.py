@@ -19,13 +19,13 @@ from protocol.protobuf.rpc_pb2 import PutResponse
 from protocol.types import Index, Millis
 from raft.core import Raft
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node import SimNode
 
 
 def _factory_with_gateway(gateway: type[Gateway]) -> type[ProductionActorFactory]:
     class GatewayFactory(ProductionActorFactory):
-        def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
+        def make_gateway(self, node: Machine, identity: NodeIdentity) -> Actor:
             return gateway(identity, self._config, node.faulty_disk.disk)
 
     return GatewayFactory

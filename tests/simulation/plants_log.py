@@ -23,8 +23,8 @@ from storage.engine.disk import Disk, DiskFile
 from storage.wal import reader
 from storage.wal.format import FRAME_HEAD_BYTES, RawFrame, frame_head
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node import SimNode
 from testing.simulator.storage.memory_engine import SimEngine
 
 SNAPSHOTS = Nodes(
@@ -63,7 +63,7 @@ class _UnsyncedDisk:
 
 
 class _SyncsNothing(ProductionActorFactory):
-    def make_wal(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_wal(self, node: Machine, identity: NodeIdentity) -> Actor:
         return WalActor(cast("Disk", _UnsyncedDisk(node.faulty_disk)), self._config.storage, identity)
 
 
@@ -89,7 +89,7 @@ class _EarlyConfirmingWal(WalActor):
 
 
 class _AcknowledgesFirst(ProductionActorFactory):
-    def make_wal(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_wal(self, node: Machine, identity: NodeIdentity) -> Actor:
         return _EarlyConfirmingWal(node.faulty_disk, self._config.storage, identity)
 
 
@@ -143,7 +143,7 @@ class _VoteLosingWal(WalActor):
 
 
 class _ForgetsVotes(ProductionActorFactory):
-    def make_wal(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_wal(self, node: Machine, identity: NodeIdentity) -> Actor:
         return _VoteLosingWal(node.faulty_disk, self._config.storage, identity)
 
 
@@ -192,7 +192,7 @@ def accepts_torn_writes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class _NeverFlushes(ProductionActorFactory):
-    def make_applier(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         disk = node.faulty_disk
         return ApplierActor(identity, disk, lambda path: _UnflushedEngine(disk, path), self._config)
 

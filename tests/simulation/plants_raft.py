@@ -26,8 +26,8 @@ from raft.read_index import ReadIndexQueue
 from raft.roles import Role
 from testing.simulator.clients.history import Call
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.network import NetworkFaults
-from testing.simulator.cluster.node import SimNode
 from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.options import Options
@@ -43,7 +43,7 @@ BAD_NETWORK = NetworkFaults(delay_us_mean=2000, loss=0.05, duplicate=0.1, late=0
 class _CommitsAlone(ProductionActorFactory):
     """The member n2 starts as a cluster of one."""
 
-    def make_raft(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_raft(self, node: Machine, identity: NodeIdentity) -> Actor:
         if node.name == "n2":
             alone = tuple(
                 initial_member

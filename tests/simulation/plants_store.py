@@ -26,7 +26,7 @@ from storage.mvcc.guarded_put import guarded_put
 from storage.mvcc.records import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.mvcc.store import MvccStore
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.storage.memory_engine import SimEngine
 
 REST_MS = 500
@@ -48,7 +48,7 @@ def _factory_with_engine(engine: type[SimEngine], only: str = "") -> type[Produc
     """Return a factory whose appliers, or that of node `only`, use another engine."""
 
     class EngineFactory(ProductionActorFactory):
-        def make_applier(self, node: SimNode, identity: NodeIdentity) -> Actor:
+        def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
             if only and node.name != only:
                 return super().make_applier(node, identity)
             disk = node.faulty_disk
@@ -112,7 +112,7 @@ class _RepeatingApplier(ApplierActor):
 
 
 class _AppliesTwice(ProductionActorFactory):
-    def make_applier(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         disk = node.faulty_disk
         return _RepeatingApplier(identity, disk, lambda path: SimEngine(disk, path), self._config)
 
@@ -133,7 +133,7 @@ class _RevisionReusingApplier(ApplierActor):
 
 
 class _ReusesRevisions(ProductionActorFactory):
-    def make_applier(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         disk = node.faulty_disk
         return _RevisionReusingApplier(identity, disk, lambda path: SimEngine(disk, path), self._config)
 
@@ -155,7 +155,7 @@ class _RepeatingGateway(Gateway):
 class ProposesTwice(ProductionActorFactory):
     """The production actors, with gateways that propose every batch twice."""
 
-    def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_gateway(self, node: Machine, identity: NodeIdentity) -> Actor:
         """Return a gateway that proposes every batch twice."""
         return _RepeatingGateway(identity, self._config, node.faulty_disk.disk)
 
@@ -209,7 +209,7 @@ class _TombstoneLosingApplier(ApplierActor):
 
 
 class _LosesTombstones(ProductionActorFactory):
-    def make_applier(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         if node.name != "n3":
             return super().make_applier(node, identity)
         disk = node.faulty_disk
@@ -244,7 +244,7 @@ class _LateCompactingApplier(ApplierActor):
 
 
 class _CompactsLate(ProductionActorFactory):
-    def make_applier(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         if node.name != "n3":
             return super().make_applier(node, identity)
         disk = node.faulty_disk

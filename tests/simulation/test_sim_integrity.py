@@ -103,7 +103,7 @@ def test_member_with_corrupt_store_is_quarantined(table: bytes, end: bytes, numb
 def test_member_with_corrupt_store_repairs_itself_without_an_alarm(table: bytes, end: bytes, is_leader: bool) -> None:
     world = world_of(2, max_repairs=1)
     number, node = next(each for each in enumerate(world.nodes) if (each[1] is world.leader()) == is_leader)
-    node.self_repair = SelfRepair(node, {node.member})
+    node.self_repair = SelfRepair(world, node, {node.member})
     corrupt_table(world, number, table, end)
     world.run_until(world.now_us + 15 * SECOND_US)
     assert world.counts["repair_for_differs"] == world.counts["repair_new_identity"] == 1

@@ -13,7 +13,7 @@ from actors.runtime.actor import Actor
 from actors.wal import WalActor
 from protocol.node import NodeIdentity
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.settings import draw_config
 from testing.simulator.runs.auth import run_auth_seed
 from testing.simulator.runs.failures import SimulationFailed
@@ -30,7 +30,7 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 class _LosesLog(ProductionActorFactory):
     """A node starts with an empty log after each restart."""
 
-    def make_wal(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_wal(self, node: Machine, identity: NodeIdentity) -> Actor:
         return WalActor(SimDisk(random.Random(1)), self._config.storage, identity)
 
 

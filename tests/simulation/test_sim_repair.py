@@ -34,7 +34,7 @@ def started(seed: int = 1, *, seconds: int = 3, **raft: int) -> World:
     world.faults.on_node_down = lambda _node: None  # type: ignore[method-assign]
     members = {node.member for node in world.nodes}
     for node in world.nodes:
-        node.self_repair = SelfRepair(node, members)
+        node.self_repair = SelfRepair(world, node, members)
         node.boot()
     run(world, seconds)
     return world

@@ -4,7 +4,8 @@ import pytest
 
 from actors.runtime.actor import Source
 from protocol.protobuf.rpc_pb2 import RangeRequest, RangeResponse
-from testing.simulator.clients.history import Call, SimClient
+from testing.simulator.clients.client import SimClient
+from testing.simulator.clients.history import Call
 from testing.simulator.clients.kv_workload import Request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem

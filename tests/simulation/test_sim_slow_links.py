@@ -14,7 +14,7 @@ from protocol.message import Message
 from protocol.messages.raft_applier import SnapshotBuilt
 from protocol.protobuf.rpc_pb2 import PutRequest
 from storage.snapshot_dirs import SNAPSHOT_DIR, snapshot_path
-from testing.simulator.clients.history import SimClient
+from testing.simulator.clients.client import SimClient
 from testing.simulator.clients.kv_workload import write_request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import Process
@@ -199,7 +199,7 @@ def test_member_without_its_store_catches_up_with_one_snapshot(monkeypatch: pyte
     for _ in range(20):
         cluster.put(cluster.leader, 400_000)
     cluster.slow_down(8, 10)
-    follower.self_repair = SelfRepair(follower, {node.member for node in world.nodes})
+    follower.self_repair = SelfRepair(world, follower, {node.member for node in world.nodes})
     follower.lose_power("damage")
     follower.disk.remove_tree("store")
     follower.boot_if_off()

@@ -7,7 +7,7 @@ import pytest
 from config.cluster import StorageConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf.rpc_pb2 import PutRequest
-from testing.simulator.clients.history import SimClient
+from testing.simulator.clients.client import SimClient
 from testing.simulator.clients.kv_workload import write_request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node import SimNode

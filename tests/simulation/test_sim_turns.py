@@ -33,7 +33,6 @@ class SteadyCluster:
         config = draw_config(1, size, frozenset())
         faults = replace(NO_FAULTS, network=NetworkFaults(delay_us_min=300, delay_us_mean=0))
         self.world = world = World(1, config, faults, ProductionActorFactory(config))
-        world.has_own_sockets = True
         for node in world.nodes:
             node.boot()
         self.client = Asker(world, 1)

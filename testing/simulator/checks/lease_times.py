@@ -7,7 +7,7 @@ lease may live after its TTL is checked in `tests/lease_model.py`.
 
 from collections import defaultdict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from protocol.entries import EntryKind
 from protocol.message import Message
@@ -17,12 +17,10 @@ from testing.simulator.checks.log_replay import Replay
 from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.leases import FENCED_KEY
 from testing.simulator.clients.method_table import RESPONSES
+from testing.simulator.cluster.actor_process import Process
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
 from testing.simulator.runs.failures import SimulationFailed
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
 
 CLOCK_RESOLUTION_US: Final = 2_000
 """Machines count milliseconds."""
@@ -31,19 +29,21 @@ CLOCK_RESOLUTION_US: Final = 2_000
 class LogTimes:
     """When each lease upkeep entry was first written, and when each entry was first known to be committed."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self.written: dict[tuple[int, int], tuple[int, SimNode]] = {}
         """By index and term: time and node of the first write. That node is the leader."""
         self.committed_us: dict[int, int] = {}
         world.listeners.append(self.on_message)
 
-    def on_message(self, process: "Process", message: Message) -> None:
+    def on_message(self, process: Process, message: Message) -> None:
         """Record the times of a local message that is sent."""
         if isinstance(message, PersistEntries):
             for entry in message.entries:
                 if entry.kind == EntryKind.LEASE_UPKEEP:
-                    self.written.setdefault((entry.index, entry.term), (self._world.now_us, process.node))
+                    self.written.setdefault(
+                        (entry.index, entry.term), (self._world.now_us, self._world.node_of(process))
+                    )
         elif isinstance(message, ApplyEntries):
             for entry in message.entries:
                 self.committed_us.setdefault(entry.index, self._world.now_us)
@@ -60,7 +60,7 @@ class Promise:
 class LeaseChecker:
     """Checks all lease calls of a run."""
 
-    def __init__(self, world: "World", times: LogTimes, replay: Replay) -> None:
+    def __init__(self, world: World, times: LogTimes, replay: Replay) -> None:
         self._world = world
         self._times = times
         self._replay = replay
@@ -132,7 +132,7 @@ class LeaseChecker:
                     )
                     raise SimulationFailed("stalled leader expires no lease", text)
 
-    def _last_stall(self, leader: "SimNode", at_us: int) -> tuple[int, int]:
+    def _last_stall(self, leader: SimNode, at_us: int) -> tuple[int, int]:
         """Return the start of the last long stall of a leader's applier, and until when it must not expire leases."""
         election_timeout_us = self._world.config.raft.election_timeout_ms * 1000
         stalls = [

@@ -7,7 +7,7 @@ linearizable list, unless it was undone.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from protocol.entries import EntryKind
 from protocol.errors import ErrorCode
@@ -18,11 +18,9 @@ from testing.simulator.checks.tracked_configurations import PlacedConfiguration
 from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.membership_administrator import may_have_been_applied
 from testing.simulator.clients.method_table import RESPONSES
+from testing.simulator.cluster.actor_process import Process
+from testing.simulator.cluster.world import World
 from testing.simulator.runs.failures import SimulationFailed
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.world import World
 
 CHANGES: Final = ("member_add", "member_remove", "member_update", "member_promote")
 
@@ -40,13 +38,13 @@ class _State:
 class WrittenTimes:
     """When each configuration was first written by any node."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self.by_entry: dict[tuple[int, int], int] = {}
         """By index and term."""
         world.listeners.append(self.on_message)
 
-    def on_message(self, _process: "Process", message: Message) -> None:
+    def on_message(self, _process: Process, message: Message) -> None:
         """Record the times of a local message that is sent."""
         if isinstance(message, PersistEntries):
             for entry in message.entries:

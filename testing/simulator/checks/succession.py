@@ -1,13 +1,11 @@
 """The rule about the gap: when the leader's process dies in a healthy cluster, the next leader needs no timeout."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raft.roles import Role
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
 from testing.simulator.runs.failures import SimulationFailed
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
 
 HEALTHY_WITHIN_TIMEOUTS: Final = 10
 """A cluster that has not recovered from its faults by then is left to the rules about liveness."""
@@ -19,7 +17,7 @@ GAP_SYNCS: Final = 50
 """Added to that, in mean durations of a sync. An election needs two syncs, but single ones are much slower."""
 
 
-def check_succession(world: "World") -> None:
+def check_succession(world: World) -> None:
     """Wait until the cluster is healthy, kill its leader's raft while the clients go on, and wait for the next leader.
 
     Raises:
@@ -42,7 +40,7 @@ def check_succession(world: "World") -> None:
         raise SimulationFailed("a new leader at once", f"none within {gap_us_max} us after the death of {found.name}")
 
 
-def _healthy_leader(world: "World") -> "SimNode | None":
+def _healthy_leader(world: World) -> SimNode | None:
     """Return the leader if all machines run, follow it and could lead, and nothing is slow."""
     leader, soon_us = world.leader(), world.now_us + BUSY_US_MAX
     if leader is None or world.network.empty_at_us() > soon_us:

@@ -5,14 +5,12 @@ again and again, because an earlier request to raise it may still be applied.
 """
 
 import random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from protocol.protobuf.rpc_pb2 import AlarmRequest, AlarmType
-from testing.simulator.clients.history import SimClient
+from testing.simulator.clients.client import SimClient
 from testing.simulator.clients.kv_workload import ObservedState, Request, Workload, write_request
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.world import World
+from testing.simulator.cluster.cluster import SimCluster
 
 NUMBER: Final = 900
 """Higher than the numbers of all other clients of a run."""
@@ -38,7 +36,7 @@ class AlarmClient(SimClient):
 
     alarm: AlarmWorkload
 
-    def __init__(self, world: "World", rng: random.Random) -> None:
+    def __init__(self, world: SimCluster, rng: random.Random) -> None:
         super().__init__(world, NUMBER, rng)
         self.alarm.member = world.initial_members[0].member
 

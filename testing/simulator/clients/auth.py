@@ -9,17 +9,16 @@ from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.services.auth.service import Authenticator
 from actors.gateway.services.auth.tokens import SimpleTokens
 from actors.gateway.services.table import METHODS
-from actors.runtime.actor import Actor, Source
+from actors.runtime.actor import Source
 from config.cluster import ClusterConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
-from protocol.node import NodeIdentity
 from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 from testing.simulator.checks.auth_model import UNIQUE_SUFFIX_BYTES
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
-from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.world import World
 
 FIRST_CALL_ID: Final = 1 << 41
@@ -87,9 +86,9 @@ class AuthActorFactory(ProductionActorFactory):
         super().__init__(config)
         self.calls: dict[int, AuthCall] = {}
 
-    def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
+    def make_authenticator(self, node: Machine) -> Authenticator:
         passwords = SimPasswords(random.Random(node.rng.getrandbits(64)))
-        return Gateway(identity, self._config, node.faulty_disk.disk, Authenticator(SimpleTokens(60_000), passwords))
+        return Authenticator(SimpleTokens(60_000), passwords)
 
     def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
         auth_call: AuthCall = call.call

@@ -9,7 +9,8 @@ from protocol.v2 import V2Read, encode_v2_read
 from storage.v2.apply import unpack_v2_response
 from storage.v2.records import INDEXES_PER_REVISION
 from testing.bursts import Bursts
-from testing.simulator.clients.history import Call, SimClient
+from testing.simulator.clients.client import SimClient
+from testing.simulator.clients.history import Call
 from testing.simulator.clients.kv_workload import Request, write_request
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.world import World

@@ -10,7 +10,8 @@ from typing import Any, Final
 from google.protobuf.message import Message as ProtoMessage
 
 from protocol.protobuf import rpc_pb2 as rpc
-from testing.simulator.clients.history import Call, SimClient
+from testing.simulator.clients.client import SimClient
+from testing.simulator.clients.history import Call
 from testing.simulator.clients.kv_workload import ObservedState, Request, Workload, write_request
 from testing.simulator.clients.method_table import RESPONSES
 

@@ -6,7 +6,7 @@ another machine only after the previous one has ended.
 """
 
 import random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from google.protobuf.message import Message as ProtoMessage
 
@@ -15,13 +15,12 @@ from protocol.node import InitialMember
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER
 from raft.membership import GIVE_UP_ELECTION_TIMEOUTS
-from testing.simulator.clients.history import Call, History, SimClient
+from testing.simulator.clients.client import SimClient
+from testing.simulator.clients.history import Call, History
 from testing.simulator.clients.kv_workload import ObservedState, Request, Workload
 from testing.simulator.clients.method_table import RESPONSES
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
 
 FIRST_CALL_ID: Final = 1 << 42
 """Higher than the ids of all other histories."""
@@ -45,7 +44,7 @@ class MemberWorkload(Workload):
 class MemberListClient(SimClient):
     """A client that requests member lists."""
 
-    def __init__(self, world: "World", number: int, rng: random.Random, history: History) -> None:
+    def __init__(self, world: World, number: int, rng: random.Random, history: History) -> None:
         super().__init__(world, number, rng)
         self.history = history
 
@@ -59,7 +58,7 @@ class MemberListClient(SimClient):
 class Administrator(MemberListClient):
     """Adds, promotes, updates, removes and replaces members, and moves the leadership."""
 
-    def __init__(self, world: "World", number: int, rng: random.Random, history: History) -> None:
+    def __init__(self, world: World, number: int, rng: random.Random, history: History) -> None:
         super().__init__(world, number, rng, history)
         election_timeout_us = world.config.raft.election_timeout_ms * 1000
         self.finishing = False
@@ -193,12 +192,12 @@ class Administrator(MemberListClient):
 
     # --- machines ----------------------------------------------------------------------------------
 
-    def _machine(self, member: Any) -> "SimNode | None":
+    def _machine(self, member: Any) -> SimNode | None:
         """Return the machine at a member's address; None if it has ended."""
         for url in member.peerURLs:
-            node = self.world.peers.node_at(url)
-            if node is not None and not node.ended:
-                return node
+            for node in self.world.nodes:
+                if node is self.world.peers.node_at(url) and not node.ended:
+                    return node
         return None
 
     def _reconcile_machines(self, members: list[Any]) -> None:

@@ -1,28 +1,22 @@
-"""Clients with one stream each: they read slowly, lose their member, and open the next stream at another one.
-
-They are created by the actor factory, so that runs without them do not change.
-"""
+"""Clients with one stream each: they read slowly, lose their member, and open the next stream at another one."""
 
 import random
 from abc import ABC, abstractmethod
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.streams import StreamHead
-from actors.runtime.actor import Actor, Source
+from actors.runtime.actor import Source
 from config.cluster import ClusterConfig
 from protocol.errors import ErrorCode
-from protocol.node import NodeIdentity
 from protocol.types import Millis
 from storage.spool import SpoolUnreadable, part_of
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
 
 FIRST_CALL_ID: Final = 1 << 40
 """Higher than the ids of all histories."""
@@ -43,12 +37,6 @@ class StreamActorFactory(ProductionActorFactory):
     def __init__(self, config: ClusterConfig, stream_clients: "StreamClients[Any]") -> None:
         super().__init__(config)
         self.stream_clients = stream_clients
-
-    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        """Return a gateway core, and start the clients with the first one."""
-        core = super().make_gateway(node, identity)
-        self.stream_clients.join(node.world)
-        return core
 
     def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
         """Pass a call to the gateway, or run the action of a client."""
@@ -72,7 +60,7 @@ class StreamClient(ABC):
     head = StreamHead()
     read_us_choices: tuple[int, ...] = (100, 2_000, 100_000)
 
-    def __init__(self, stream_clients: "StreamClients[Any]", world: "World", number: int, rng: random.Random) -> None:
+    def __init__(self, stream_clients: "StreamClients[Any]", world: World, number: int, rng: random.Random) -> None:
         self._stream_clients = stream_clients
         self._world = world
         self._number = number
@@ -87,7 +75,7 @@ class StreamClient(ABC):
         self._opened = 0
 
     @abstractmethod
-    def first_message(self, node: "SimNode") -> bytes:
+    def first_message(self, node: SimNode) -> bytes:
         """Return the first message of a new stream at `node`."""
 
     @abstractmethod
@@ -222,7 +210,6 @@ class StreamClients(Generic[Client]):
 
     def __init__(self, client: type[Client], count: int) -> None:
         self.clients: list[Client] = []
-        self.world: World | None = None
         self._client = client
         self._count = count
         self._open: dict[int, StreamClient] = {}
@@ -233,11 +220,8 @@ class StreamClients(Generic[Client]):
         """Whether all clients are served and have read everything."""
         return all(client.settled for client in self.clients)
 
-    def join(self, world: "World") -> None:
-        """Start the clients when the first gateway is created."""
-        if self.world is not None:
-            return
-        self.world = world
+    def join(self, world: World) -> None:
+        """Start the clients."""
         for number in range(self._count):
             client = self._client(self, world, number, world.rng(f"{self._client.name}:{number}"))
             self.clients.append(client)

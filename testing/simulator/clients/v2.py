@@ -5,7 +5,7 @@ Invariant: no two writes have the same time, so that a command in the log identi
 
 import json
 import random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.methods import command, internal, linearizable, serializable
@@ -20,14 +20,16 @@ from storage.spool import whole
 from storage.v2.apply import unpack_v2_response
 from storage.v2.records import INDEXES_PER_REVISION
 from testing.simulator.checks.v2_replay import V2WaitRecord
-from testing.simulator.clients.history import Call, SimClient
+from testing.simulator.clients.client import SimClient
+from testing.simulator.clients.history import Call
 from testing.simulator.clients.kv_workload import ObservedState, Request, Workload, write_request
 from testing.simulator.clients.streams import StreamActorFactory, StreamClient, StreamClients
+from testing.simulator.cluster.actor_process import Host
+from testing.simulator.cluster.environment import Environment
+from testing.simulator.cluster.machine import Machine
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
 from testing.simulator.faults.read_bugs import count_failed_request
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
 
 BEGIN_NS: Final = 1_800_000_000_000_000_000
 """The time of day at the beginning of a run."""
@@ -58,7 +60,7 @@ _ACTIONS: Final = {
 class V2ActorFactory(StreamActorFactory):
     """The production actors, with gateways that serve v2 clients and know the time of day."""
 
-    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+    def make_gateway(self, node: Machine, identity: NodeIdentity) -> Actor:
         """Return a gateway core whose time of day can be wrong."""
         core = super().make_gateway(node, identity)
         assert isinstance(core, Gateway), "the gateway is the production actor"
@@ -74,7 +76,7 @@ class V2ActorFactory(StreamActorFactory):
             gateway.submit(call.id, method, call.request.body, now, Millis(now + call.timeout_ms))
 
 
-def time_of_day_ns(world: "World") -> int:
+def time_of_day_ns(world: Environment) -> int:
     """Return nanoseconds since 1970."""
     return BEGIN_NS + world.now_us * 1000
 
@@ -117,7 +119,7 @@ class V2Client(SimClient):
 class V2Workload(Workload):
     """Requests of one v2 client."""
 
-    def __init__(self, rng: random.Random, client: int, world: "World") -> None:
+    def __init__(self, rng: random.Random, client: int, world: Environment) -> None:
         super().__init__(rng, client)
         self.seen: dict[bytes, tuple[bytes, int]] = {}
         """The last value and index that the client has received, by path."""
@@ -208,7 +210,7 @@ class V2WaitClient(StreamClient):
     method = V2_WAIT
 
     def __init__(
-        self, stream_clients: "StreamClients[V2WaitClient]", world: "World", number: int, rng: random.Random
+        self, stream_clients: "StreamClients[V2WaitClient]", world: World, number: int, rng: random.Random
     ) -> None:
         super().__init__(stream_clients, world, number, rng)
         self.records: list[V2WaitRecord] = []
@@ -219,12 +221,12 @@ class V2WaitClient(StreamClient):
         self._revision_min = 0
         """The minimum revision that the member is allowed to show."""
 
-    def first_message(self, node: "SimNode") -> bytes:
+    def first_message(self, node: SimNode) -> bytes:
         """Begin a wait."""
         self._world.counts["v2_wait_streams"] += 1
         return self._begin_wait(node)
 
-    def _begin_wait(self, node: "SimNode") -> bytes:
+    def _begin_wait(self, node: Host) -> bytes:
         name = f"{self.name} {self._number}.{self._opened} on {node.name}"
         self.records.append(V2WaitRecord(name, self._path, self._recursive, self._next_index))
         self._has_begun = False

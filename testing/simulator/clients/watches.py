@@ -4,7 +4,6 @@ Invariant: every response that a client receives is in a `WatchRecord`.
 """
 
 import random
-from typing import TYPE_CHECKING
 
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.watch.service import WATCH
@@ -19,11 +18,9 @@ from protocol.protobuf.rpc_pb2 import (
 from testing.checker.watches import WatchRecord
 from testing.simulator.clients.kv_workload import PREFIX, PREFIX_END
 from testing.simulator.clients.streams import StreamClient, StreamClients
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
 from testing.simulator.faults.read_bugs import count_failed_request
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
 
 
 class WatchClient(StreamClient):
@@ -36,7 +33,7 @@ class WatchClient(StreamClient):
     prefix_end = PREFIX_END
 
     def __init__(
-        self, stream_clients: "StreamClients[WatchClient]", world: "World", number: int, rng: random.Random
+        self, stream_clients: "StreamClients[WatchClient]", world: World, number: int, rng: random.Random
     ) -> None:
         super().__init__(stream_clients, world, number, rng)
         self.records: list[WatchRecord] = []
@@ -57,7 +54,7 @@ class WatchClient(StreamClient):
             request.filters.append(rng.choice((WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE)))
         return request
 
-    def first_message(self, node: "SimNode") -> bytes:
+    def first_message(self, node: SimNode) -> bytes:
         """Create a watch from the next revision that this client needs."""
         request = WatchCreateRequest()
         request.CopyFrom(self._request)

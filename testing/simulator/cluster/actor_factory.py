@@ -4,11 +4,13 @@ Only this module calls the constructors of production actors. Tests of the check
 """
 
 import random
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any
 
 from actors.applier.actor import ApplierActor
 from actors.gateway.actor import Gateway
+from actors.gateway.services.auth.service import Authenticator
 from actors.raft.actor import RaftActor
 from actors.runtime.actor import Actor
 from actors.snapshot_export import SnapshotExporter
@@ -22,99 +24,58 @@ from protocol.types import Millis
 from storage.hash import hash_slices
 from storage.spool import SpoolUnreadable, part_of
 from testing.simulator.checks.compared_store_rows import compared_rows
+from testing.simulator.clients.history import Call
 from testing.simulator.clients.method_table import GATEWAY_METHODS
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.storage.memory_engine import SimEngine
-from testing.simulator.storage.power_cut_disk import SimDisk
-
-if TYPE_CHECKING:
-    from testing.simulator.clients.history import Call
-    from testing.simulator.cluster.node import SimNode
-
-
-class ActorFactory(Protocol):
-    """Makes the actors of a node, and gives access to their state."""
-
-    def make_disk(self, rng: random.Random) -> SimDisk: ...
-
-    def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
-
-    def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
-
-    def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
-
-    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor: ...
-
-    def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
-        """Return a snapshot sender, receiver or exporter."""
-        ...
-
-    def submit(self, gateway: Any, call: "Call", now: Millis) -> None: ...
-
-    def drain_answers(self, gateway: Any) -> list[tuple[int, int, bytes]]:
-        """Take the gateway's responses: call id, code, body."""
-        ...
-
-    def applied_and_revision(self, applier: Any) -> tuple[int, int] | None:
-        """Return the applied index and the revision of the store; None if it is closed."""
-        ...
-
-    def is_idle(self, applier: Any) -> bool:
-        """Return whether the store has no background work left, such as a compaction."""
-        ...
-
-    def is_reading(self, applier: Any) -> bool:
-        """Return whether a long read or a hash check runs. Their slices have no effects."""
-        ...
-
-    def dump(self, applier: Any) -> list[tuple[bytes, bytes]]:
-        """Return all rows that must be equal on all members."""
-        ...
-
-    def hash_kv(self, applier: Any) -> int: ...
 
 
 class ProductionActorFactory:
-    """Makes the production actors."""
+    """Makes the actors of a node, and gives access to their state."""
 
     def __init__(self, config: ClusterConfig) -> None:
         self._config = config
+        self.make_backup: Callable[[Machine, dict[str, object]], Actor] | None = None
+        """Makes the backup actor from its arguments, in a mode that has a bucket."""
 
-    def make_disk(self, rng: random.Random) -> SimDisk:
-        return SimDisk(rng)
-
-    def make_raft(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+    def make_raft(self, node: Machine, identity: NodeIdentity) -> Actor:
         actor = RaftActor(identity, self._config.raft, random.Random(node.rng.getrandbits(64)))
-        if node.world.has_wall_clocks:
-            actor.probes.start(node.unix_ms)
+        actor.probes.start(node.unix_ms)
         return actor
 
-    def make_wal(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+    def make_wal(self, node: Machine, identity: NodeIdentity) -> Actor:
         return WalActor(node.faulty_disk, self._config.storage, identity)
 
-    def make_applier(self, node: "SimNode", identity: NodeIdentity) -> Actor:
+    def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         disk = node.faulty_disk
         return ApplierActor(identity, disk, lambda path: SimEngine(disk, path, node.read_bug.on_read), self._config)
 
-    def make_gateway(self, node: "SimNode", identity: NodeIdentity) -> Actor:
-        return Gateway(identity, self._config, node.faulty_disk.disk)
+    def make_gateway(self, node: Machine, identity: NodeIdentity) -> Actor:
+        gateway = Gateway(identity, self._config, node.faulty_disk.disk, self.make_authenticator(node))
+        gateway.unix_ns = lambda: node.unix_ms() * 1_000_000
+        return gateway
 
-    def make_helper(self, node: "SimNode", identity: NodeIdentity, request: SpawnRequested) -> Actor:
+    def make_authenticator(self, node: Machine) -> Authenticator | None:
+        """Return what checks a gateway's passwords and tokens; None: what the configuration says."""
+        return None
+
+    def make_helper(self, node: Machine, identity: NodeIdentity, request: SpawnRequested) -> Actor:
         """Return a snapshot sender, receiver or exporter."""
         open_engine = partial(SimEngine, node.faulty_disk)
         if request.helper == "snapshot_sender":
             return SnapshotSender(identity, node.faulty_disk, open_engine, request.arguments)
-        if request.helper == "backup" and node.world.make_backup is not None:
-            return node.world.make_backup(node, request.arguments)
+        if request.helper == "backup" and self.make_backup is not None:
+            return self.make_backup(node, request.arguments)
         if request.helper == "snapshot_exporter":
             return SnapshotExporter(open_engine)
         assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
         return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
 
-    def submit(self, gateway: Gateway, call: "Call", now: Millis) -> None:
+    def submit(self, gateway: Any, call: Call, now: Millis) -> None:
         deadline = Millis(now + call.timeout_ms)
         gateway.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, now, deadline)
 
-    def drain_answers(self, gateway: Gateway) -> list[tuple[int, int, bytes]]:
+    def drain_answers(self, gateway: Any) -> list[tuple[int, int, bytes]]:
         """Take the gateway's responses: call id, code, body."""
         answers: list[tuple[int, int, bytes]] = []
         for call_id, code, body in gateway.answers:
@@ -125,25 +86,25 @@ class ProductionActorFactory:
         gateway.answers.clear()
         return answers
 
-    def applied_and_revision(self, applier: ApplierActor) -> tuple[int, int] | None:
+    def applied_and_revision(self, applier: Any) -> tuple[int, int] | None:
         """Return the applied index and the revision of the store; None if it is closed."""
         store = applier.store
         return None if store is None else (store.applied, store.revision)
 
-    def is_idle(self, applier: ApplierActor) -> bool:
+    def is_idle(self, applier: Any) -> bool:
         """Return whether the store is open and no compaction runs."""
         return applier.store is not None and not (applier.store.compacting or applier.store.converting)
 
-    def is_reading(self, applier: ApplierActor) -> bool:
+    def is_reading(self, applier: Any) -> bool:
         """Return whether a long read or a hash check runs. Their slices have no effects."""
-        return applier._reads.in_progress > 0 or applier._hash_checks.busy
+        return bool(applier._reads.in_progress > 0 or applier._hash_checks.busy)
 
-    def dump(self, applier: ApplierActor) -> list[tuple[bytes, bytes]]:
+    def dump(self, applier: Any) -> list[tuple[bytes, bytes]]:
         """Return all rows that must be equal on all members."""
         assert applier.store is not None, "a settled store is open"
         return compared_rows(applier.store.engine)
 
-    def hash_kv(self, applier: ApplierActor) -> int:
+    def hash_kv(self, applier: Any) -> int:
         store = applier.store
         assert store is not None, "a settled store is open"
         slices = hash_slices(store.engine, store.revision, store.compacted, 1000)

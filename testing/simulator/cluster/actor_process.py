@@ -6,9 +6,10 @@ every message is encoded when it is sent and decoded when it is handled; a local
 messages in the mailbox of a dead actor are lost, and so are the last ones that it sent.
 """
 
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from actors.links.peers import Addresses, merge_addresses
 from actors.runtime.actor import Actor, Source
@@ -18,14 +19,15 @@ from protocol.errors import DiskFailed, PeerFault
 from protocol.message import Message
 from protocol.messages.lifecycle import ActorStarted
 from protocol.messages.peer import PEER_KINDS
-from protocol.types import NO_MEMBER, Incarnation, MemberId
+from protocol.node import InitialMember
+from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis
+from testing.simulator.clients.history import Call
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.environment import Environment
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.network import held_up_us, local_delay_us
 from testing.simulator.faults.fast_paths import skip_fast_paths
 from testing.simulator.runs.failures import PowerCut, SimulationFailed
-
-if TYPE_CHECKING:
-    from testing.simulator.clients.history import Call
-    from testing.simulator.cluster.node import SimNode
 
 HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter", "backup")
 """Actors that run for one task."""
@@ -46,14 +48,88 @@ class MailboxItem(NamedTuple):
 
     source: Source
     body: bytes
-    call: "Call | None" = None
+    call: Call | None = None
+
+
+class ProcessObserver(Protocol):
+    """Who checks and shows what processes do."""
+
+    def observe_handled(self, process: "Process", source: Source, message: Message) -> None: ...
+
+    def observe_send(self, process: "Process", to: str, message: Message) -> None: ...
+
+    def observe_send_peer(
+        self, process: "Process", effect: SendPeer, leave_us: int, arrivals_us: list[int]
+    ) -> None: ...
+
+    def observe_log(self, process: "Process", effect: Log) -> None: ...
+
+    def observe_turn(self, process: "Process") -> None: ...
+
+
+class Bootstrap(Protocol):
+    """The questions that a machine asks the members before its actors run."""
+
+    def ask(self) -> None: ...
+
+    def receive(self, head: bytes, body: bytes) -> None:
+        """Handle a packet that arrives at the machine's peer port."""
+
+
+class Host(Machine, ABC):
+    """A machine with its processes, and what they ask of their supervisor and their sockets."""
+
+    def __init__(self, world: Environment, initial_member: InitialMember, contacts: tuple[str, ...] | None) -> None:
+        super().__init__(world, initial_member, contacts)
+        self.processes: dict[str, Process] = {}
+        self.joining_node: Bootstrap | None = None
+        """It has the peer port while no actors run."""
+        self.clock.on_set = self._schedule_wakes
+
+    def _schedule_wakes(self) -> None:
+        for process in self.processes.values():
+            process.schedule_wake()
+
+    @abstractmethod
+    def lose_power(self, why: str) -> None: ...
+
+    @abstractmethod
+    def on_halt(self, process: "Process", halt: Halt) -> None: ...
+
+    @abstractmethod
+    def on_long_turn(self, process: "Process", disk_us: int, slow_entries_us: int) -> None: ...
+
+    @abstractmethod
+    def spawn_helper(self, requester: "Process", effect: SpawnHelper) -> None: ...
+
+    @abstractmethod
+    def send_peer(self, process: "Process", effect: SendPeer, leave_us: int) -> None: ...
+
+    @abstractmethod
+    def close_peer_port(self) -> None: ...
+
+    @abstractmethod
+    def submit(self, call: Call, now: Millis) -> None: ...
+
+    @abstractmethod
+    def drain_answers(self, process: "Process", leave_us: int) -> None: ...
 
 
 class Process:
     """One actor process of a simulated node."""
 
-    def __init__(self, node: "SimNode", actor: Actor, incarnation: Incarnation, links: dict[str, Incarnation]) -> None:
+    def __init__(
+        self,
+        node: Host,
+        observer: ProcessObserver,
+        actor_factory: ProductionActorFactory,
+        actor: Actor,
+        incarnation: Incarnation,
+        links: dict[str, Incarnation],
+    ) -> None:
         self.node = node
+        self.observer = observer
+        self._actor_factory = actor_factory
         self.addresses: Addresses = {}
         """The peer URLs at which it connects to members."""
         self.links = links
@@ -108,8 +184,7 @@ class Process:
         self.deliver_until_us = last if clean else self._rng.randint(self.died_us, last)
         self._mailbox.clear()
         if self.name == "raft" and self.node.powered:
-            for other in self.world.nodes:
-                self.world.peers.report_gone(self.node, other)
+            self.node.close_peer_port()
 
     def pause(self, duration_us: int) -> None:
         """Handle nothing for `duration_us`, as after SIGSTOP."""
@@ -184,7 +259,7 @@ class Process:
     def _turn(self) -> None:
         self.turns += 1
         effects = self._run_actor(self._handle_all)
-        if effects or (self.name == "applier" and self.world.actor_factory.is_reading(self.actor)):
+        if effects or (self.name == "applier" and self._actor_factory.is_reading(self.actor)):
             self._idle_wakes = 0
         if self.alive:
             self._release_effects(effects)
@@ -206,7 +281,7 @@ class Process:
             if isinstance(message, ActorStarted):
                 self._connect(message, effects)
             world.trace.note(world.now_us, node.name, actor.name, message.kind, item.body)
-            world.observe_handled(self, source, message)
+            self.observer.observe_handled(self, source, message)
             if has_read_bug:
                 node.read_bug.begin(message.kind)
             # Entries in a backlog go to followers, so they must stay as they are.
@@ -217,7 +292,7 @@ class Process:
             if _halts(effects):
                 return effects
         if has_read_bug:
-            node.read_bug.begin_slices(is_compacting=not world.actor_factory.is_idle(actor))
+            node.read_bug.begin_slices(is_compacting=not self._actor_factory.is_idle(actor))
         deadline = actor.deadline
         if deadline is not None and deadline <= now:
             effects += actor.wake(now)
@@ -269,14 +344,11 @@ class Process:
         work_us = (5 + int(self._rng.random() * self._turn_us_max)) * self.slowdown_factor
         waited_us = node.faulty_disk.take_waited_us()
         if waited_us > LONG_WAIT_US or self.slow_entries_us:
-            node.watchdog.long_turn(self, waited_us, self.slow_entries_us)
+            node.on_long_turn(self, waited_us, self.slow_entries_us)
             work_us += self.slow_entries_us
             self.slow_entries_us = 0
         self._busy_until_us = world.now_us + work_us + waited_us
-        if self.name == "applier":
-            world.observe_store(self)
-        if world.status is not None:
-            world.status.turn_ended(world, self)
+        self.observer.observe_turn(self)
         if effects:
             self._perform(effects, self._busy_until_us)
             if not self.alive:
@@ -303,14 +375,14 @@ class Process:
             effects = [effect for effect in effects if isinstance(effect, Log)]
         for effect in effects:
             if isinstance(effect, Send):
-                self.world.observe_send(self, effect.to, effect.message)
+                self.observer.observe_send(self, effect.to, effect.message)
                 body = self._checked(encode(effect.message))
                 batches.setdefault(effect.to, []).append(MailboxItem(self._source, body))
             elif isinstance(effect, SendPeer):
                 self._checked(effect.body)
                 self.world.logs.on_send_peer(self.node.name, self.actor)
-                self.world.peers.send(self, effect, leave_us)
-            elif isinstance(effect, Mute) and self.world.has_own_sockets:
+                self.node.send_peer(self, effect, leave_us)
+            elif isinstance(effect, Mute):
                 self._muted = effect.sender  # the mailbox is empty: this turn has just taken all
             elif isinstance(effect, RunInBackground):
                 self._run_in_background(effect, leave_us)
@@ -319,7 +391,7 @@ class Process:
             elif isinstance(effect, UpdatePeers):
                 self.addresses = merge_addresses(self.addresses, effect.peers)
             elif isinstance(effect, Log):
-                self.world.observe_log(self, effect)
+                self.observer.observe_log(self, effect)
         for to, batch in batches.items():
             self._send_local(to, batch, leave_us)
 

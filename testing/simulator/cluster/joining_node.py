@@ -6,7 +6,8 @@ machine ends and is started again.
 """
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import (
@@ -22,10 +23,9 @@ from protocol.codec import encode
 from protocol.errors import StartRefused
 from protocol.messages.peer import JOINER, JoinRequest
 from protocol.node import InitialCluster
+from testing.simulator.cluster.actor_process import Host
+from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.runs.failures import SimulationFailed
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
 
 ASK_INTERVAL_US: Final = JOIN_RETRY_INTERVAL_MS * 1000
 JOIN_TIMEOUT_US: Final = int(JOIN_TIMEOUT_S * 1_000_000)
@@ -34,8 +34,10 @@ JOIN_TIMEOUT_US: Final = int(JOIN_TIMEOUT_S * 1_000_000)
 class JoiningNode:
     """The join request of one machine between its boot and its end."""
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: Host, peers: PeerTraffic, start: Callable[[JoinedCluster], None]) -> None:
+        self._start = start
         self._node = node
+        self._peers = peers
         self._world = node.world
         self._until_us = self._world.now_us + JOIN_TIMEOUT_US
         self._request = encode(JoinRequest(peer_urls=node.peer_urls))
@@ -49,7 +51,7 @@ class JoiningNode:
             self._fail("no member knows it")
             return
         for url in node.contacts:
-            self._world.peers.ask_to_join(node, url, (ANONYMOUS_HEADER, self._request))
+            self._peers.ask_to_join(node, url, (ANONYMOUS_HEADER, self._request))
         self._world.at(self._world.now_us + ASK_INTERVAL_US, self.ask)
 
     def receive(self, head: bytes, body: bytes) -> None:
@@ -68,7 +70,7 @@ class JoiningNode:
         """Start the actors after the identity was written to disk."""
         node = self._node
         if node.powered and node.boot_count == boot_count:
-            node.start_as_member(joined)
+            self._start(joined)
 
     def _fail(self, reason: str) -> None:
         self._world.counts["join_failed"] += 1
@@ -83,8 +85,9 @@ class InquiringNode:
     the node must never start.
     """
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: Host, peers: PeerTraffic) -> None:
         self._node = node
+        self._peers = peers
         self._world = node.world
         self._began_us = self._world.now_us
         self._inquiry = Inquiry(InitialCluster(self._world.cluster, node.initial_members), node.member)
@@ -101,7 +104,7 @@ class InquiringNode:
             node.lose_power("unanswered")
             return
         for other in node.initial_members:
-            world.peers.ask_to_join(node, other.peer_urls[0], (ANONYMOUS_HEADER, self._inquiry.request))
+            self._peers.ask_to_join(node, other.peer_urls[0], (ANONYMOUS_HEADER, self._inquiry.request))
         world.at(world.now_us + ASK_INTERVAL_US, self.ask)
 
     def receive(self, head: bytes, body: bytes) -> None:

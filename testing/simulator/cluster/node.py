@@ -1,39 +1,32 @@
-"""One simulated machine: its disk, its power, and the supervisor of its actors.
+"""One simulated node: the power of its machine, and the supervisor of its actors.
 
 Does what `actors.supervisor.supervisor` does with real processes: raft, wal and applier start and end together, a
 gateway is restarted alone, helpers end with the group, a machine without data joins through its contacts, and a removed
 member stops. Invariants: no incarnation is used twice; a machine without power runs nothing and keeps only its disk.
 """
 
-import random
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 from actors.runtime.actor import Actor, Source
 from actors.runtime.bootstrap import JoinedCluster
-from actors.runtime.effects import Halt, SpawnHelper
+from actors.runtime.effects import Halt, SendPeer, SpawnHelper
 from actors.supervisor.children import HELPER_REQUESTERS
 from protocol.codec import decode, encode
-from protocol.damage import Damaged
+from protocol.damage import Damaged, RepairStory
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
 from protocol.node import InitialMember, NodeIdentity
-from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis, StoreId
+from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis
 from protocol.urls import connect_urls
-from protocol.versions import NEWEST
-from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
+from testing.simulator.clients.history import Call
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.actor_process import HELPERS, Host, MailboxItem, Process, ProcessObserver
+from testing.simulator.cluster.environment import Environment
 from testing.simulator.cluster.joining_node import InquiringNode, JoiningNode
-from testing.simulator.cluster.node_clock import NodeClock
+from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.cluster.watchdog import StallReason, Watchdog
-from testing.simulator.faults.read_bugs import ReadBug
 from testing.simulator.runs.failures import SimulationFailed
-from testing.simulator.storage.bit_rot import BitRot, flip_log_bit, flip_store_bit
-from testing.simulator.storage.faulty_disk import FaultyDisk, sync_duration_us
-from testing.simulator.storage.power_cut_disk import SimDisk
-
-if TYPE_CHECKING:
-    from testing.simulator.clients.history import Call
-    from testing.simulator.cluster.repairing_node import RepairingNode, SelfRepair
-    from testing.simulator.cluster.world import World
+from testing.simulator.storage.faulty_disk import FaultyDisk
 
 RESTART_GROUP: Final = ("wal", "applier", "raft")
 """The actors that start and end together, in start order: raft is last because it sends to both others."""
@@ -42,117 +35,52 @@ STOP_ORDER: Final = (("gateway", *HELPERS), ("raft",), ("wal", "applier"))
 BACKOFF_US_MAX: Final = 200_000
 """The longest delay before a supervisor restarts the group."""
 
-CLOCK_MS: Final = (-20_000, -5000, -30, 0, 400, 9000)
-WRONG_CLOCK_MS: Final = (-(10**11), 10**11, 10**11)
-"""How far a machine's wall clock is ahead: a usual one, and one that is wrong by three years."""
+
+class NodeObserver(ProcessObserver, Protocol):
+    """Whom a node tells that it has joined, has gone down, or has answered a client."""
+
+    def on_joined(self, node: "SimNode") -> None: ...
+
+    def on_node_down(self, node: "SimNode") -> None: ...
+
+    def on_gateway_down(self, node: "SimNode") -> None: ...
+
+    def on_answer(self, process: Process, call_id: int, code: int, body: bytes) -> None: ...
 
 
-class SimNode:
+class Repairer(Protocol):
+    """What takes over from the supervisor when the data is damaged (`repairing_node`)."""
+
+    def begins_at_boot(self) -> bool: ...
+
+    def on_halt(self, damaged: Damaged, *, is_stopping: bool) -> None: ...
+
+    def last_story(self) -> RepairStory | None: ...
+
+    def would_break_promise(self, effect: SendPeer) -> bool: ...
+
+
+class SimNode(Host):
     """A machine with its actors."""
 
     def __init__(
-        self, world: "World", initial_member: InitialMember, rng: random.Random, contacts: tuple[str, ...] | None = None
+        self,
+        world: Environment,
+        observer: NodeObserver,
+        peers: PeerTraffic,
+        actor_factory: ProductionActorFactory,
+        initial_member: InitialMember,
+        contacts: tuple[str, ...] | None = None,
     ) -> None:
-        """With `contacts` (peer URLs of members), the machine is no initial member: it joins when it is switched on."""
-        self.world = world
-        self.rng = rng
-        self.name = initial_member.name
-        self.member: MemberId = initial_member.member
-        """NO_MEMBER until it has joined."""
-        self.initial_members = () if contacts is not None else world.initial_members
-        """The initial members, which it uses until its log has a configuration."""
-        self.contacts = contacts or ()
-        self.joining_node: JoiningNode | InquiringNode | RepairingNode | None = None
-        """The question that the machine asks before its actors run, if there is one."""
-        self.self_repair: SelfRepair | None = None
+        super().__init__(world, initial_member, contacts)
+        self.self_repair: Repairer | None = None
         """Without it the machine stops at damage, and a fault undoes the damage."""
-        self.peer_urls = initial_member.peer_urls
-        """The peer URLs in its configuration file."""
-        self.reachable_peer_urls = initial_member.peer_urls
-        """All peer URLs at which it can be reached."""
-        self.advertised_client_urls: tuple[str, ...] = ()
-        """The client URLs that it publishes. Empty: it publishes nothing."""
-        self.link = int(initial_member.member) if contacts is None else world.next_link()
-        """Its end of the network links."""
-        self.ended = False
-        """It was removed or decommissioned, and does not start again."""
-        self.store = StoreId(rng.getrandbits(63))
-        self.disk = world.actor_factory.make_disk(random.Random(rng.getrandbits(64)))
-        self.faulty_disk = FaultyDisk(self.disk, self.sync_latency_us)
-        self.processes: dict[str, Process] = {}
-        self.powered = False
-        self.bit_rot: BitRot | None = None
-        """A bit of the disk that was flipped while the machine was off. The actor that reads it must detect it."""
-        self.own_disk: tuple[SimDisk, StoreId] | None = None
-        """The member's own disk and store id while an empty disk is in its place."""
-        self._inquires = False
-        """With an empty disk, it asks the other members before it starts."""
-        self.newest_version = NEWEST
-        """The newest cluster version that its build reads."""
-        self.boot_count = 0
-        self.watchdog = Watchdog(self)
-        self.slowdown_factor: dict[str, int] = {}
-        """By actor: the factor by which its turns are longer, because it gets little processor time."""
+        self.watchdog = Watchdog(self, self._kill_hung)
+        self._observer = observer
+        self._peers = peers
+        self._actor_factory = actor_factory
         self._stopping: list[tuple[str, ...]] = []
-        self.read_bug = ReadBug(world.counts)
         self._incarnation = 0
-        self.clock = NodeClock(lambda: world.now_us, rng, world.clock_drift, self._schedule_wakes)
-        errors_ms = WRONG_CLOCK_MS if initial_member == world.initial_members[0] and world.has_wrong_clock else CLOCK_MS
-        self._wall_clock_error_ms = world.rng(f"wall clock:{self.name}").choice(errors_ms)
-
-    # --- clock and disk --------------------------------------------------------------------------
-
-    def unix_ms(self) -> int:
-        """Return the machine's wall clock."""
-        return self.world.unix_ms() + self._wall_clock_error_ms
-
-    def _schedule_wakes(self) -> None:
-        for process in self.processes.values():
-            process.schedule_wake()
-
-    def sync_latency_us(self) -> int:
-        fault_plan = self.world.fault_plan
-        latency = sync_duration_us(self.rng, self.world.sync_us_mean)
-        if self.world.faults_active and fault_plan.disk_stall and self.rng.random() < fault_plan.disk_stall:
-            self.world.counts["fault_disk_stall"] += 1
-            latency += self.rng.randrange(fault_plan.disk_stall_us_max)
-        return latency
-
-    def inject_bit_rot(self, where: str) -> None:
-        """Flip a bit of the log or of the store, if the machine is off and has data."""
-        if self.powered or self.bit_rot is not None or self.own_disk is not None:
-            return
-        self.bit_rot = flip_log_bit(self.disk, self.rng) if where == "wal" else flip_store_bit(self.disk, self.rng)
-        if self.bit_rot is not None:
-            self.world.note(self.name, "disk", f"rot:{self.bit_rot.where}")
-
-    def is_failure_expected(self, process: Process) -> bool:
-        """Return whether a fault explains the failure of an actor. Repairs a flipped bit that was detected."""
-        if self.bit_rot is not None and self.bit_rot.actor == process.name:
-            self.world.counts["bit_rot_noticed"] += 1
-            self._repair_bit_rot()
-            return True
-        return self.faulty_disk.failed or (self.own_disk is not None and process.name == "raft")
-
-    def insert_empty_disk(self, *, inquires: bool = False) -> None:
-        """Replace the disk by an empty one. Unless it `inquires`, the machine starts as if it had reached no member."""
-        assert not self.powered, f"{self.name} is on"
-        assert self.own_disk is None, f"{self.name} has an empty disk already"
-        self._repair_bit_rot()
-        self.own_disk = (self.disk, self.store)
-        self._inquires = inquires
-        self.disk = self.world.actor_factory.make_disk(random.Random(self.rng.getrandbits(64)))
-        self.store = StoreId(self.rng.getrandbits(63))
-        self.world.logs.replace_log(self.name)
-        self.world.note(self.name, "disk", "empty")
-
-    def restore_own_disk(self) -> None:
-        assert not self.powered, f"{self.name} is on"
-        if self.own_disk is not None:
-            self.disk, self.store = self.own_disk
-            self.own_disk = None
-            self.world.logs.restore_log(self.name)
-            self.world.note(self.name, "disk", "own")
 
     def repair(self) -> None:
         """End all faults of the machine: its own disk with free space, no flipped bit, a normal clock and processor."""
@@ -168,11 +96,6 @@ class SimNode:
         self.clock.set()
         self.slow_down(tuple(self.slowdown_factor), 1)
 
-    def _repair_bit_rot(self) -> None:
-        if self.bit_rot is not None:
-            self.bit_rot.undo()
-            self.bit_rot = None
-
     # --- power -----------------------------------------------------------------------------------
 
     def boot(self) -> None:
@@ -185,11 +108,17 @@ class SimNode:
         self.world.note(self.name, "supervisor", "boot")
         if self.self_repair is not None and self.self_repair.begins_at_boot():
             return
-        if self.member == NO_MEMBER or (self.own_disk is not None and self._inquires):
-            self.joining_node = JoiningNode(self) if self.member == NO_MEMBER else InquiringNode(self)
-            self.joining_node.ask()
+        if self.member == NO_MEMBER or (self.own_disk is not None and self.inquires):
+            self._ask_members()
             return
         self.start_actors()
+
+    def _ask_members(self) -> None:
+        if self.member == NO_MEMBER:
+            self.joining_node = JoiningNode(self, self._peers, self.start_as_member)
+        else:
+            self.joining_node = InquiringNode(self, self._peers)
+        self.joining_node.ask()
 
     def boot_if_off(self) -> None:
         if not self.powered:
@@ -200,7 +129,7 @@ class SimNode:
         assert self.member == NO_MEMBER, f"{self.name} is {self.member:x} already"
         assert joined.founding.cluster == self.world.cluster, f"{self.name} got a reply of another cluster"
         self.member, self.initial_members = joined.member, joined.founding.initial_members
-        self.world.on_joined(self)
+        self._observer.on_joined(self)
         self.start_actors()
 
     def start_actors(self) -> None:
@@ -220,8 +149,7 @@ class SimNode:
         assert self.member == NO_MEMBER, f"{self.name} has joined"
         self.peer_urls, self.contacts = peer_urls, contacts
         if self.joining_node is not None:
-            self.joining_node = JoiningNode(self)
-            self.joining_node.ask()
+            self._ask_members()
 
     def decommission(self) -> None:
         """Take the machine out of service. It does not start again."""
@@ -229,7 +157,7 @@ class SimNode:
         if self.powered:
             self.lose_power("decommissioned")
         else:
-            self.world.on_node_down(self)
+            self._observer.on_node_down(self)
 
     def stop(self) -> None:
         """Stop all actors in `STOP_ORDER`. The disk loses nothing."""
@@ -270,7 +198,7 @@ class SimNode:
         self.joining_node = None
         self._stopping = []
         self.end_actors()
-        self.world.on_node_down(self)
+        self._observer.on_node_down(self)
 
     def end_actors(self) -> None:
         """Kill all actors, and cancel their restarts."""
@@ -287,7 +215,7 @@ class SimNode:
         incarnation = Incarnation(self._incarnation)
         self.world.note(self.name, "supervisor", f"start_group:{incarnation}")
         identity = self._identity(incarnation)
-        actor_factory = self.world.actor_factory
+        actor_factory = self._actor_factory
         started = [
             self._spawn(actor_factory.make_wal(self, identity), incarnation),
             self._spawn(actor_factory.make_applier(self, identity), incarnation),
@@ -295,7 +223,7 @@ class SimNode:
         ]
         for process in started:
             process.links.update({name: incarnation for name in RESTART_GROUP if name != process.name})
-        self.world.observe_group(self)
+        self.world.logs.on_group(self.name)
         for process in started:
             if process.alive:
                 process.start()
@@ -311,7 +239,7 @@ class SimNode:
         self._incarnation += 1
         incarnation = Incarnation(self._incarnation)
         self.world.note(self.name, "supervisor", f"start_gateway:{incarnation}")
-        process = self._spawn(self.world.actor_factory.make_gateway(self, self._identity(incarnation)), incarnation)
+        process = self._spawn(self._actor_factory.make_gateway(self, self._identity(incarnation)), incarnation)
         process.start()
         for name in RESTART_GROUP:
             if name in self.processes:
@@ -351,8 +279,14 @@ class SimNode:
             return
         self.world.note(self.name, "supervisor", f"kill_gateway:{why}")
         self.processes.pop("gateway").die()
-        self.world.on_gateway_down(self)
+        self._observer.on_gateway_down(self)
         self._start_after_backoff(self.start_gateway)
+
+    def _kill_hung(self, process: Process) -> None:
+        if process.name == "gateway":
+            self.kill_gateway("hangs")
+        else:
+            self.kill_group("hangs")
 
     def kill_helpers(self) -> None:
         for name in HELPERS:
@@ -379,7 +313,7 @@ class SimNode:
             process.die(clean=True)
             del self.processes[process.name]
             if process.name == "gateway":
-                self.world.on_gateway_down(self)
+                self._observer.on_gateway_down(self)
             if not any(name in self.processes for name in self._stopping[0]):
                 self._stop_next()
             return
@@ -389,7 +323,7 @@ class SimNode:
         if halt.damage is not None and self.self_repair is not None:
             self.self_repair.on_halt(Damaged(halt.damage, halt.reason), is_stopping=bool(self._stopping))
             return
-        if halt.failed and not self.is_failure_expected(process):
+        if halt.failed and not self.is_failure_expected(process.name):
             raise SimulationFailed("no actor halts", f"{process!r}: {halt.reason}")
         if halt.fatal and not halt.failed:
             # It was removed from the cluster: the supervisor stops the other actors in order, and ends.
@@ -416,7 +350,7 @@ class SimNode:
         incarnation = Incarnation(self._incarnation)
         request = decode(encode(SpawnRequested(helper=effect.helper, arguments=effect.arguments)))
         assert isinstance(request, SpawnRequested), "what is encoded is decoded"
-        actor = self.world.actor_factory.make_helper(self, self._identity(incarnation), request)
+        actor = self._actor_factory.make_helper(self, self._identity(incarnation), request)
         process = self._spawn(actor, incarnation)
         if "peer_urls" in request.arguments:
             other = request.arguments["to" if "to" in request.arguments else "sender"]
@@ -435,23 +369,36 @@ class SimNode:
             ended = MailboxItem(Source("supervisor"), encode(HelperEnded(helper=process.name, failure=failure)))
             self.world.at(self.world.now_us + self.rng.randrange(200, 5000), requester.deliver, ended)
 
+    def on_long_turn(self, process: Process, disk_us: int, slow_entries_us: int) -> None:
+        self.watchdog.long_turn(process, disk_us, slow_entries_us)
+
+    # --- peers -----------------------------------------------------------------------------------
+
+    def send_peer(self, process: Process, effect: SendPeer, leave_us: int) -> None:
+        if self.self_repair is None or not self.self_repair.would_break_promise(effect):
+            self._peers.send(process, effect, leave_us)
+
+    def close_peer_port(self) -> None:
+        for other in self._peers.hosts:
+            self._peers.report_gone(self, other)
+
     # --- clients ---------------------------------------------------------------------------------
 
-    def submit(self, call: "Call", now: Millis) -> None:
+    def submit(self, call: Call, now: Millis) -> None:
         """Pass a client's call to the gateway within its turn."""
         gateway = self.processes["gateway"]
-        self.world.actor_factory.submit(gateway.actor, call, now)
+        self._actor_factory.submit(gateway.actor, call, now)
 
     def drain_answers(self, process: Process, leave_us: int) -> None:
         """Take the responses that the gateway made in this turn, and send them to the clients at `leave_us`."""
-        for call_id, code, body in self.world.actor_factory.drain_answers(process.actor):
-            self.world.at(leave_us, self.world.on_answer, process, call_id, code, body)
+        for call_id, code, body in self._actor_factory.drain_answers(process.actor):
+            self.world.at(leave_us, self._observer.on_answer, process, call_id, code, body)
 
     # --- processes -------------------------------------------------------------------------------
 
     def _spawn(self, actor: Actor, incarnation: Incarnation) -> Process:
         links = {name: sibling.incarnation for name, sibling in self.processes.items()}
-        process = Process(self, actor, incarnation, links)
+        process = Process(self, self._observer, self._actor_factory, actor, incarnation, links)
         process.addresses = {each.member: connect_urls(each.peer_urls) for each in self.initial_members}
         assert process.name not in self.processes, f"{process.name} of {self.name} runs already"
         self.processes[process.name] = process

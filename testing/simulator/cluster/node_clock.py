@@ -20,16 +20,16 @@ class NodeClock:
         world_us: returns the world's time.
         rng: the machine's random source.
         drift: the maximum drift, per mille.
-        on_set: called after the clock was set, because deadlines then pass at other times.
     """
 
-    def __init__(self, world_us: Callable[[], int], rng: random.Random, drift: int, on_set: Callable[[], None]) -> None:
+    def __init__(self, world_us: Callable[[], int], rng: random.Random, drift: int) -> None:
         self.unreliable_until_us = 0
         """Until then the clock was too wrong for promises about time."""
+        self.on_set: Callable[[], None] = lambda: None
+        """Called after the clock was set, because deadlines then pass at other times."""
         self._world_us = world_us
         self._rng = rng
         self._drift = drift
-        self._on_set = on_set
         self._value_us = 0
         """The clock's value when it was last set."""
         self._set_at_us = 0
@@ -56,7 +56,7 @@ class NodeClock:
         self._set_at_us = now_us
         self._rate = self._rng.randrange(1000 - self._drift, 1001 + self._drift) if rate is None else rate
         self.unreliable_until_us = max(self.unreliable_until_us, now_us + unreliable_us)
-        self._on_set()
+        self.on_set()
 
     def jump(self, ahead_us: int) -> None:
         """Let the clock jump ahead, as after the machine was suspended."""

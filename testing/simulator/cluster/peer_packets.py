@@ -6,7 +6,8 @@ relayed to helpers. Also injects flipped bits in snapshot chunks and frames that
 """
 
 import random
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from actors.runtime.actor import Source
 from actors.runtime.effects import SendPeer
@@ -18,11 +19,8 @@ from protocol.messages.peer import HELPER_KINDS, JOINING_NODE_KINDS, Heartbeat, 
 from protocol.messages.raft_wal import EntriesPersisted
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
-from testing.simulator.cluster.actor_process import HELPERS, MailboxItem, Process
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
+from testing.simulator.cluster.actor_process import HELPERS, Host, MailboxItem, Process
+from testing.simulator.cluster.environment import Environment
 
 REFUSAL_INTERVAL_US: Final = 5_000_000
 """Minimum interval between two refusals to one member, so that many wrong frames cause few answers."""
@@ -31,25 +29,27 @@ REFUSAL_INTERVAL_US: Final = 5_000_000
 class PeerTraffic:
     """All frames between the nodes of one world."""
 
-    def __init__(self, world: "World", rng: random.Random) -> None:
+    def __init__(self, world: Environment) -> None:
         self._world = world
-        self._rng = rng
-        self._node_by_url: dict[str, SimNode] = {}
-        for node in world.nodes:
-            self.listen(node)
+        self._rng = world.rng("peers")
+        self.hosts: list[Host] = []
+        """All machines that have listened."""
+        self._node_by_url: dict[str, Host] = {}
         self._accepted_headers: dict[tuple[MemberId, bytes], PeerHeader] = {}
         """Accepted headers by receiver, so that each is checked only once."""
         self._refused_us: dict[tuple[MemberId, MemberId], int] = {}
 
-    def listen(self, node: "SimNode") -> None:
+    def listen(self, node: Host) -> None:
         """Make a machine reachable at its addresses. It replaces another machine at the same address."""
         self._node_by_url.update(dict.fromkeys(node.reachable_peer_urls, node))
+        if node not in self.hosts:
+            self.hosts.append(node)
 
-    def node_at(self, url: str) -> "SimNode | None":
+    def node_at(self, url: str) -> Host | None:
         """Return the machine at an address, whether it is on or not."""
         return self._node_by_url.get(url)
 
-    def ask_to_join(self, node: "SimNode", url: str, packet: tuple[bytes, bytes]) -> None:
+    def ask_to_join(self, node: Host, url: str, packet: tuple[bytes, bytes]) -> None:
         """Send the join request of `node` to the machine at `url`. `packet` is header and body."""
         receiver = self._node_by_url.get(url)
         if receiver is None or receiver is node:
@@ -61,8 +61,6 @@ class PeerTraffic:
         world = self._world
         sender = process.node.member
         assert effect.to != sender, f"{process!r} sends itself a peer message"
-        if process.node.self_repair is not None and process.node.self_repair.would_break_promise(effect):
-            return
         receiver = None
         for url in process.addresses.get(effect.to, ()):
             if receiver is None or receiver.member != effect.to:  # a link goes on to the next address
@@ -88,12 +86,11 @@ class PeerTraffic:
         arrivals_us = world.network.arrivals(
             leave_us, process.node.link, receiver.link, bulk=effect.bulk, size_bytes=len(head) + len(body)
         )
-        if world.status is not None:
-            world.status.sent(world, process, effect, leave_us, arrivals_us)
+        process.observer.observe_send_peer(process, effect, leave_us, arrivals_us)
         for at_us in arrivals_us:
             world.at(at_us, self._arrive, process, receiver, head, body, leave_us)
 
-    def report_gone(self, gone: "SimNode", to: "SimNode") -> None:
+    def report_gone(self, gone: Host, to: Host) -> None:
         """Let the links of `to` find that `gone` closes its connections and refuses new ones, if the network tells."""
         world, raft = self._world, to.processes.get("raft")
         if to is gone or raft is None:
@@ -116,11 +113,11 @@ class PeerTraffic:
         damaged[-1 - self._rng.randrange(len(message.data))] ^= 1 << self._rng.randrange(8)
         return bytes(damaged)
 
-    def _arrive(self, sender: Process, receiver: "SimNode", head: bytes, body: bytes, left_us: int) -> None:
+    def _arrive(self, sender: Process, receiver: Host, head: bytes, body: bytes, left_us: int) -> None:
         if sender.alive or sender.died_us >= left_us:
             self.receive(receiver, head, body)
 
-    def receive(self, receiver: "SimNode", head: bytes, body: bytes) -> None:
+    def receive(self, receiver: Host, head: bytes, body: bytes) -> None:
         """Handle a frame that arrives at a node's peer port."""
         world = self._world
         if receiver.joining_node is not None:
@@ -184,20 +181,24 @@ class PeerTraffic:
             return
         if refused_us is None or world.now_us - refused_us >= REFUSAL_INTERVAL_US:
             self._refused_us[here, member] = world.now_us
-            self.send(raft, SendPeer(member, encode(PeerRefused(reason=problem))), world.now_us)
+            raft.node.send_peer(raft, SendPeer(member, encode(PeerRefused(reason=problem))), world.now_us)
 
     # --- frames that no member sent ----------------------------------------------------------------
 
-    def send_wrong_frames(self, rng: random.Random) -> None:
-        """Deliver a few frames with a wrong cluster, version, member or data directory, or with an invalid body."""
-        known = [node for node in self._world.nodes if node.member != NO_MEMBER]
+    def send_wrong_frames(self, rng: random.Random, hosts: Sequence[Host], is_bound: Callable[[Host], bool]) -> None:
+        """Deliver a few frames with a wrong cluster, version, member or data directory, or with an invalid body.
+
+        `is_bound` returns whether every log says which data directory belongs to a member.
+        """
+        known = [node for node in hosts if node.member != NO_MEMBER]
         receiver = rng.choice(known)
         others = [node for node in known if node is not receiver] or [receiver]
         for _ in range(rng.randint(1, 5)):
-            head, body = self._wrong_frame(rng, rng.choice(others), receiver)
+            sender = rng.choice(others)
+            head, body = self._wrong_frame(rng, sender, receiver, is_bound=is_bound(sender))
             self.receive(receiver, head, body)
 
-    def _wrong_frame(self, rng: random.Random, sender: "SimNode", receiver: "SimNode") -> tuple[bytes, bytes]:
+    def _wrong_frame(self, rng: random.Random, sender: Host, receiver: Host, *, is_bound: bool) -> tuple[bytes, bytes]:
         """Return a header that must be refused with a harmful body, or a valid header with an invalid body."""
         right = PeerHeader(
             PEER_WIRE_VERSION, self._world.cluster, sender.member, receiver.member, sender.store, Incarnation(1), "raft"
@@ -211,7 +212,7 @@ class PeerTraffic:
             right._replace(actor="wal"),
             right._replace(sender=MemberId(right.sender ^ 1)),
         ]
-        if self._world.is_data_directory_committed(sender):
+        if is_bound:
             # Until every log binds the member to its data directory, the member id is enough.
             heads.append(right._replace(store=StoreId(right.store ^ 1)))
         bodies = (

@@ -5,7 +5,7 @@ and in the file of refusals.
 """
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import ANONYMOUS_HEADER, Inquiry, JoinedCluster, Reach
@@ -20,10 +20,9 @@ from protocol.types import NO_MEMBER, NO_STORE, MemberId, StoreId
 from raft.configuration import founding_configuration
 from storage.wal.reader import WAL_DIR
 from testing.simulator.checks.tracked_logs import NodeLogs
+from testing.simulator.cluster.cluster import SimCluster
+from testing.simulator.cluster.node import SimNode
 from testing.simulator.runs.failures import PowerCut, SimulationFailed
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
 
 CUT_CHANCE: Final = 0.2
 """Probability that the power fails while the data is moved aside."""
@@ -32,8 +31,9 @@ CUT_CHANCE: Final = 0.2
 class SelfRepair:
     """What one machine knows about its damage, across its boots."""
 
-    def __init__(self, node: "SimNode", damaged_members: set[MemberId]) -> None:
+    def __init__(self, world: SimCluster, node: SimNode, damaged_members: set[MemberId]) -> None:
         """`damaged_members` are all ids that a fault has hit; no other one has a reason for a repair."""
+        self._world = world
         self._node = node
         self._damaged_members = damaged_members
         self.has_identity = True
@@ -66,32 +66,32 @@ class SelfRepair:
             node.lose_power("halted")
             return
         node.end_actors()
-        node.world.on_gateway_down(node)
+        self._world.on_gateway_down(node)
         self._ask(damaged)
 
     def _ask(self, damaged: Damaged | None) -> None:
-        self._node.joining_node = RepairingNode(self._node, self, damaged)
+        self._node.joining_node = RepairingNode(self._world, self._node, self, damaged)
         self._node.joining_node.ask()
 
     def become(self, joined: JoinedCluster, store: StoreId, logs: NodeLogs) -> None:
         """Go on with this identity and this log."""
         node = self._node
         node.member, node.store, node.initial_members = joined.member, store, joined.founding.initial_members
-        node.world.logs.change_log(node.name, node.member, founding_configuration(node.initial_members), logs)
-        node.world.on_joined(node)
+        self._world.logs.change_log(node.name, node.member, founding_configuration(node.initial_members), logs)
+        self._world.on_joined(node)
         self.has_identity, self.has_had_log, self.refusal = True, False, None
 
     def note_promises(self) -> None:
         """Remember what the member has promised, before its log is rolled back."""
         node = self._node
-        log = node.world.logs.logs[node.name].memory
+        log = self._world.logs.logs[node.name].memory
         self.promises[node.member] = max(self.promises.get(node.member, (0, 0)), (log.hard_state.term, log.last))
 
     def lacks_promises(self) -> bool:
         """Return whether the log is a rolled back one, and no leader has made up for that yet."""
         node = self._node
         term, last = self.promises.get(node.member, (0, 0))
-        log = node.world.logs.logs[node.name].durable
+        log = self._world.logs.logs[node.name].durable
         if (log.terms.get(log.last, 0), log.last) >= (term, last):
             self.promises.pop(node.member, None)
         return node.member in self.promises
@@ -113,9 +113,9 @@ class SelfRepair:
 class RepairingNode:
     """The questions of one machine until its repair is granted. With an empty disk it first inquires as a founder."""
 
-    def __init__(self, node: "SimNode", owner: SelfRepair, damaged: Damaged | None) -> None:
+    def __init__(self, world: SimCluster, node: SimNode, owner: SelfRepair, damaged: Damaged | None) -> None:
         self._node = node
-        self._world = world = node.world
+        self._world = world
         self._owner = owner
         machines = tuple(InitialMember(each.member, each.name, each.reachable_peer_urls, ()) for each in world.nodes)
         self._contacts = [each.peer_urls[0] for each in machines if each.name != node.name]

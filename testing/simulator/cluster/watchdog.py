@@ -5,8 +5,9 @@ the actor is hung, from the processor time and process state that the kernel wou
 actors are killed; otherwise the run fails.
 """
 
+from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from actors.runtime.actor import Source
 from actors.supervisor.link import Progress
@@ -14,11 +15,8 @@ from actors.supervisor.watchdog import Activity
 from actors.supervisor.watchdog import Watchdog as ProductionWatchdog
 from protocol.codec import encode
 from protocol.messages.lifecycle import ActorStalled
-from testing.simulator.cluster.actor_process import MailboxItem, Process
+from testing.simulator.cluster.actor_process import Host, MailboxItem, Process
 from testing.simulator.runs.failures import SimulationFailed
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
 
 WATCHDOG_ELECTION_TIMEOUTS: Final = 5
 """Election timeouts without the end of a turn after which the watchdog decides about an actor."""
@@ -74,10 +72,11 @@ def is_hung(reason: StallReason) -> bool:
 class Watchdog:
     """Handles the stalled actors of one node."""
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: Host, kill: Callable[[Process], None]) -> None:
         self.stalls: list[Stall] = []
         """All stalls. One that was ended by the actor's death has its planned length."""
         self._node = node
+        self._kill = kill
         self._election_timeout_us = node.world.config.raft.election_timeout_ms * 1000
         self._stalled: set[str] = set()
         """The stalled actors that were reported to raft."""
@@ -141,10 +140,7 @@ class Watchdog:
         if not killed:
             return
         node.world.counts["killed_by_watchdog"] += 1
-        if process.name == "gateway":
-            node.kill_gateway("hangs")
-        else:
-            node.kill_group("hangs")
+        self._kill(process)
 
     def _send_to_raft(self, actor: str, *, stalled: bool) -> None:
         if stalled == (actor in self._stalled):

@@ -8,7 +8,7 @@ Invariant: unless the run is one for a majority, the voters without damage are a
 
 import copy
 import random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
 from protocol.codec import encode
@@ -24,12 +24,10 @@ from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 from testing.simulator.checks.tracked_logs import LogImage, NodeLogs, same
+from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.repairing_node import SelfRepair
+from testing.simulator.cluster.world import World
 from testing.simulator.storage.power_cut_disk import SimDisk
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
 
 OF_FILES: Final = ("flip", "flip", "flip", "zero_end", "truncate", "remove", "old_file")
 CUTS: Final = ("zero_end", "truncate", "old_file")
@@ -54,7 +52,7 @@ class Backup(NamedTuple):
 class DamageInjector:
     """Damages machines at random times while faults are active, and knows which have not recovered yet."""
 
-    def __init__(self, world: "World", *, hits_majority: bool) -> None:
+    def __init__(self, world: World, *, hits_majority: bool) -> None:
         self._world = world
         self._rng = world.rng("damage")
         self._hits_majority = hits_majority
@@ -62,6 +60,7 @@ class DamageInjector:
         self.damaged_members: set[MemberId] = set()
         self._impaired: dict[str, str] = {}
         """The machines that have not run with whole data since their damage, each with its last damaged file."""
+        self._repairs: dict[str, SelfRepair] = {}
         self._backups: dict[str, Backup] = {}
         self._bound: set[str] = set()
         """The machines whose first directory every member knows. Before that, an empty one looks like a late start."""
@@ -77,7 +76,8 @@ class DamageInjector:
         self._schedule()
         members = [node for node in world.nodes if node.member != NO_MEMBER]
         for node in members:
-            node.self_repair = node.self_repair or SelfRepair(node, self.damaged_members)
+            if node.name not in self._repairs:
+                node.self_repair = self._repairs[node.name] = SelfRepair(world, node, self.damaged_members)
             if node.name not in self._bound and world.is_data_directory_committed(node):
                 self._bound.add(node.name)
             if rng.random() < 0.3:
@@ -91,15 +91,15 @@ class DamageInjector:
 
     # --- who is whole ----------------------------------------------------------------------------
 
-    def is_whole(self, node: "SimNode") -> bool:
+    def is_whole(self, node: SimNode) -> bool:
         """Return whether the machine has all that its member has promised, and a store."""
-        if node.name in self._impaired and "raft" in node.processes and node.self_repair is not None:
+        if node.name in self._impaired and "raft" in node.processes:
             actor: Any = node.processes["raft"].actor
-            if actor.core is not None and not actor.core.lacks_store and not node.self_repair.lacks_promises():
+            if actor.core is not None and not actor.core.lacks_store and not self._repairs[node.name].lacks_promises():
                 del self._impaired[node.name]
         return node.name not in self._impaired
 
-    def has_quorum(self, without: "SimNode | None" = None) -> bool:
+    def has_quorum(self, without: SimNode | None = None) -> bool:
         """Return whether the whole voters are a quorum in each configuration that is, or may come, in force."""
         world = self._world
         whole = [node for node in world.nodes if node.member != NO_MEMBER and self.is_whole(node)]
@@ -111,7 +111,7 @@ class DamageInjector:
 
     # --- faults ----------------------------------------------------------------------------------
 
-    def _forge_request(self, victim: "SimNode") -> None:
+    def _forge_request(self, victim: SimNode) -> None:
         """Ask for the place of a member, as a copy of it on another machine does: it never sees the answers."""
         store = StoreId(self._rng.getrandbits(62) | 1)
         request = RepairRequest(peer_urls=victim.peer_urls, member=victim.member, damage="log", store=store, ticket=b"")
@@ -119,19 +119,19 @@ class DamageInjector:
             if node.joining_node is None:
                 self._world.peers.receive(node, ANONYMOUS_HEADER, encode(request))
 
-    def _back_up(self, node: "SimNode") -> None:
+    def _back_up(self, node: SimNode) -> None:
         world = self._world
-        assert node.self_repair is not None, "a member can repair itself"
         # A copy from a time when the member was the only voter would elect itself.
         if self.is_whole(node) and len(world.logs.configurations.latest(node.name).voters) > 1:
             identity = JoinedCluster(InitialCluster(world.cluster, node.initial_members), node.member)
             logs = world.logs.logs[node.name]
             logs = NodeLogs(logs.memory.copy(), logs.durable.copy(), copy.copy(logs.pending))
-            self._backups[node.name] = Backup(node.disk.files(), identity, node.store, logs, node.self_repair.refusal)
+            self._backups[node.name] = Backup(
+                node.disk.files(), identity, node.store, logs, self._repairs[node.name].refusal
+            )
 
-    def _damage(self, node: "SimNode", kind: str) -> None:
-        world, repair = self._world, node.self_repair
-        assert repair is not None, "a member can repair itself"
+    def _damage(self, node: SimNode, kind: str) -> None:
+        world, repair = self._world, self._repairs[node.name]
         backup = self._backups.get(node.name)
         if not self._can_hit(node, kind, backup):
             return
@@ -164,7 +164,7 @@ class DamageInjector:
         world.counts[f"damage_{kind}"] += 1
         world.note(node.name, "disk", f"damage:{kind}:{path}")
 
-    def _can_hit(self, node: "SimNode", kind: str, backup: Backup | None) -> bool:
+    def _can_hit(self, node: SimNode, kind: str, backup: Backup | None) -> bool:
         if self._impaired.get(node.name) == END_FILE:
             return False  # without the note, a lost end of the log looks like a torn write
         if kind in ("wipe", "no_identity", "rollback") and node.name not in self._bound:
@@ -175,13 +175,13 @@ class DamageInjector:
             )
         return kind not in ("rollback", "old_file") or (backup is not None and not self._hits_majority)
 
-    def _may_roll_back(self, node: "SimNode") -> bool:
+    def _may_roll_back(self, node: SimNode) -> bool:
         """A majority that is rolled back forgets silently, and so does a member that was the only voter."""
         configurations = self._world.logs.configurations
         was_alone = any(each.configuration.voters == (node.member,) for each in configurations.committed)
         return not self._hits_majority and node.name in self._bound and not was_alone
 
-    def _note_hidden_loss(self, node: "SimNode", repair: SelfRepair, files: Files) -> None:
+    def _note_hidden_loss(self, node: SimNode, repair: SelfRepair, files: Files) -> None:
         """Treat the damage as a rollback if the log in `files` looks whole, although it lacks a persisted write."""
         world, disk = self._world, SimDisk(random.Random(0))
         disk.replace_files(files)
@@ -200,7 +200,7 @@ class DamageInjector:
             founding = founding_configuration(node.initial_members)
             world.logs.change_log(node.name, node.member, founding, NodeLogs(found.copy(), found))
 
-    def _roll_back(self, node: "SimNode", repair: SelfRepair, backup: Backup) -> None:
+    def _roll_back(self, node: SimNode, repair: SelfRepair, backup: Backup) -> None:
         repair.note_promises()
         if backup.identity.member != node.member:
             repair.promises[backup.identity.member] = (1 << 62, 0)  # no leader sends anything to a replaced member

@@ -9,14 +9,12 @@ new fault is injected and everything that was broken is repaired.
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from testing.simulator.clients.alarms import AlarmClient
+from testing.simulator.cluster.cluster import SimCluster
+from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.watchdog import StallReason
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.node import SimNode
-    from testing.simulator.cluster.world import World
 
 ACTORS: Final = ("raft", "wal", "applier", "gateway")
 ENDLESS_US: Final = 1 << 62
@@ -25,8 +23,9 @@ ENDLESS_US: Final = 1 << 62
 class FaultInjector:
     """Injects faults at random times until `heal` is called."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: SimCluster, add_client: Callable[[AlarmClient], None]) -> None:
         self.world = world
+        self._add_client = add_client
         self._rng = world.rng("faults")
         """The random source of the kind that is being injected."""
         self._boot_rng = world.rng("fault:recovery_cut")
@@ -37,7 +36,9 @@ class FaultInjector:
             "one_way": self._one_way,
             "bulk_cut": self._bulk_cut,
             "swizzle": self._swizzle,
-            "wrong_frames": lambda: world.peers.send_wrong_frames(self._rng),
+            "wrong_frames": lambda: world.peers.send_wrong_frames(
+                self._rng, world.nodes, world.is_data_directory_committed
+            ),
             "kill_raft": lambda: self._random_node().kill_actor("raft", "fault"),
             "kill_wal": lambda: self._random_node().kill_actor("wal", "fault"),
             "kill_applier": lambda: self._random_node().kill_actor("applier", "fault"),
@@ -88,7 +89,7 @@ class FaultInjector:
             if not node.powered:
                 node.boot()
 
-    def on_node_down(self, node: "SimNode") -> None:
+    def on_node_down(self, node: SimNode) -> None:
         """Switch a machine on again after a random delay."""
         delay_us = self._duration(3.0)
         self.world.at(self.world.now_us + delay_us, self._boot, node)
@@ -117,12 +118,12 @@ class FaultInjector:
         """End a fault after `duration_us`, unless `heal` has ended it before."""
         self.world.at(self.world.now_us + duration_us, lambda: end() if self._active else None)
 
-    def _random_node(self) -> "SimNode":
+    def _random_node(self) -> SimNode:
         return self._rng.choice(self.world.nodes)
 
     # --- machines --------------------------------------------------------------------------------
 
-    def _boot(self, node: "SimNode") -> None:
+    def _boot(self, node: SimNode) -> None:
         if node.powered or node.ended:
             return
         node.boot()
@@ -130,7 +131,7 @@ class FaultInjector:
             self.world.counts["fault_recovery_cut"] += 1
             node.faulty_disk.cut_power_after(self._boot_rng.randrange(12))
 
-    def _cut_power(self, node: "SimNode") -> None:
+    def _cut_power(self, node: SimNode) -> None:
         if node.powered:
             node.lose_power("fault")
 
@@ -162,7 +163,7 @@ class FaultInjector:
             node.kill_group("fault")
             node.kill_gateway("fault")
 
-    def _pause(self, node: "SimNode", names: Sequence[str]) -> None:
+    def _pause(self, node: SimNode, names: Sequence[str]) -> None:
         duration_us = self._duration(3.0)
         for name in names:
             node.pause(name, duration_us)
@@ -236,7 +237,7 @@ class FaultInjector:
             node.insert_empty_disk(inquires=True)
             self._end_after(duration_us, partial(self._end_impostor, node))
 
-    def _end_impostor(self, node: "SimNode") -> None:
+    def _end_impostor(self, node: SimNode) -> None:
         self._cut_power(node)
         node.restore_own_disk()
 
@@ -244,7 +245,7 @@ class FaultInjector:
         """Raise a space alarm for some time: every member then refuses puts."""
         if self._alarm_client is None:
             self._alarm_client = AlarmClient(self.world, self.world.rng("watchman"))
-            self.world.clients.append(self._alarm_client)
+            self._add_client(self._alarm_client)
             self._alarm_client.begin()
         self._alarm_client.alarm.raised = True
         self._end_after(self._duration(4.0), self._disarm)
@@ -265,7 +266,7 @@ class FaultInjector:
         """The clock nearly stops."""
         self._run_clock(self._random_node(), 1, self._duration(2.0))
 
-    def _run_clock(self, node: "SimNode", rate: int, duration_us: int) -> None:
+    def _run_clock(self, node: SimNode, rate: int, duration_us: int) -> None:
         node.clock.set(rate=rate, unreliable_us=duration_us)
         self._end_after(duration_us, node.clock.set)
 

@@ -26,7 +26,7 @@ from storage.snapshot_dirs import SNAPSHOT_DIR
 from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.checks.log_replay import Replay as ModelReplay
 from testing.simulator.cluster.actor_process import Process
-from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.settings import draw_config, draw_extreme_settings
 from testing.simulator.cluster.world import World
 from testing.simulator.runs.auth import run_auth_seed
@@ -116,10 +116,9 @@ class BackupRun:
             first_verification_ms=timeout_ms,
             files_per_merge=3,
         )
-        world.has_wall_clocks = True
-        world.make_backup = self._make_actor
+        world.actor_factory.make_backup = self._make_actor
 
-    def _make_actor(self, node: SimNode, arguments: dict[str, object]) -> Actor:
+    def _make_actor(self, node: Machine, arguments: dict[str, object]) -> Actor:
         disk = node.faulty_disk
         archive = Archive(FaultyBucket(self.bucket, self._faults, disk.wait))
         open_engine = partial(SimEngine, disk)

@@ -57,6 +57,7 @@ def run_burst_seed(seed: int, options: Options | None = None, *, show: Show | No
     world = World(seed, config, choose_faults(seed, config, options), V2ActorFactory(config, watchers), show=show)
     world.clients = []
     crowd = Crowd(world)
+    watchers.join(world)
     report = new_report(world, options)
     with reporting(world, report):
         crowd.act()

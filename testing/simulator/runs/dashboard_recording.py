@@ -10,7 +10,7 @@ the run, the last one its result. The others are the records of `actors.raft.tra
 
 import heapq
 import json
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 from actors.raft.actor import RaftActor
 from actors.raft.trace import Record, describe_message, describe_state, id_text
@@ -18,12 +18,9 @@ from actors.runtime.effects import Log, SendPeer
 from protocol import codec
 from protocol.messages.peer import PeerMessage
 from protocol.types import NO_MEMBER
+from testing.simulator.cluster.actor_process import Process
+from testing.simulator.cluster.cluster import RunObserver, SimCluster
 from testing.simulator.runs.report import Report
-from testing.simulator.runs.status_lines import RunObserver
-
-if TYPE_CHECKING:
-    from testing.simulator.cluster.actor_process import Process
-    from testing.simulator.cluster.world import World
 
 FORMAT_VERSION: Final = 1
 SHOWN_ACTORS: Final = frozenset({"fault", "supervisor", "disk", "raft", "wal", "applier", "gateway"})
@@ -52,13 +49,13 @@ class Recording(RunObserver):
 
     # --- methods of `RunObserver` -------------------------------------------------------------------
 
-    def event(self, world: "World", node: str, actor: str, what: str) -> None:
+    def event(self, world: SimCluster, node: str, actor: str, what: str) -> None:
         """Record a fault, or a start or end of a process."""
         if actor in SHOWN_ACTORS:
             self._add(world, world.now_us, {"type": "fault", "node": node, "actor": actor, "what": what})
         self._note_running(world)
 
-    def log(self, world: "World", process: "Process", effect: Log) -> None:
+    def log(self, world: SimCluster, process: Process, effect: Log) -> None:
         if process.name == "raft":
             member = id_text(process.node.member)
             self._add(
@@ -67,14 +64,16 @@ class Recording(RunObserver):
                 {"type": "event", "member": member, "event": effect.event, "fields": effect.fields},
             )
 
-    def sent(self, world: "World", process: "Process", effect: SendPeer, leave_us: int, arrivals_us: list[int]) -> None:
+    def sent(
+        self, world: SimCluster, process: Process, effect: SendPeer, leave_us: int, arrivals_us: list[int]
+    ) -> None:
         message = codec.decode(effect.body) if effect.actor == "raft" else None
         if isinstance(message, PeerMessage):
             arrives = [at_us / 1000 for at_us in arrivals_us]
             record = {**describe_message(effect.to, message), "member": id_text(process.node.member)}
             self._add(world, leave_us, {**record, "arrives": arrives})
 
-    def turn_ended(self, world: "World", process: "Process") -> None:
+    def turn_ended(self, world: SimCluster, process: Process) -> None:
         """Record the state of a member if it has changed."""
         actor = process.actor
         if isinstance(actor, RaftActor) and actor.core is not None:
@@ -83,14 +82,14 @@ class Recording(RunObserver):
 
     # --- writing ------------------------------------------------------------------------------------
 
-    def _note_running(self, world: "World") -> None:
+    def _note_running(self, world: SimCluster) -> None:
         for node in world.nodes:
             if node.member != NO_MEMBER:
                 self._add_changes(
                     world, id_text(node.member), {"name": node.name, "is_running": "raft" in node.processes}
                 )
 
-    def _add_changes(self, world: "World", member: str, state: Record) -> None:
+    def _add_changes(self, world: SimCluster, member: str, state: Record) -> None:
         known = self._states.setdefault(member, {})
         changes = {name: value for name, value in state.items() if name not in known or known[name] != value}
         # The election timer runs all the time. It is a change only if it was set again.
@@ -100,7 +99,7 @@ class Recording(RunObserver):
         elif changes:
             known.update(changes)
 
-    def _add(self, world: "World", at_us: int, record: Record) -> None:
+    def _add(self, world: SimCluster, at_us: int, record: Record) -> None:
         self._count += 1
         heapq.heappush(self._waiting, (at_us, self._count, {**record, "at": at_us / 1000}))
         self._write_until(world.now_us)

@@ -8,17 +8,15 @@ import random
 from dataclasses import replace
 from typing import Any, Final
 
-from actors.gateway.actor import Gateway
-from actors.runtime.actor import Actor
 from config.cluster import ClusterConfig
-from protocol.node import NodeIdentity
 from protocol.types import NO_MEMBER, NO_STORE
 from raft import membership
 from raft.configuration import Configuration
 from raft.quorum import majority
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.checks.member_lists import WrittenTimes, check_members
-from testing.simulator.clients.history import History, SimClient
+from testing.simulator.clients.client import SimClient
+from testing.simulator.clients.history import History
 from testing.simulator.clients.membership_administrator import (
     FIRST_CALL_ID,
     Administrator,
@@ -55,17 +53,6 @@ TICKS: Final = 120
 """Longer than the default: a membership change takes several election timeouts."""
 EXCLUDED_FAULTS: Final = ("impostor", "lost_disks")
 """Members with an empty data directory are tested by the other runs."""
-UNIX_S: Final = 1_700_000_000
-
-
-class MemberActorFactory(StreamActorFactory):
-    """The production actors. The gateways get a clock, which they need for the ids of new members."""
-
-    def make_gateway(self, node: SimNode, identity: NodeIdentity) -> Actor:
-        core = super().make_gateway(node, identity)
-        assert isinstance(core, Gateway), "the production factory makes a Gateway"
-        core.unix_ns = lambda: UNIX_S * 10**9 + node.world.now_us * 1000
-        return core
 
 
 def run_member_seed(seed: int, options: Options | None = None, *, show: Show | None = None) -> Report:
@@ -75,7 +62,7 @@ def run_member_seed(seed: int, options: Options | None = None, *, show: Show | N
     config = options.config or _draw_config(seed, options)
     fault_plan = choose_faults(seed, config, options, EXCLUDED_FAULTS)
     watchers = StreamClients(WatchClient, WATCHERS if config.raft.learners_serve_clients else 0)
-    actor_factory = MemberActorFactory(config, watchers)
+    actor_factory = StreamActorFactory(config, watchers)
     world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients, show=show)
     for node in world.nodes:
         node.advertised_client_urls = config.node(node.name).client_urls
@@ -87,6 +74,7 @@ def run_member_seed(seed: int, options: Options | None = None, *, show: Show | N
         MemberListClient(world, FIRST_NUMBER + number, world.rng(f"observer:{number}"), history)
         for number in range(1, MEMBER_LIST_CLIENTS + 1)
     ]
+    watchers.join(world)
     report = new_report(world, options)
     world.clients = [*world.clients, administrator, *member_list_clients]
     with reporting(world, report):

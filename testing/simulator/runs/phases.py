@@ -11,8 +11,8 @@ from testing.simulator.checks.entry_times import check_times
 from testing.simulator.checks.linearizability import check_linearizable
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.checks.succession import check_succession
-from testing.simulator.clients.history import PROBES, SimClient
-from testing.simulator.cluster.actor_factory import ActorFactory, ProductionActorFactory
+from testing.simulator.clients.client import PROBES, SimClient
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import FaultPlan, draw_fault_plan
@@ -33,7 +33,7 @@ def run_seed(
     seed: int,
     options: Options | None = None,
     *,
-    actor_factory: ActorFactory | None = None,
+    actor_factory: ProductionActorFactory | None = None,
     show: Show | None = None,
 ) -> Report:
     """Run one seed and return its report. A broken rule does not raise: it is in the report."""
@@ -46,14 +46,19 @@ def run_seed(
     world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients, show=show)
     report = new_report(world, options)
     with reporting(world, report):
-        run_fault_phase(world, options)
-        repair(world)
-        if "kill_leader" in fault_plan.rates:
-            check_succession(world)
-        wait_until_live(world, report)
-        converge(world, report)
-        check_answers(world)
+        run_phases(world, options, report)
     return report
+
+
+def run_phases(world: World, options: Options, report: Report) -> None:
+    """Inject the faults, end them, and check the result. Raises `SimulationFailed` if a rule is broken."""
+    run_fault_phase(world, options)
+    repair(world)
+    if "kill_leader" in world.fault_plan.rates:
+        check_succession(world)
+    wait_until_live(world, report)
+    converge(world, report)
+    check_answers(world)
 
 
 def choose_faults(seed: int, config: ClusterConfig, options: Options, excluded: tuple[str, ...] = ()) -> FaultPlan:

@@ -15,14 +15,13 @@ from testing.simulator.checks.linearizability import check_linearizable
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.clients.history import History
 from testing.simulator.clients.membership_administrator import FIRST_CALL_ID, Administrator, machine_peer_urls
-from testing.simulator.clients.streams import StreamClients
-from testing.simulator.clients.watches import WatchClient
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.settings import draw_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import DamageInjector
 from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.runs.failures import SimulationFailed
-from testing.simulator.runs.membership import FIRST_NUMBER, MemberActorFactory, finish_changes
+from testing.simulator.runs.membership import FIRST_NUMBER, finish_changes
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.phases import (
     LIVE_WITHIN_TIMEOUTS,
@@ -59,7 +58,7 @@ def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | N
     # With all of its faults a cluster seldom has a leader for long enough, and repairs would begin only after them.
     spared = rng.sample(FAULT_KINDS, rng.choice((0, len(FAULT_KINDS) // 2, len(FAULT_KINDS) * 3 // 4)))
     fault_plan = choose_faults(seed, config, options, (*EXCLUDED_FAULTS, *(spared if options.faults is None else ())))
-    actor_factory = MemberActorFactory(config, StreamClients(WatchClient, 0))
+    actor_factory = ProductionActorFactory(config)
     world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients or 3, show=show)
     world.think_us *= 2
     administrator = _add_administrator(world) if story == "members" else None

@@ -42,6 +42,7 @@ def run_v2_seed(seed: int, options: Options | None = None, *, show: Callable[[st
     world.clients = [
         kinds[number % len(kinds)](world, number, world.rng(f"client:{number}")) for number in range(len(world.clients))
     ]
+    waiting.join(world)
     report = new_report(world, options)
     with reporting(world, report):
         run_fault_phase(world, options)

@@ -2,21 +2,20 @@
 
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any, Final
 
 from protocol.protobuf.mvcc_pb2 import Event, KeyValue
 from testing.checker.watches import Changes, Place, watch_faults
 from testing.simulator.checks.log_replay import Replay, check_history
-from testing.simulator.clients.history import SimClient
+from testing.simulator.clients.client import SimClient
 from testing.simulator.clients.streams import StreamActorFactory, StreamClients
 from testing.simulator.clients.watches import WatchClient
-from testing.simulator.cluster.settings import NODE_COUNTS, draw_config, draw_extreme_settings
+from testing.simulator.cluster.settings import NODE_COUNTS, draw_config
 from testing.simulator.cluster.world import World
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.options import Options
-from testing.simulator.runs.phases import run_seed
-from testing.simulator.runs.report import Report
+from testing.simulator.runs.phases import choose_faults, run_phases
+from testing.simulator.runs.report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
 
 WATCHERS: Final = 6
@@ -33,21 +32,16 @@ def run_watch_seed(seed: int, options: Options | None = None, *, show: Show | No
     config = options.config or draw_config(seed, nodes, options.extreme_settings)
     watchers = StreamClients(WatchClient, WATCHERS)
     actor_factory = StreamActorFactory(config, watchers)
-    report = run_seed(seed, replace(options, nodes=nodes, config=config), actor_factory=actor_factory, show=show)
-    report.extreme_settings = (
-        list(draw_extreme_settings(seed, options.extreme_settings)) if options.config is None else []
+    world = World(
+        seed, config, choose_faults(seed, config, options), actor_factory, clients_max=options.clients, show=show
     )
-    world = watchers.world
-    if report.failure is not None or world is None:
-        return report
-    try:
+    watchers.join(world)
+    report = new_report(world, options)
+    with reporting(world, report):
+        run_phases(world, options, report)
         serve_watchers(world, watchers)
         replay = check_history(world.history, world.logs.committed.entries)
-        report.counts["watch_events_checked"] = check_watchers(watchers, replay)
-    except SimulationFailed as failure:
-        report.failure = failure
-        report.last_events = world.trace.last_events()
-    report.counts |= {kind: count for kind, count in sorted(world.counts.items()) if kind.startswith("watch")}
+        world.counts["watch_events_checked"] = check_watchers(watchers, replay)
     return report
 
 
