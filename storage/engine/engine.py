@@ -1,7 +1,7 @@
 """`Engine`, an ordered key-value store with atomic batches that loses unflushed writes in a crash.
 
 `RocksEngine` and the simulator's `SimEngine` pass the same contract test. The engine also supplies the clock for
-`Timings`, the durations of the store's operations; that of a simulated engine never advances.
+`Timings`, the durations of the store's operations; that of a simulated engine advances with its work.
 
 Long scans run in slices, between which the applier serves other requests, and report their progress, because a process
 without reports is considered stalled. `SliceBudget` ends a slice by its rows and bytes, which limits its memory and is

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted
 
-from actors.gateway.actor import Gateway
 from actors.raft.lost_data import LostData
 from actors.raft.peers import PeerAdmission
 from actors.runtime import bootstrap
@@ -28,6 +27,7 @@ from testing.simulator.clients.history import Call
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.network import NetworkFaults
+from testing.simulator.cluster.transport import Connection
 from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.options import Options
@@ -255,11 +255,11 @@ def installs_without_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
 class _ReadsLocally(ProductionActorFactory):
     """Makes linearizable reads serializable."""
 
-    def submit(self, gateway: Gateway, call: Call, now: Millis) -> None:
+    def submit(self, connection: Connection, call: Call) -> None:
         body = call.request.body
         if call.request.method == "range" and not call.request.serializable:
             object.__setattr__(call.request, "body", body + b"\x38\x01")
-        super().submit(gateway, call, now)
+        super().submit(connection, call)
 
 
 PAUSES = Nodes(rates={"partition": 1.0, "clock_skew": 1.0})

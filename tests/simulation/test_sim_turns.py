@@ -48,8 +48,7 @@ class SteadyCluster:
                 process._turn_us_max = 0
             node.processes["wal"].slowdown_factor = 20 * (1 + number)
             gateway: Any = node.processes["gateway"]
-            gateway.actor.streams.open(1 << 40, WATCH, StreamHead(), node.clock.now_ms())
-            gateway.actor.streams.message(1 << 40, watch, node.clock.now_ms())
+            gateway.transport.receive(-1, lambda each: each.open_stream(WATCH, StreamHead(), watch, lambda *_: 0))
             gateway._turn()
         self.run_for(300_000)
         self._revision = 0

@@ -84,6 +84,8 @@ class Dispatcher:
         self.core = core
         self.loop = loop
         self.has_core_failed = False
+        self.slice_clock: Callable[[], float] = time.monotonic
+        """Seconds that advance within an iteration, which those of the loop do not. The simulator replaces it."""
         self._end_turn = end_turn
         self._time = loop.time
         self._last_call_id = 0
@@ -95,7 +97,7 @@ class Dispatcher:
         self._receivers: FairQueue[Receiver] = FairQueue()
         self._is_turn_planned = False
         self._slice_ends: float | None = None
-        """End of this turn's time slice on the clock `time.monotonic`; it begins with the first use of `overdue`."""
+        """End of this turn's time slice on `slice_clock`; it begins with the first use of `overdue`."""
 
     # --- calls and streams ------------------------------------------------------------------------
 
@@ -195,7 +197,7 @@ class Dispatcher:
     @property
     def overdue(self) -> bool:
         """Whether `SLICE_MS_MAX` have passed since this was first read in this turn."""
-        now = time.monotonic()
+        now = self.slice_clock()
         if self._slice_ends is not None:
             return now > self._slice_ends
         self._slice_ends = now + SLICE_MS_MAX / 1000
@@ -254,7 +256,7 @@ class Dispatcher:
         waiting += self.core.answers
         self.core.answers = []
         calls = self._calls
-        until = time.monotonic() + SLICE_MS_MAX / 1000
+        until = self.slice_clock() + SLICE_MS_MAX / 1000
         while waiting:
             for _ in range(min(ANSWERS_PER_SLICE, len(waiting))):
                 call_id, code, body = waiting.popleft()
@@ -264,7 +266,7 @@ class Dispatcher:
                         on_answer(code, body)
                     except Exception as error:  # noqa: BLE001 - only this call fails
                         self._fail_call(error, partial(on_answer, ErrorCode.INTERNAL, b""))
-            if time.monotonic() > until:
+            if self.slice_clock() > until:
                 break
         if waiting:
             self.plan_turn()
@@ -274,9 +276,9 @@ class Dispatcher:
         table = self.core.streams
         dirty, table.dirty = table.dirty, []
         now = self.now_ms()
-        until = time.monotonic() + SLICE_MS_MAX / 1000
+        until = self.slice_clock() + SLICE_MS_MAX / 1000
         for position, stream in enumerate(dirty):
-            if position & 63 == 63 and time.monotonic() > until:
+            if position & 63 == 63 and self.slice_clock() > until:
                 table.dirty += dirty[position:]
                 self.plan_turn()
                 break

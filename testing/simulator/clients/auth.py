@@ -4,7 +4,6 @@ import random
 from hashlib import blake2b
 from typing import Any, Final
 
-from actors.gateway.actor import Gateway
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.services.auth.service import Authenticator
 from actors.gateway.services.auth.tokens import SimpleTokens
@@ -14,11 +13,11 @@ from config.cluster import ClusterConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Millis
 from testing.simulator.checks.auth_model import UNIQUE_SUFFIX_BYTES
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
 from testing.simulator.cluster.machine import Machine
+from testing.simulator.cluster.transport import Answer, Connection, Transport
 from testing.simulator.cluster.world import World
 
 FIRST_CALL_ID: Final = 1 << 41
@@ -59,6 +58,7 @@ class GatewayStep:
 
     def __init__(self, call: "AuthCall") -> None:
         self.call = call
+        self.client = call.client.number
 
 
 class AuthCall:
@@ -90,13 +90,13 @@ class AuthActorFactory(ProductionActorFactory):
         passwords = SimPasswords(random.Random(node.rng.getrandbits(64)))
         return Authenticator(SimpleTokens(60_000), passwords)
 
-    def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
+    def submit(self, connection: Connection, call: Any) -> None:
         auth_call: AuthCall = call.call
         method = METHODS[f"/etcdserverpb.{auth_call.name}".encode()]
-        gateway.submit(auth_call.call_id, method, auth_call.body, now, Millis(now + 5000), auth_call.credentials)
+        connection.submit(auth_call.call_id, method, auth_call.body, 5000, auth_call.credentials)
 
-    def drain_answers(self, gateway: Gateway) -> list[tuple[int, int, bytes]]:
-        for call_id, code, body in super().drain_answers(gateway):
+    def drain_answers(self, transport: Transport) -> list[Answer]:
+        for call_id, code, body in super().drain_answers(transport):
             self.calls[call_id].client.answered(self.calls[call_id], code, body)
         return []
 
@@ -112,7 +112,7 @@ class AuthClient:
         self.open: AuthCall | None = None
         self._world = world
         self._actor_factory = actor_factory
-        self._number = number
+        self.number = number
         self._rng = world.rng(f"auth:{number}")
         self._request_count = 0
         self._tokens: list[str] = []
@@ -139,7 +139,7 @@ class AuthClient:
             return
         name, request, credentials = self._choose()
         self._request_count += 1
-        unique_suffix = b"m%d.%d" % (self._number, self._request_count)
+        unique_suffix = b"m%d.%d" % (self.number, self._request_count)
         unique_suffix += b"." * (UNIQUE_SUFFIX_BYTES - len(unique_suffix))
         if isinstance(request, rpc.PutRequest):
             request.value = unique_suffix
@@ -149,7 +149,7 @@ class AuthClient:
         call_id = FIRST_CALL_ID + len(self._actor_factory.calls)
         call = self.open = self._actor_factory.calls[call_id] = AuthCall(call_id, self, name, body, credentials)
         call.node = node.name
-        self._world.trace.note(self._world.now_us, "-", f"auth{self._number}", name, body)
+        self._world.trace.note(self._world.now_us, "-", f"auth{self.number}", name, body)
         process.deliver(MailboxItem(Source("client"), b"", GatewayStep(call)))  # type: ignore[arg-type]
         self._world.at(
             self._world.now_us + MEMBER_CHECK_INTERVAL_US, self._check_call, call, process, self._world.now_us

@@ -3,19 +3,18 @@
 import random
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from actors.gateway.actor import Gateway
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.streams import StreamHead
 from actors.runtime.actor import Source
 from config.cluster import ClusterConfig
-from protocol.errors import ErrorCode
-from protocol.types import Millis
-from storage.spool import SpoolUnreadable, part_of
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
 from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.transport import Connection
 from testing.simulator.cluster.world import World
 
 FIRST_CALL_ID: Final = 1 << 40
@@ -27,7 +26,8 @@ MEMBER_CHECK_INTERVAL_US: Final = 50_000
 class GatewayStep:
     """An action of a client within a gateway's turn, in place of a `Call`."""
 
-    def __init__(self, run: Any) -> None:
+    def __init__(self, client: int, run: Callable[[Connection], None]) -> None:
+        self.client = client
         self.run = run
 
 
@@ -38,17 +38,12 @@ class StreamActorFactory(ProductionActorFactory):
         super().__init__(config)
         self.stream_clients = stream_clients
 
-    def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
+    def submit(self, connection: Connection, call: Any) -> None:
         """Pass a call to the gateway, or run the action of a client."""
         if isinstance(call, GatewayStep):
-            call.run(gateway, now)
+            call.run(connection)
         else:
-            super().submit(gateway, call, now)
-
-    def drain_answers(self, gateway: Gateway) -> list[tuple[int, int, bytes]]:
-        """Take the gateway's responses, and pass those of streams to their clients."""
-        self.stream_clients.drain(gateway)
-        return super().drain_answers(gateway)
+            super().submit(connection, call)
 
 
 class StreamClient(ABC):
@@ -99,15 +94,12 @@ class StreamClient(ABC):
         self._run_after(self._rng.randrange(1, 500_000), self._open)
 
     def send(self, body: bytes) -> None:
-        call_id = self._call_id
-        if self._process is not None:
-            self._step(self._process, lambda gateway, now: gateway.streams.message(call_id, body, now))
+        self._step(lambda connection: connection.send(body))
 
     def close_stream(self) -> None:
         """Close the stream; the next one opens after a pause."""
-        call_id, process = self._call_id, self._process
-        assert process is not None, "a stream is open"
-        self._step(process, lambda gateway, _now: gateway.streams.cancel(call_id))
+        assert self._process is not None, "a stream is open"
+        self._step(Connection.cancel_stream)
         self._reopen()
 
     def _run_after(self, delay_us: int, run: Any, *arguments: Any) -> None:
@@ -121,22 +113,21 @@ class StreamClient(ABC):
             return
         self._opened += 1
         self._process = process
-        self._call_id = call_id = self._stream_clients.open_id(self)
+        self._call_id = call_id = self._stream_clients.open_id()
         self._unread.clear()
         self._unread_bytes = 0
         body = self.first_message(node)
 
-        def run(gateway: Gateway, now: Millis) -> None:
-            gateway.streams.open(call_id, self.method, self.head, now)
-            gateway.streams.message(call_id, body, now)
-
-        self._step(process, run)
+        on_messages = partial(self._on_sent, call_id)
+        self._step(lambda connection: connection.open_stream(self.method, self.head, body, on_messages))
         self._run_after(MEMBER_CHECK_INTERVAL_US, self._check_member, call_id)
         self._run_after(self._rng.randrange(50_000, 3_000_000), self._act, call_id)
 
-    @staticmethod
-    def _step(process: Process, run: Any) -> None:
-        process.deliver(MailboxItem(Source("client"), b"", GatewayStep(run)))  # type: ignore[arg-type]
+    def _step(self, run: Callable[[Connection], None]) -> None:
+        """Let the gateway run an action on the connection of the open stream."""
+        if self._process is not None:
+            step = GatewayStep(self._call_id, run)
+            self._process.deliver(MailboxItem(Source("client"), b"", step))  # type: ignore[arg-type]
 
     def _check_member(self, call_id: int) -> None:
         """Open another stream if the gateway has died."""
@@ -153,14 +144,13 @@ class StreamClient(ABC):
             self._run_after(self._rng.randrange(50_000, 3_000_000), self._act, call_id)
 
     def _reopen(self) -> None:
-        self._stream_clients.forget(self._call_id)
         self._call_id = 0
         self._process = None
         self._run_after(self._rng.randrange(1_000, 100_000), self._open)
 
     # --- responses ---------------------------------------------------------------------------------
 
-    def sent(self, call_id: int, bodies: list[bytes], *, ended: bool) -> int:
+    def _on_sent(self, call_id: int, bodies: list[bytes], ended: bool) -> int:
         """Handle messages that leave the gateway; return the number of bytes that this client has not read."""
         if call_id != self._call_id:
             return 0
@@ -186,11 +176,11 @@ class StreamClient(ABC):
         self._read_planned = False
         if not self._unread or not self._call_id:
             return
-        call_id, process = self._call_id, self._process
+        call_id = self._call_id
         self._take()
         held = self._unread_bytes
-        if process is not None and call_id == self._call_id:
-            self._step(process, lambda gateway, now: gateway.streams.held(call_id, held, now))
+        if call_id == self._call_id:
+            self._step(lambda connection: connection.report_unread(held))
         if self._unread:
             self._read_planned = True
             self._run_after(self._rng.randrange(20, self._read_us_max), self._read)
@@ -212,7 +202,6 @@ class StreamClients(Generic[Client]):
         self.clients: list[Client] = []
         self._client = client
         self._count = count
-        self._open: dict[int, StreamClient] = {}
         self._call_id = FIRST_CALL_ID
 
     @property
@@ -227,29 +216,7 @@ class StreamClients(Generic[Client]):
             self.clients.append(client)
             client.begin()
 
-    def open_id(self, client: StreamClient) -> int:
+    def open_id(self) -> int:
+        """Return the number of a new stream, which is also that of its connection."""
         self._call_id += 1
-        self._open[self._call_id] = client
         return self._call_id
-
-    def forget(self, call_id: int) -> None:
-        self._open.pop(call_id, None)
-
-    def drain(self, gateway: Gateway) -> None:
-        """Take the messages of all streams that this turn has changed, and send them to their clients."""
-        table = gateway.streams
-        while table.dirty:
-            dirty, table.dirty = table.dirty, []
-            for stream in dirty:
-                messages, outcome = table.take(stream)
-                client = self._open.get(stream.call_id)
-                if client is None:
-                    continue
-                try:
-                    bodies = [b"".join(part_of(piece, 0, len(piece)) for piece in pieces) for pieces in messages]
-                except SpoolUnreadable:  # a transport breaks off the stream
-                    table.cancel(stream.call_id)
-                    bodies, outcome = [], ErrorCode.SPOOL_FAILED
-                held = client.sent(stream.call_id, bodies, ended=outcome is not None)
-                if outcome is None:
-                    table.held(stream.call_id, held, Millis(0))

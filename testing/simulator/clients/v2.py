@@ -14,7 +14,6 @@ from actors.runtime.actor import Actor
 from protocol.commands import CommandKind, ReadKind
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import PutRequest
-from protocol.types import Millis
 from protocol.v2 import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from storage.spool import whole
 from storage.v2.apply import unpack_v2_response
@@ -28,6 +27,7 @@ from testing.simulator.cluster.actor_process import Host
 from testing.simulator.cluster.environment import Environment
 from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.transport import Connection
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.read_bugs import count_failed_request
 
@@ -68,12 +68,12 @@ class V2ActorFactory(StreamActorFactory):
         core.unix_ns = lambda: time_of_day_ns(node.world) + error_ms * 1_000_000
         return core
 
-    def submit(self, gateway: Gateway, call: Any, now: Millis) -> None:
+    def submit(self, connection: Connection, call: Any) -> None:
         method = METHODS.get(call.request.method) if isinstance(call, Call) else None
         if method is None:
-            super().submit(gateway, call, now)
+            super().submit(connection, call)
         else:
-            gateway.submit(call.id, method, call.request.body, now, Millis(now + call.timeout_ms))
+            connection.submit(call.id, method, call.request.body, call.timeout_ms)
 
 
 def time_of_day_ns(world: Environment) -> int:

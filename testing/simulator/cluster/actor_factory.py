@@ -17,16 +17,14 @@ from actors.snapshot_export import SnapshotExporter
 from actors.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from actors.wal import WalActor
 from config.cluster import ClusterConfig
-from protocol.errors import ErrorCode
 from protocol.messages.lifecycle import SpawnRequested
 from protocol.node import NodeIdentity
-from protocol.types import Millis
 from storage.hash import hash_slices
-from storage.spool import SpoolUnreadable, part_of
 from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.clients.history import Call
 from testing.simulator.clients.method_table import GATEWAY_METHODS
 from testing.simulator.cluster.machine import Machine
+from testing.simulator.cluster.transport import Answer, Connection, Transport
 from testing.simulator.storage.memory_engine import SimEngine
 
 
@@ -48,7 +46,8 @@ class ProductionActorFactory:
 
     def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         disk = node.faulty_disk
-        return ApplierActor(identity, disk, lambda path: SimEngine(disk, path, node.read_bug.on_read), self._config)
+        open_engine = partial(SimEngine, disk, on_read=node.read_bug.on_read, cpu=node.cpu)
+        return ApplierActor(identity, disk, open_engine, self._config)
 
     def make_gateway(self, node: Machine, identity: NodeIdentity) -> Actor:
         gateway = Gateway(identity, self._config, node.faulty_disk.disk, self.make_authenticator(node))
@@ -61,7 +60,7 @@ class ProductionActorFactory:
 
     def make_helper(self, node: Machine, identity: NodeIdentity, request: SpawnRequested) -> Actor:
         """Return a snapshot sender, receiver or exporter."""
-        open_engine = partial(SimEngine, node.faulty_disk)
+        open_engine = partial(SimEngine, node.faulty_disk, cpu=node.cpu)
         if request.helper == "snapshot_sender":
             return SnapshotSender(identity, node.faulty_disk, open_engine, request.arguments)
         if request.helper == "backup" and self.make_backup is not None:
@@ -71,19 +70,12 @@ class ProductionActorFactory:
         assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
         return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
 
-    def submit(self, gateway: Any, call: Call, now: Millis) -> None:
-        deadline = Millis(now + call.timeout_ms)
-        gateway.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, now, deadline)
+    def submit(self, connection: Connection, call: Call) -> None:
+        connection.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, call.timeout_ms)
 
-    def drain_answers(self, gateway: Any) -> list[tuple[int, int, bytes]]:
-        """Take the gateway's responses: call id, code, body."""
-        answers: list[tuple[int, int, bytes]] = []
-        for call_id, code, body in gateway.answers:
-            try:
-                answers.append((call_id, code, part_of(body, 0, len(body))))
-            except SpoolUnreadable:  # a transport breaks off the response
-                answers.append((call_id, int(ErrorCode.TIMEOUT_CONNECTION_LOST), b""))
-        gateway.answers.clear()
+    def drain_answers(self, transport: Transport) -> list[Answer]:
+        """Take the responses that the gateway has written in this turn."""
+        answers, transport.answers = transport.answers, []
         return answers
 
     def applied_and_revision(self, applier: Any) -> tuple[int, int] | None:

@@ -1,7 +1,8 @@
 """One simulated actor process: the actor loop in virtual time.
 
 Does what `actors.runtime.loop` does with real sockets: a turn handles all messages in the mailbox, wakes the
-actor if its deadline has passed, ends the turn, and performs the effects when the turn's time is over. Invariants:
+actor if its deadline has passed, ends the turn, and performs the effects when the turn's time is over. That time
+depends on its work (`testing.simulator.cpu`). A gateway's turn is cut into slices by its dispatcher. Invariants:
 every message is encoded when it is sent and decoded when it is handled; a local link keeps the order of its messages;
 messages in the mailbox of a dead actor are lost, and so are the last ones that it sent.
 """
@@ -9,8 +10,10 @@ messages in the mailbox of a dead actor are lost, and so are the last ones that 
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol
+from functools import partial
+from typing import Final, NamedTuple, Protocol, cast
 
+from actors.gateway.core.dispatcher import SLICE_MS_MAX, CoreInterface
 from actors.links.peers import Addresses, merge_addresses
 from actors.runtime.actor import Actor, Source
 from actors.runtime.effects import Effect, Halt, Log, Mute, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
@@ -26,13 +29,15 @@ from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.environment import Environment
 from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.network import held_up_us, local_delay_us
+from testing.simulator.cluster.transport import Transport
+from testing.simulator.cpu import MESSAGE_US
 from testing.simulator.faults.fast_paths import skip_fast_paths
 from testing.simulator.runs.failures import PowerCut, SimulationFailed
 
 HELPERS: Final = ("snapshot_sender", "snapshot_receiver", "snapshot_exporter", "backup")
 """Actors that run for one task."""
 TURN_US: Final = {"gateway": 60, "raft": 50, "wal": 40, "applier": 80}
-"""Mean duration of a turn, without disk waits."""
+"""Mean duration of a turn that has no work and waits for no disk."""
 LONG_WAIT_US: Final = 50_000
 """The shortest disk wait that is reported to the watchdog. No election timeout is shorter."""
 EFFECTS_PER_TURN_MAX: Final = 20_000
@@ -109,10 +114,7 @@ class Host(Machine, ABC):
     def close_peer_port(self) -> None: ...
 
     @abstractmethod
-    def submit(self, call: Call, now: Millis) -> None: ...
-
-    @abstractmethod
-    def drain_answers(self, process: "Process", leave_us: int) -> None: ...
+    def drain_answers(self, process: "Process", transport: Transport, leave_us: int) -> None: ...
 
 
 class Process:
@@ -149,6 +151,7 @@ class Process:
         self.slow_entries_us = 0
         """The extra duration of the turn because of slow entries."""
         self.turns = 0
+        self.transport = Transport(cast("CoreInterface", actor), node.cpu) if self.name == "gateway" else None
         self.packed_headers: dict[tuple[MemberId, str], bytes] = {}
         """Packed headers of the frames it sends, by receiver and actor."""
         self._halting = False
@@ -157,6 +160,10 @@ class Process:
         self._mailbox: deque[MailboxItem] = deque()
         self._muted: str | None = None
         self._busy_until_us = 0
+        self._work_us = 0
+        """What the work of the last turn has cost."""
+        self._overworked_until_us = 0
+        """The end of the last turn whose work has taken longer than a slice of the gateway."""
         self._mail_planned = False
         self._due_us: int | None = None
         """When the actor's deadline passes."""
@@ -191,8 +198,9 @@ class Process:
         self.paused_until_us = max(self.paused_until_us, self.world.now_us + duration_us)
 
     def was_unreliable_within(self, span_us: int) -> bool:
-        """Return whether it was paused, or its clock was unreliable, within the last `span_us`."""
-        return max(self.paused_until_us, self.node.clock.unreliable_until_us) > self.world.now_us - span_us
+        """Return whether it was paused or overworked, or its clock was unreliable, within the last `span_us`."""
+        until_us = max(self.paused_until_us, self._overworked_until_us, self.node.clock.unreliable_until_us)
+        return until_us > self.world.now_us - span_us
 
     # --- mailbox and turns -----------------------------------------------------------------------
 
@@ -212,6 +220,8 @@ class Process:
     def schedule_wake(self) -> None:
         """Schedule the wake turn for the actor's deadline. Also called after the machine's clock was set."""
         deadline = self.actor.deadline
+        if self.transport is not None and (self._mailbox or self.transport.has_work):
+            deadline = self.node.clock.now_ms()
         if deadline is None:
             self._due_us = None
             return
@@ -265,38 +275,60 @@ class Process:
             self._release_effects(effects)
 
     def _handle_all(self) -> list[Effect]:
-        world, node, actor, mailbox = self.world, self.node, self.actor, self._mailbox
+        node, actor, mailbox = self.node, self.actor, self._mailbox
         now = node.clock.now_ms()
+        if self.transport is not None:
+            return self._handle_slice(self.transport, now)
         effects: list[Effect] = []
-        has_read_bug = node.read_bug.reads_left is not None and self.name == "applier"
         for _ in range(len(mailbox)):
-            item = mailbox.popleft()
-            if item.call is not None:
-                node.submit(item.call, now)
-                continue
-            source = item.source
-            message = self._decode(item)
-            if message is None:
-                continue
-            if isinstance(message, ActorStarted):
-                self._connect(message, effects)
-            world.trace.note(world.now_us, node.name, actor.name, message.kind, item.body)
-            self.observer.observe_handled(self, source, message)
-            if has_read_bug:
-                node.read_bug.begin(message.kind)
-            # Entries in a backlog go to followers, so they must stay as they are.
-            if world.fault_plan.skipped_fast_paths and not getattr(actor, "keeps_backlog", False):
-                received, message = message, skip_fast_paths(message, self._rng, world.fault_plan.skipped_fast_paths)
-                world.counts["fault_skipped_fast_paths"] += message != received
-            effects += actor.handle(message, source, now)
+            self._handle(mailbox.popleft(), now, effects)
             if _halts(effects):
                 return effects
-        if has_read_bug:
+        if node.read_bug.reads_left is not None and self.name == "applier":
             node.read_bug.begin_slices(is_compacting=not self._actor_factory.is_idle(actor))
         deadline = actor.deadline
         if deadline is not None and deadline <= now:
             effects += actor.wake(now)
         return effects if _halts(effects) else effects + actor.end_turn(now)
+
+    def _handle_slice(self, transport: Transport, now: Millis) -> list[Effect]:
+        """Run a turn of the gateway. Messages for which its slice has no time stay in the mailbox."""
+        mailbox = self._mailbox
+        effects: list[Effect] = []
+        is_overdue = False
+        transport.begin_turn(now)
+        for _ in range(len(mailbox)):
+            item = mailbox.popleft()
+            if item.call is not None:
+                transport.receive(item.call.client, partial(self._actor_factory.submit, call=item.call))
+            elif is_overdue:
+                mailbox.append(item)
+            else:
+                self._handle(item, now, effects)
+                if _halts(effects):
+                    transport.stop()
+                    return effects
+                is_overdue = bool(mailbox) and transport.dispatcher.overdue
+        return effects + transport.end_turn()
+
+    def _handle(self, item: MailboxItem, now: Millis, effects: list[Effect]) -> None:
+        """Pass a message to the actor, and add its effects to `effects`."""
+        world, node, actor = self.world, self.node, self.actor
+        node.cpu.charge(MESSAGE_US, len(item.body))
+        message = self._decode(item)
+        if message is None:
+            return
+        if isinstance(message, ActorStarted):
+            self._connect(message, effects)
+        world.trace.note(world.now_us, node.name, actor.name, message.kind, item.body)
+        self.observer.observe_handled(self, item.source, message)
+        if node.read_bug.reads_left is not None and self.name == "applier":
+            node.read_bug.begin(message.kind)
+        # Entries in a backlog go to followers, so they must stay as they are.
+        if world.fault_plan.skipped_fast_paths and not getattr(actor, "keeps_backlog", False):
+            received, message = message, skip_fast_paths(message, self._rng, world.fault_plan.skipped_fast_paths)
+            world.counts["fault_skipped_fast_paths"] += message != received
+        effects += actor.handle(message, item.source, now)
 
     def _decode(self, item: MailboxItem) -> Message | None:
         """Decode an item as the actor loop does; return None for an invalid message of a peer.
@@ -320,10 +352,13 @@ class Process:
 
     def _run_actor(self, run: Callable[[], list[Effect]]) -> list[Effect]:
         """Call a method of the actor. A power cut in it switches the node off; any other exception is a bug."""
+        cpu = self.node.cpu
+        cpu.begin(self.slowdown_factor)
         try:
             try:
                 effects = run()
             finally:
+                self._work_us = cpu.spent_us
                 self.node.read_bug.end()
             if self._rng.random() < self.world.invariant_check_chance:
                 self.actor.check_invariants()
@@ -341,7 +376,10 @@ class Process:
         if len(effects) > EFFECTS_PER_TURN_MAX:
             raise SimulationFailed("effects are bounded", f"{self!r} asked for {len(effects)} effects in one turn")
         world, node = self.world, self.node
-        work_us = (5 + int(self._rng.random() * self._turn_us_max)) * self.slowdown_factor
+        work_us = (5 + int(self._rng.random() * self._turn_us_max)) * max(self.slowdown_factor, node.cpu.factor)
+        work_us += self._work_us
+        if work_us > SLICE_MS_MAX * 1000:
+            self._overworked_until_us = world.now_us + work_us
         waited_us = node.faulty_disk.take_waited_us()
         if waited_us > LONG_WAIT_US or self.slow_entries_us:
             node.on_long_turn(self, waited_us, self.slow_entries_us)
@@ -353,8 +391,8 @@ class Process:
             self._perform(effects, self._busy_until_us)
             if not self.alive:
                 return
-        if self.name == "gateway":
-            node.drain_answers(self, self._busy_until_us)
+        if self.transport is not None:
+            node.drain_answers(self, self.transport, self._busy_until_us)
         self.schedule_wake()
 
     def relay(self, to: str, body: bytes) -> None:
@@ -440,6 +478,7 @@ class Process:
             return
         world = self.world
         world.trace.note(world.now_us, self.node.name, self.name, f"job:{effect.label}")
+        self.node.cpu.begin(self.slowdown_factor)
         try:
             message = effect.job()
         except PowerCut:
@@ -448,8 +487,8 @@ class Process:
         except DiskFailed as error:
             self._halt(Halt(f"job {effect.label}: {error}", failed=True))
             return
-        waited_us = self.node.faulty_disk.take_waited_us()
-        at_us = world.now_us + waited_us + self._rng.randrange(1, world.background_us_max)
+        took_us = self.node.faulty_disk.take_waited_us() + self.node.cpu.spent_us
+        at_us = world.now_us + took_us + self._rng.randrange(1, world.background_us_max)
         world.at(at_us, self.deliver, MailboxItem(self._source, encode(message)))
 
     def _halt(self, halt: Halt) -> None:

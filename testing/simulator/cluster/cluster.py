@@ -23,6 +23,7 @@ from testing.simulator.cluster.environment import Environment
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.cluster.settings import draw_load
+from testing.simulator.cpu import SLOW_MEMBER_FACTOR
 from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.faults.read_bugs import check_log, count_failed_request
 from testing.simulator.runs.failures import SimulationFailed
@@ -83,6 +84,9 @@ class SimCluster(Environment):
         self.nodes = [SimNode(self, self, self.peers, actor_factory, each) for each in self.initial_members]
         for node in self.nodes:
             self.peers.listen(node)
+        if fault_plan.slow_member:
+            self.nodes[fault_plan.slow_member % len(self.nodes)].cpu.factor = SLOW_MEMBER_FACTOR
+            self.counts["fault_slow_member"] += 1
         self._by_member: dict[MemberId, SimNode] = {node.member: node for node in self.nodes}
         self._leader: tuple[int, MemberId] = (0, NO_MEMBER)
 

@@ -1,4 +1,4 @@
-"""A simulated machine without its processes: its identity, its disk and its clocks."""
+"""A simulated machine without its processes: its identity, its disk, its processor and its clocks."""
 
 import random
 from typing import Final
@@ -8,6 +8,7 @@ from protocol.types import MemberId, StoreId
 from protocol.versions import NEWEST
 from testing.simulator.cluster.environment import Environment
 from testing.simulator.cluster.node_clock import NodeClock
+from testing.simulator.cpu import Cpu
 from testing.simulator.faults.read_bugs import ReadBug
 from testing.simulator.storage.bit_rot import BitRot, flip_log_bit, flip_store_bit
 from testing.simulator.storage.faulty_disk import FaultyDisk, sync_duration_us
@@ -56,6 +57,7 @@ class Machine:
         self.boot_count = 0
         self.slowdown_factor: dict[str, int] = {}
         """By actor: the factor by which its turns are longer, because it gets little processor time."""
+        self.cpu = Cpu(lambda: world.now_us)
         self.read_bug = ReadBug(world.counts)
         self.clock = NodeClock(lambda: world.now_us, rng, world.clock_drift)
         errors_ms = WRONG_CLOCK_MS if initial_member == world.initial_members[0] and world.has_wrong_clock else CLOCK_MS

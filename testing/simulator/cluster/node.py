@@ -16,14 +16,14 @@ from protocol.codec import decode, encode
 from protocol.damage import Damaged, RepairStory
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
 from protocol.node import InitialMember, NodeIdentity
-from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis
+from protocol.types import NO_MEMBER, Incarnation, MemberId
 from protocol.urls import connect_urls
-from testing.simulator.clients.history import Call
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import HELPERS, Host, MailboxItem, Process, ProcessObserver
 from testing.simulator.cluster.environment import Environment
 from testing.simulator.cluster.joining_node import InquiringNode, JoiningNode
 from testing.simulator.cluster.peer_packets import PeerTraffic
+from testing.simulator.cluster.transport import Transport
 from testing.simulator.cluster.watchdog import StallReason, Watchdog
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.storage.faulty_disk import FaultyDisk
@@ -384,14 +384,9 @@ class SimNode(Host):
 
     # --- clients ---------------------------------------------------------------------------------
 
-    def submit(self, call: Call, now: Millis) -> None:
-        """Pass a client's call to the gateway within its turn."""
-        gateway = self.processes["gateway"]
-        self._actor_factory.submit(gateway.actor, call, now)
-
-    def drain_answers(self, process: Process, leave_us: int) -> None:
+    def drain_answers(self, process: Process, transport: Transport, leave_us: int) -> None:
         """Take the responses that the gateway made in this turn, and send them to the clients at `leave_us`."""
-        for call_id, code, body in self._actor_factory.drain_answers(process.actor):
+        for call_id, code, body in self._actor_factory.drain_answers(transport):
             self.world.at(leave_us, self._observer.on_answer, process, call_id, code, body)
 
     # --- processes -------------------------------------------------------------------------------

@@ -66,8 +66,9 @@ PER_OPERATION_FAULTS: Final = (
     "bandwidth",
     "distance",
     "skipped_fast_paths",
+    "slow_member",
 )
-"""Faults that are decided for each frame, sync, boot, chunk or local message."""
+"""Faults that are decided for each frame, sync, boot, chunk or local message, or once for the run."""
 BYTES_PER_TIMEOUT: Final = (10_000, 30_000, 125_000)
 """What a slow link carries in one election timeout. The last is 1 Mbit/s; simulated requests are small."""
 FAULT_KINDS: Final = (*FAULT_RATES, *PER_OPERATION_FAULTS)
@@ -91,6 +92,8 @@ class FaultPlan:
     """Probability that a local message is delayed while other actors already receive messages of the same turn."""
     skipped_fast_paths: float = 0.0
     """Probability that an actor takes the general path where it has a fast one."""
+    slow_member: int = 0
+    """The machine on which all work takes ten times as long: from 1, modulo the number of nodes. 0: none."""
 
     @property
     def kinds(self) -> tuple[str, ...]:
@@ -149,4 +152,5 @@ def draw_fault_plan(seed: int, election_timeout_ms: int, kinds: Collection[str] 
         chunk_rot=coins.chance("chunk_rot", 0.05, 0.3),
         held_up=coins.chance("held_up", 0.05, 0.3),
         skipped_fast_paths=coins.chance("skipped_fast_paths", 0.1, 0.5),
+        slow_member=int(coins.chance("slow_member", *range(1, 1 + 3 * 5 * 7))),
     )

@@ -121,7 +121,7 @@ class BackupRun:
     def _make_actor(self, node: Machine, arguments: dict[str, object]) -> Actor:
         disk = node.faulty_disk
         archive = Archive(FaultyBucket(self.bucket, self._faults, disk.wait))
-        open_engine = partial(SimEngine, disk)
+        open_engine = partial(SimEngine, disk, cpu=node.cpu)
         return BackupActor(self.world.cluster, self._config, archive, disk, open_engine, arguments, self._pace)
 
     def await_everything(self) -> None:

@@ -1,7 +1,7 @@
 """A storage engine in memory that writes an image to the simulated disk.
 
 As in RocksDB without its log, writes are lost in a crash if they were not flushed. The image is replaced by a rename,
-so that a power cut leaves the old one or the new one.
+so that a power cut leaves the old one or the new one. Every row that is read or written costs virtual time.
 """
 
 from bisect import bisect_left, insort
@@ -15,6 +15,7 @@ import msgpack
 from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import Disk
 from storage.engine.engine import PROGRESS_ROWS, ProgressCallback, Timings, no_report
+from testing.simulator.cpu import ROW_DELETE_US, ROW_LOOKUP_US, ROW_PUT_US, ROW_SCAN_US, Cpu, timeless_cpu
 
 IMAGE = "image"
 _PARTIAL = "image.partial"
@@ -23,10 +24,14 @@ _PARTIAL = "image.partial"
 class SimEngine:
     """A sorted dict with a durable image in the directory `path`."""
 
-    def __init__(self, disk: Disk, path: str, on_read: Callable[[bytes], None] = lambda _key: None) -> None:
-        """`on_read` gets the key of each row that `get` or `scan` reads; it can raise an exception."""
+    def __init__(
+        self, disk: Disk, path: str, on_read: Callable[[bytes], None] = lambda _key: None, cpu: Cpu | None = None
+    ) -> None:
+        """`on_read` gets the key of each row that `get` or `scan` reads, and can raise. `cpu` is charged the work."""
+        cpu = cpu or timeless_cpu()
         self._on_read = on_read
-        self.timings = Timings(lambda: 0.0)
+        self._charge = cpu.charge_store
+        self.timings = Timings(cpu.clock)
         self.on_progress: ProgressCallback = no_report
         self._disk = disk
         self._path = path
@@ -45,7 +50,9 @@ class SimEngine:
         """Return the value of `key`, or None."""
         assert not self._closed, "the engine is closed"
         self._on_read(key)
-        return self._values.get(key)
+        value = self._values.get(key)
+        self._charge(ROW_LOOKUP_US, len(value) if value else 0)
+        return value
 
     def classify_error(self, error: Exception) -> Exception:
         """Return the error unchanged: this engine has no errors of its own."""
@@ -57,12 +64,14 @@ class SimEngine:
         keys = self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)]
         if reverse:
             keys.reverse()
-        scan = _Scan(keys, self._values, self.on_progress, self._on_read)
+        self._charge(ROW_LOOKUP_US)
+        scan = _Scan(keys, self._values, self.on_progress, self._on_read, self._charge)
         self._scans.add(scan)
         return scan
 
     def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         assert not self._closed, "the engine is closed"
+        self._charge(ROW_LOOKUP_US)
         return self._reported(self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)])
 
     def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
@@ -72,7 +81,9 @@ class SimEngine:
 
         def first_from(key: bytes) -> tuple[bytes, bytes] | None:
             place = bisect_left(pairs, (key, b""))
-            return pairs[place] if place < len(pairs) else None
+            pair = pairs[place] if place < len(pairs) else None
+            self._charge(ROW_LOOKUP_US, len(pair[1]) if pair else 0)
+            return pair
 
         return first_from
 
@@ -83,9 +94,11 @@ class SimEngine:
         self._writes += 1
         for key, value in changes:
             if value is None:
+                self._charge(ROW_DELETE_US, len(key))
                 if self._values.pop(key, None) is not None:
                     del self._keys[bisect_left(self._keys, key)]
             else:
+                self._charge(ROW_PUT_US, len(key) + len(value))
                 if key not in self._values:
                     insort(self._keys, key)
                 self._values[key] = value
@@ -137,6 +150,7 @@ class SimEngine:
         for position, key in enumerate(keys):
             if position % PROGRESS_ROWS == 0:
                 self.on_progress()
+            self._charge(ROW_SCAN_US, len(key))
             yield key
 
     def _pin_scans(self) -> None:
@@ -166,7 +180,7 @@ class SimEngine:
 class _Scan:
     """An iterator over a range. It reads the current values until the store changes, and then its own copy."""
 
-    __slots__ = ("__weakref__", "_keys", "_on_progress", "_on_read", "_position", "_values")
+    __slots__ = ("__weakref__", "_charge", "_keys", "_on_progress", "_on_read", "_position", "_values")
 
     def __init__(
         self,
@@ -174,7 +188,9 @@ class _Scan:
         values: dict[bytes, bytes],
         on_progress: ProgressCallback,
         on_read: Callable[[bytes], None],
+        charge: Callable[[float, int], None],
     ) -> None:
+        self._charge = charge
         self._on_progress = on_progress
         self._on_read = on_read
         self._keys = keys
@@ -192,7 +208,9 @@ class _Scan:
         key = self._keys[self._position]
         self._on_read(key)
         self._position += 1
-        return key, self._values[key]
+        value = self._values[key]
+        self._charge(ROW_SCAN_US, len(value))
+        return key, value
 
     def pin(self) -> None:
         """Copy the values that are still to be returned."""

@@ -24,7 +24,6 @@ from echo_gateway import all_pages
 from actors.gateway.actor import Gateway
 from actors.gateway.apis.pages.node import NodeView
 from actors.gateway.apis.rpc import GrpcServerState, all_methods
-from actors.gateway.core import dispatcher
 from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.health import HealthService
 from actors.gateway.transports.http2 import frames as wire
@@ -248,8 +247,8 @@ class Client:
 @contextmanager
 def metered_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[MeteredGateway]:
     made = MeteredGateway()
-    for module in (dispatcher, endpoint):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1 + made.calls * CALL_S))
+    made.gateway.dispatcher.slice_clock = lambda: 1 + made.calls * CALL_S
+    monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=made.gateway.dispatcher.slice_clock))
     asyncio.set_event_loop(made.loop)
     made.client_port.start()
     made.zmq_endpoint.start()
