@@ -25,6 +25,8 @@ def describe(error: Exception) -> str:
         error, InvariantViolation
     ):
         return str(error)
+    if isinstance(error, ModuleNotFoundError):
+        return f"the package {error.name} is not installed; in a checkout, bin/setup installs the development tools"
     if isinstance(error, UnicodeDecodeError):
         return f"a file that must be text is not: {error}"
     line = f"{UNEXPECTED} {type(error).__name__}: {error}"

@@ -170,7 +170,7 @@ def test_decimal_lease_id_equals_the_granted_one() -> None:
 
 @pytest.mark.parametrize("compiled", ["", f"actd_server-{RELEASE}-cp311-cp311-linux_x86_64.whl\n"])
 def test_list_of_packages_fits_with_and_without_compiled_modules(compiled: str) -> None:
-    """A reader's checkout has compiled modules if the machine has a C compiler. The copy for the tests has none."""
+    """A reader's checkout has compiled modules after `bin/compile`. The copy for the tests has none."""
     (step,) = [step for step in steps_of(text_of("04")) if isinstance(step, Step) and step.command == "ls dist"]
     output = f"actd-{RELEASE}-py3-none-any.whl\n{compiled}actd_server-{RELEASE}-py3-none-any.whl\n"
     assert ReadersValues().matched(step.output, output) is not None

@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -79,6 +80,8 @@ app = Command("compile")
 
 def missing_requirement() -> str | None:
     """Return the reason why compiling is not possible, or None."""
+    if find_spec("mypyc") is None:
+        return "mypyc is not installed (bin/compile installs it)"
     compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
     if shutil.which(compiler) is None:
         return f"there is no C compiler ({compiler}; Debian: apt-get install gcc)"
@@ -177,7 +180,7 @@ def main(
 
 def compile_into(target: Path) -> str | None:
     """Create `target` and delete the directories of older sources. Return an error message, or None."""
-    print("compiling the hot modules (once, 1 to 2 minutes) ...", file=sys.stderr)
+    print("compiling the hot modules (once, 1 to 4 minutes) ...", file=sys.stderr)
     began = time.monotonic()
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="making-", dir=DIRECTORY))

@@ -18,6 +18,7 @@ from actd import ActdError, Client
 from config.cluster import ClusterConfig
 from config.loader import load_config
 from tools.command import Command
+from tools.compile import import_compiled
 
 TIMEOUT_S = 30.0
 
@@ -40,6 +41,8 @@ def main(file: Annotated[Path, typer.Argument(help="cluster file")] = Path("clus
         # Without a leader, the launcher has printed the reason, and ends. Another cluster may listen on the addresses.
         if dashboard_line := os.read(leader_found, select.PIPE_BUF).decode():
             put_and_get(config)
+            if not import_compiled.place().is_dir():
+                print("\nFor requests that are a fifth to a third faster, run bin/compile once, and start again.")
             print(f"\nThe cluster keeps running; Ctrl-C stops it.\n{dashboard_line}".rstrip(), flush=True)
         launcher.wait()
     except KeyboardInterrupt:

@@ -112,5 +112,5 @@ def test_scripts_explain_an_unknown_option(tmp_path: Path, script: str) -> None:
     command = [tmp_path / "bin" / script, "--no-such-option"]
     done = subprocess.run(command, env=os.environ | {"ACTD_INTERPRETED": "1"}, capture_output=True, text=True)
     assert done.returncode != 0
-    assert re.search("usage: |takes no arguments", done.stderr, re.IGNORECASE), done.stderr
+    assert re.search("usage: ", done.stderr, re.IGNORECASE), done.stderr
     assert "Traceback" not in done.stderr
