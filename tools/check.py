@@ -5,26 +5,33 @@ or through other modules. The nearest come first, and `TESTS_TIME_LIMIT_S` ends 
 A change is everything that differs from the branch `main`, also if it is not committed. The first run takes half a
 minute longer, because mypy checks all modules.
 
-`--full` runs all tests, also on the newest Python, and then all chaos scenarios, long tests, thousands of simulator
-seeds, fuzzing, random requests, slow client builds and a short benchmark. This takes hours and needs an idle machine.
-To run some parts only, give the beginnings of their names:
+`--full` runs all tests, also on the newest Python, all chaos scenarios, long tests, thousands of simulator seeds,
+fuzzing, random requests and a short benchmark. This takes hours and needs an idle machine. `checks.toml` records the
+commit at which each part has last passed, and the stalest parts run first. `--full --minutes 20` runs those that fit
+into 20 minutes, and `--minutes 0` only shows the record. To run some parts only, give the beginnings of their names:
 `python -m tools.check kubernetes "random requests"`.
 """
 
 import json
+import math
 import os
+import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, NamedTuple
 
-import pytest
+import psutil
 import typer
 from rich.console import Console
 from rich.table import Table
 
+from protocol.errors import ActdError
+from testing.launcher.process import send_signal
 from tools.command import Command
 
 Part = tuple[str, list[str]]
@@ -40,7 +47,6 @@ INTEGRATIONS: Final = "tests/interop/test_integrations.py"
 UPGRADES: Final = "tests/chaos/test_upgrades.py"
 WITH_PROCESSES: Final = "processes and not chaos and not long"
 FULL: Final[tuple[Part, ...]] = (
-    ("compile", ["tools.compile"]),
     ("tests", ["pytest", "-n", "auto", "-q"]),
     ("newest Python", ["tools.newest_python"]),
     ("pyzmq's sockets", ["pytest", "-n", "auto", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"]),
@@ -59,6 +65,10 @@ FULL: Final[tuple[Part, ...]] = (
     ("spares, 300 seeds", ["tools.simulate", "--spares", "--seeds", "0..300", "--jobs", "2"]),
     ("repairs, 5,000 seeds", ["tools.simulate", "--repair", "--seeds", "0..4999", "--jobs", "2"]),
     ("backups, 1,000 seeds", ["tools.simulate", "--backup", "--seeds", "0..999", "--jobs", "2"]),
+    *(
+        (f"{mode}, 300 seeds", ["tools.simulate", f"--{mode}", "--seeds", "0..300", "--jobs", "2"])
+        for mode in ("leases", "watches", "auth")
+    ),
     ("v2 clients, 300 seeds", ["tools.simulate", "--v2", "--seeds", "0..300", "--jobs", "2"]),
     ("small limits, bytes", ["tools.simulate", "--small-limits=bytes", "--bursts", "--seeds", "0..600", "--jobs", "2"]),
     *(
@@ -84,8 +94,12 @@ TEST_FILES_MAX: Final = 40
 TESTS_TIME_LIMIT_S: Final = 30
 """Time for unchanged test files. What a module's tests cost differs by a factor of a hundred, so no number of files
 would keep the promise of a minute."""
+INTERRUPTED: Final = 2
 NO_TESTS: Final = 5
 """The exit status of pytest if the markers exclude all tests."""
+RECORD_FILE: Final = "checks.toml"
+RECORD_HEADER: Final = "# The commit at which each part of `python -m tools.check --full` has last passed.\n"
+STOP_TIMEOUT_S: Final = 30
 
 app = Command("check", __doc__)
 
@@ -136,10 +150,10 @@ def test_parts(changed: Sequence[str], affected: Sequence[str]) -> list[Part]:
     return [("changed tests", [*run, *own])] * bool(own) + [("other tests", [*quick, *others])]
 
 
-def pytest_sessionfinish(session: pytest.Session) -> None:
+def pytest_sessionfinish(session: Any) -> None:
     """Report a run that reached its time limit without a failure as passed. pytest calls this: see `test_parts`."""
-    if session.exitstatus == pytest.ExitCode.INTERRUPTED and not session.testsfailed:
-        session.exitstatus = pytest.ExitCode.OK
+    if session.exitstatus == INTERRUPTED and not session.testsfailed:
+        session.exitstatus = 0
 
 
 def parts_named(names: Sequence[str]) -> list[Part]:
@@ -151,36 +165,137 @@ def parts_named(names: Sequence[str]) -> list[Part]:
     return [part for part in parts if part[0].startswith(tuple(names))]
 
 
-@app.command()
-def check(
-    names: Annotated[list[str] | None, typer.Argument(help="run the parts whose names begin so")] = None,
-    full: Annotated[bool, typer.Option("--full", help="run everything; takes hours")] = False,
-) -> None:
-    """Check the changes, or everything, or some parts. Exit with status 1 if a part fails."""
-    table = Table(box=None, pad_edge=False)
-    for column in ("part", "result", "seconds"):
-        table.add_column(column)
-    changes = not (full or names)
-    changed = changed_files(ROOT) if changes else []
-    affected = affected_tests(changed, importers()) if changed else []
-    parts = [*STATIC, *test_parts(changed, affected)] if changes else parts_named(names or [""])
-    failed = False
-    environment = os.environ | ({} if changes else {"ACTD_BUILD_SLOW_CLIENTS": "1"})
-    for name, module in parts:
+class Pass(NamedTuple):
+    """The last time that a part has passed."""
+
+    commit: str
+    seconds: int
+
+
+class Record:
+    """The file of a checkout that says when each part has last passed."""
+
+    def __init__(self, checkout: Path) -> None:
+        self._checkout = checkout
+        self._file = checkout / RECORD_FILE
+
+    def read(self) -> dict[str, Pass]:
+        """Return the last pass of each part that has one. Raise `ActdError` if the file is damaged."""
+        try:
+            rows = tomllib.loads(self._file.read_text()) if self._file.exists() else {}
+            return {name: Pass(**row) for name, row in rows.items()}
+        except (tomllib.TOMLDecodeError, TypeError) as error:
+            raise ActdError(f"{self._file}: {error}; correct that line, or delete it") from None
+
+    def add(self, name: str, passed: Pass) -> None:
+        """Record a pass, and forget the parts that no longer exist."""
+        rows = self.read() | {name: passed}
+        lines = [
+            f'"{part}" = {{ commit = "{rows[part].commit}", seconds = {rows[part].seconds} }}\n'
+            for part, _ in (*STATIC, *FULL)
+            if part in rows
+        ]
+        self._file.write_text(RECORD_HEADER + "".join(lines))
+
+    def exact_commit(self) -> str | None:
+        """Return the commit that the checkout equals, apart from the record; None if it has changes."""
+        changes = _lines(self._checkout, "git", "status", "--porcelain", "--", f":!{RECORD_FILE}")
+        return None if changes else _lines(self._checkout, "git", "rev-parse", "--short=12", "HEAD")[0]
+
+    def commits_since(self, passed: Pass | None) -> float:
+        """Return how many commits differ from those of a pass; infinite without one, or if its commit is unknown."""
+        if passed is None:
+            return math.inf
+        count = ("git", "rev-list", "--count", f"{passed.commit}...HEAD", "--", f":!{RECORD_FILE}")
+        try:
+            return int(_lines(self._checkout, *count)[0])
+        except subprocess.CalledProcessError:
+            return math.inf
+
+
+def run_module(module: Sequence[str], limit_s: float = math.inf, **variables: str) -> int | None:
+    """Return the exit status of `python -m`; None if it has reached the time limit, and was ended with all it began."""
+    with subprocess.Popen([sys.executable, "-m", *module], cwd=ROOT, env=os.environ | variables) as process:
+        try:
+            return process.wait(None if limit_s == math.inf else limit_s)
+        except subprocess.TimeoutExpired:
+            tree = [psutil.Process(process.pid), *psutil.Process(process.pid).children(recursive=True)]
+            send_signal(tree, signal.SIGINT)
+            send_signal(psutil.wait_procs(tree, STOP_TIMEOUT_S)[1], signal.SIGKILL)
+            return None
+
+
+def run_stalest(parts: Sequence[Part], record: Record, limit_s: float) -> dict[str, str]:
+    """Run the parts that fit into the time, the stalest first, and record their passes. Return the result of each."""
+    end, passes, results = time.monotonic() + limit_s, record.read(), {}
+    for name, module in sorted(parts, key=lambda part: -record.commits_since(passes.get(part[0]))):
         began = time.monotonic()
-        status = subprocess.run([sys.executable, "-m", *module], cwd=ROOT, env=environment, check=False).returncode
+        if began + (passes[name].seconds if name in passes else 0) >= end:
+            results[name] = "not run"
+            continue
+        typer.echo(f"== {name}")
+        commit = record.exact_commit()
+        # As on CI, a test fails without a program that it needs: a part that has skipped its tests has not passed.
+        status = run_module(module, end - began, CI="true", ACTD_BUILD_SLOW_CLIENTS="1")
+        if status != 0:
+            results[name] = "out of time" if status is None else f"FAILED ({status})"
+        elif commit is None or commit != record.exact_commit():
+            results[name] = "passed, with uncommitted changes"
+        else:
+            results[name] = "passed"
+            record.add(name, Pass(commit, math.ceil(time.monotonic() - began)))
+    return results
+
+
+def check_parts(parts: Sequence[Part], limit_s: float) -> bool:
+    """Run parts of a full run, and print their record. Return whether none has failed."""
+    began, record = time.monotonic(), Record(ROOT)
+    if limit_s and run_module(["tools.compile"], limit_s):
+        return False
+    results = run_stalest(parts, record, limit_s - (time.monotonic() - began))
+    table, passes = Table("part", "result", "last passed", "commits ago", "seconds", box=None), record.read()
+    for name, result in results.items():
+        last = passes.get(name)
+        since = str(record.commits_since(last)).replace("inf", "?")
+        table.add_row(name, result, *((last.commit[:8], since, str(last.seconds)) if last else ("never",)))
+    Console().print(table)
+    return not any(result.startswith("FAILED") for result in results.values())
+
+
+def check_changes() -> bool:
+    """Run lint, format, types and the tests of the changed files. Return whether all have passed."""
+    changed = changed_files(ROOT)
+    affected = affected_tests(changed, importers()) if changed else []
+    table, failed = Table("part", "result", "seconds", box=None), False
+    for name, module in (*STATIC, *test_parts(changed, affected)):
+        began = time.monotonic()
+        status = run_module(module)
         passed = status in (0, NO_TESTS)
         failed = failed or not passed
         table.add_row(name, "passed" if passed else f"FAILED ({status})", f"{time.monotonic() - began:.0f}")
     Console().print(table)
-    if changes:
-        more = len(affected) - TEST_FILES_MAX
-        least = f", and {more} test files that import the change only indirectly" if more > 0 else ""
-        typer.echo(
-            f"Not run: slow tests, except in changed files{least}; and what was left after {TESTS_TIME_LIMIT_S} s. "
-            "bin/test runs all tests."
-        )
-    raise typer.Exit(1 if failed else 0)
+    more = len(affected) - TEST_FILES_MAX
+    least = f", and {more} test files that import the change only indirectly" if more > 0 else ""
+    typer.echo(
+        f"Not run: slow tests, except in changed files{least}; and what was left after {TESTS_TIME_LIMIT_S} s. "
+        "bin/test --all runs them."
+    )
+    return not failed
+
+
+@app.command()
+def check(
+    names: Annotated[list[str] | None, typer.Argument(help="run the parts whose names begin so")] = None,
+    full: Annotated[bool, typer.Option("--full", help="run everything, the stalest parts first")] = False,
+    minutes: Annotated[float | None, typer.Option(min=0, help="time limit of a full run; implies --full")] = None,
+) -> None:
+    """Check the changes, or everything, or some parts. Exit with status 1 if a part fails."""
+    import_module("pytest")  # one line says what is missing, if only a node is installed
+    if full or names or minutes is not None:
+        passed = check_parts(parts_named(names or [""]), math.inf if minutes is None else 60 * minutes)
+    else:
+        passed = check_changes()
+    raise typer.Exit(0 if passed else 1)
 
 
 if __name__ == "__main__":

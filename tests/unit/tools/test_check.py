@@ -1,14 +1,19 @@
 """`tools.check` finds the tests that a change can affect."""
 
+import math
 import subprocess
 import tomllib
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 import typer
+from programs import need
 
+from protocol.errors import ActdError
 from tools import check, newest_python
 
 
@@ -63,20 +68,34 @@ def test_changed_test_files_run_completely() -> None:
     assert check.QUICK_TESTS in others_call
 
 
-def test_committed_uncommitted_and_new_files_are_changed(tmp_path: Path) -> None:
-    """Files that only the main branch has changed are not, and neither are deleted ones."""
+@pytest.fixture
+def git(tmp_path: Path) -> Callable[..., None]:
+    """Runs git in a new repository in `tmp_path`."""
+    need("git")
 
-    def git(*arguments: str) -> None:
+    def run(*arguments: str) -> None:
         identity = ("-c", "user.name=a", "-c", "user.email=a@example.com")
         subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True, capture_output=True)
 
-    def commit(*names: str) -> None:
+    run("init", "-b", "main")
+    return run
+
+
+@pytest.fixture
+def commit(tmp_path: Path, git: Callable[..., None]) -> Callable[..., None]:
+    """Makes files with these names, and commits everything."""
+
+    def run(*names: str) -> None:
         for name in names:
             (tmp_path / name).write_text(name)
         git("add", ".")
         git("commit", "-m", "x")
 
-    git("init", "-b", "main")
+    return run
+
+
+def test_committed_uncommitted_and_new_files_are_changed(tmp_path: Path, git: Callable, commit: Callable) -> None:
+    """Files that only the main branch has changed are not, and neither are deleted ones."""
     commit("same", "uncommitted", "deleted", "on main")
     git("checkout", "-b", "topic")
     commit("committed")
@@ -103,6 +122,58 @@ def test_parts_of_full_run_are_selected_by_beginning_of_name() -> None:
     assert check.parts_named([""]) == [*check.STATIC, *check.FULL]
     with pytest.raises(typer.BadParameter, match="no part begins with 'chaso'; there are: lint, format, types, "):
         check.parts_named(["lint", "chaso"])
+
+
+def part(name: str, code: str = "pass") -> check.Part:
+    """Return a part that runs Python code once."""
+    return name, ["timeit", "-n1", "-r1", code]
+
+
+def test_stalest_parts_run_first_and_only_passes_are_recorded(tmp_path: Path, commit: Callable) -> None:
+    """A commit of the record makes no part staler, and a commit that a rebase has removed counts as none."""
+    record = check.Record(tmp_path)
+    commit("a")
+    old = record.exact_commit()
+    check.run_stalest([part("format")], record, math.inf)
+    commit("b")
+    check.run_stalest([part("lint")], record, math.inf)
+    record.add("tests", check.Pass("0" * 12, 1))
+    commit()
+    assert record.commits_since(record.read()["lint"]) == 0
+
+    parts = [part("lint"), part("format", "1 / 0"), part("types"), part("tests")]
+    results = list(check.run_stalest(parts, record, math.inf).items())
+
+    assert results == [("types", "passed"), ("tests", "passed"), ("format", "FAILED (1)"), ("lint", "passed")]
+    new = record.exact_commit()
+    commits = {name: passed.commit for name, passed in record.read().items()}
+    assert commits == {"lint": new, "format": old, "types": new, "tests": new}
+
+
+def test_pass_is_not_recorded_if_the_checkout_differed_before_or_after(tmp_path: Path, commit: Callable) -> None:
+    commit("a")
+    record, file = check.Record(tmp_path), f"__import__('pathlib').Path('{tmp_path}/b')"
+    results = check.run_stalest([part("lint", f"{file}.touch()"), part("types", f"{file}.unlink()")], record, math.inf)
+    assert set(results.values()) == {"passed, with uncommitted changes"}
+    assert not record.read()
+
+
+@pytest.mark.slow
+def test_time_limit_leaves_out_what_does_not_fit_and_ends_what_overruns(tmp_path: Path, commit: Callable) -> None:
+    commit("a")
+    record = check.Record(tmp_path)
+    record.add("lint", check.Pass("0" * 12, 3600))
+    endless = f"__import__('subprocess').run(['tail', '-f', '{tmp_path}/a'], start_new_session=True)"
+    results = check.run_stalest([part("lint"), part("format", endless), part("types")], record, 2)
+    assert results == {"lint": "not run", "format": "out of time", "types": "not run"}
+    assert list(record.read()) == ["lint"]
+    assert not [each for each in psutil.process_iter(["cmdline"]) if f"{tmp_path}/a" in (each.info["cmdline"] or ())]
+
+
+def test_record_with_a_merge_conflict_names_its_line(tmp_path: Path) -> None:
+    (tmp_path / check.RECORD_FILE).write_text("\n<<<<<<< HEAD\n")
+    with pytest.raises(ActdError, match=r"checks\.toml: .*line 2.*; correct that line, or delete it"):
+        check.Record(tmp_path).read()
 
 
 def test_full_run_takes_the_newest_python_or_says_what_is_missing(
