@@ -152,7 +152,7 @@ def bench(
     seconds: Annotated[float, typer.Option(min=0.1, help="duration of a round of updates of pods")] = 6,
     scale: Annotated[float, typer.Option(min=0.001, help="factor for the numbers of requests, pods and keys")] = 1,
     real_pods: Annotated[bool, typer.Option("--real-pods", help="pods of 10 to 20 kB, not values of 6 kB")] = False,
-    etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.1, built with Go")] = "",
+    etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.5, built with Go")] = "",
     skip_etcd: Annotated[bool, typer.Option("--skip-etcd", help="measure only actd")] = False,
     baseline: Annotated[Path | None, typer.Option(help="another checkout of actd, to measure a change")] = None,
     tls: Annotated[Tls, typer.Option(help="the connections that use TLS")] = Tls.NONE,

@@ -1,4 +1,4 @@
-"""The Go programs of the benchmark: etcd 3.7.1 and the loads in `go_client/`. They are built from their Go modules."""
+"""The Go programs of the benchmark: etcd 3.7.5 and the loads in `go_client/`. They are built from their Go modules."""
 
 import functools
 import json
@@ -38,7 +38,7 @@ def go_client() -> str:
 
 
 def default_etcd() -> str:
-    """Return the path of etcd 3.7.1. The first build takes some minutes. Raise `BenchFailed` if it fails."""
+    """Return the path of etcd 3.7.5. The first build takes some minutes. Raise `BenchFailed` if it fails."""
     return _build("go.etcd.io/etcd/server/v3", "etcd")
 
 

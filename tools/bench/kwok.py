@@ -223,7 +223,7 @@ def main(
     pods: Annotated[int, typer.Option(min=2, help="number of pods")] = 10_000,
     qps: Annotated[int, typer.Option(min=1, help="requests per second of the scheduler and of each controller")] = 100,
     programs: Annotated[str, typer.Option(help="directory of the four programs; default: PATH")] = "",
-    etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.1, built with Go")] = "",
+    etcd: Annotated[str, typer.Option(help="etcd binary; default: 3.7.5, built with Go")] = "",
     skip_etcd: Annotated[bool, typer.Option("--skip-etcd", help="measure only actd")] = False,
     directory: Annotated[Path, typer.Option(help="directory of data, logs and results")] = Path("build/kwok"),
 ) -> None:

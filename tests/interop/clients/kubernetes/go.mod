@@ -3,9 +3,9 @@ module kubernetes
 go 1.26.0
 
 require (
-	go.etcd.io/etcd/etcdctl/v3 v3.7.1
-	go.etcd.io/etcd/etcdutl/v3 v3.7.1
-	go.etcd.io/etcd/server/v3 v3.7.1
+	go.etcd.io/etcd/etcdctl/v3 v3.7.5
+	go.etcd.io/etcd/etcdutl/v3 v3.7.5
+	go.etcd.io/etcd/server/v3 v3.7.5
 	k8s.io/kubernetes v1.37.3
 )
 
