@@ -1,5 +1,6 @@
 """Fixtures for all test suites."""
 
+import gc
 import json
 import os
 import random
@@ -27,6 +28,8 @@ if COMPILED:
     assert import_compiled.use(), "python -m tools.compile first"
 
 from clusters import DEFAULT_LINKS, RUNNING_CLUSTERS, STABLE_LEADER, Cluster, running
+from programs import left_out, need
+from promises import PROMISED, is_quick_run, names_of
 
 from actors.runtime.internal_errors import FILE_VARIABLE
 from testing.injected_error import InjectedError
@@ -35,6 +38,7 @@ from testing.injected_error import InjectedError
 hypothesis.settings.register_profile("actd", deadline=None)
 hypothesis.settings.load_profile("actd")
 
+SLOWEST_SHOWN = 25
 UMASK = os.umask(0o022)
 os.umask(UMASK)
 MakeCluster = Callable[..., Cluster]
@@ -53,22 +57,52 @@ def pytest_xdist_auto_num_workers() -> int:
     return len(os.sched_getaffinity(0)) * 3 // 2
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip tests that replace parts of the sources when the modules are compiled."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave slow tests out of a quick run. Skip tests that replace parts of the sources if these are compiled."""
+    if is_quick_run(config):
+        slow = {item for item in items if item.get_closest_marker("slow")}
+        slow = {item for item in slow if PROMISED.isdisjoint(names_of(item.nodeid))}
+        config.hook.pytest_deselected(items=list(slow))
+        items[:] = [item for item in items if item not in slow]
     for item in items if COMPILED else ():
         if item.get_closest_marker("sources"):
             item.add_marker(pytest.mark.skip(reason="it changes the sources or inherits from them"))
 
 
+def pytest_collection_finish() -> None:
+    """Exclude the modules and the collected tests from garbage collection, which would visit them again and again."""
+    gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Look for the programs of the marker `needs` before a fixture starts a cluster."""
+    need(*(name for marker in item.iter_markers("needs") for name in marker.args))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Say which tests did not run, and what they need."""
+    if skipped := terminalreporter.stats.get("skipped"):
+        terminalreporter.section("left out")
+        for line in left_out(skipped, each_test=config.get_verbosity() >= 0):
+            terminalreporter.line(line)
+    if is_quick_run(config):
+        terminalreporter.line("These were the quick tests. bin/test --all also runs the slow ones.")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options for random requests to etcd, and for the sockets of clusters."""
+    """Add the options for the selection of tests, for random requests to etcd, and for the sockets of clusters."""
+    parser.addoption("--quick", action="store_true", help="leave out slow tests, unless they are selected")
+    parser.addoption("--all", action="store_true", help="run slow tests in spite of --quick, and print the slowest")
     parser.addoption("--etcd-rounds", type=int, default=10, help="rounds of random requests to etcd and actd")
     parser.addoption("--etcd-first-round", type=int, default=0, help="the first round, to repeat a failure")
     parser.addoption("--link-sockets", choices=("direct", "pyzmq"), help="links.sockets of the tests' cluster files")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Select the sockets between the processes of a node."""
+    """Select the sockets between the processes of a node, and let `--all` print the slowest tests."""
+    if config.option.all and config.option.durations is None:
+        config.option.durations = SLOWEST_SHOWN
     if sockets := config.getoption("--link-sockets"):
         DEFAULT_LINKS["sockets"] = sockets
 

@@ -8,8 +8,8 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
 from clusters import wait_until
+from programs import program
 
 from testing.launcher.cluster import EtcdCluster
 
@@ -24,21 +24,12 @@ CTL_ENVIRONMENT = {
 """The environment of etcdctl. Its default timeout of 5 s is too short for a busy machine."""
 
 
-def need_etcd(*programs: str) -> None:
-    """Skip the test if etcd or one of `programs` is not installed. On CI, fail."""
-    missing = [name for name in ("etcd", *programs) if shutil.which(name) is None]
-    if missing:
-        if os.environ.get("CI") == "true":
-            pytest.fail(f"CI must have {' and '.join(missing)}: apt-get install etcd-server etcd-client")
-        pytest.skip(f"{' and '.join(missing)}: not installed (apt-get install etcd-server etcd-client)")
-
-
 @contextlib.contextmanager
 def running_etcd(
-    directory: Path, *options: str, binary: str | None = ETCD, last_signal: signal.Signals = signal.SIGKILL
+    directory: Path, *options: str, binary: str | None = None, last_signal: signal.Signals = signal.SIGKILL
 ) -> Iterator[str]:
     """Start a single etcd; return a context with its client address, `host:port`. `last_signal` ends it."""
-    assert binary is not None, "call `need_etcd` first"
+    binary = binary or program("etcd")
     with contextlib.closing(EtcdCluster(directory, [binary], 1, {"data-dir": directory / "data"})) as cluster:
         cluster.flags["n1"] |= {"name": "default", "initial-cluster": f"default={cluster.peer_url('n1')}"}
         process = cluster.launch("n1", "--log-level=error", *options)

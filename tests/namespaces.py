@@ -9,6 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 OWN_MOUNTS = ("unshare", "--mount")
+NO_NAMESPACES = "needs unshare, mount and the right to create namespaces: root, or user namespaces"
 SEPARATE_MACHINE = """
 mkdir "$0/etc" "$0/overlay" "$0/kubernetes" "$0/lib"
 mount -t overlay -o "lowerdir=/etc,upperdir=$0/etc,workdir=$0/overlay" overlay /etc
@@ -50,7 +51,7 @@ class Namespace:
     ) -> None:
         create = namespace_command()
         if create is None:
-            pytest.skip("this user cannot create mount namespaces, which the test needs")
+            pytest.skip(NO_NAMESPACES)
         within = [] if neighbour is None else neighbour.prefix
         command: Sequence[str] = [*within, *(OWN_MOUNTS if within else create), *(["--net"] if network else [])]
         pipe = subprocess.PIPE

@@ -1,4 +1,4 @@
-"""Runs `bin/test` on the newest Python: `python -m tools.newest_python [-- ARGUMENTS OF PYTEST]`.
+"""Runs `bin/test --all` on the newest Python: `python -m tools.newest_python [-- ARGUMENTS OF PYTEST]`.
 
 It takes the newest `python3.N` on the PATH. If that is older than 3.14, micromamba installs 3.14 from conda-forge. The
 tests run in a temporary copy of the checkout, so its `.venv` and its compiled modules stay as they are.
@@ -46,7 +46,7 @@ def main(arguments: Annotated[list[str] | None, typer.Argument(help="for pytest,
         python = find_or_install(Path(directory, "python"))
         subprocess.run([python, "--version"], check=True)
         copy = shutil.copytree(ROOT, Path(directory, "actd"), symlinks=True, ignore=shutil.ignore_patterns(*NOT_COPIED))
-        command = [str(copy / "bin" / "test"), *(arguments or ())]
+        command = [str(copy / "bin" / "test"), "--all", *(arguments or ())]
         raise typer.Exit(subprocess.run(command, env=os.environ | {"PYTHON": str(python)}, check=False).returncode)
 
 

@@ -1,7 +1,5 @@
 """The control: real etcd with the same clients, faults and checks. A fault found here is a bug of the tests."""
 
-import os
-import shutil
 from pathlib import Path
 
 import pytest
@@ -13,16 +11,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 ETCD_SCENARIOS = ("kill-nodes", "kill-all", "pause-nodes", "halves", "one-way", "ring-and-bridge", "bad-network")
 
 
-@pytest.fixture
-def etcd() -> None:
-    """Skip the test without etcd; in CI, fail."""
-    if shutil.which("etcd") is None:
-        if os.environ.get("CI") == "true":
-            pytest.fail("CI must have etcd: apt-get install etcd-server")
-        pytest.skip("etcd is not installed: apt-get install etcd-server")
-
-
-@pytest.mark.usefixtures("etcd")
+@pytest.mark.needs("etcd")
 @pytest.mark.chaos
 @pytest.mark.parametrize("name", ETCD_SCENARIOS)
 def test_checks_find_no_fault_in_etcd(name: str, tmp_path: Path) -> None:

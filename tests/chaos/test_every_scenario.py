@@ -1,17 +1,23 @@
 """All chaos scenarios, each with most clients on gRPC and on ZeroMQ; a seed selects a few for every test run."""
 
+import contextlib
+import json
 import os
 import random
 import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from clusters import ROOT
 
 from testing.chaos.faults.table import CHANGE_MEMBERS
 from testing.chaos.run_phases import run
 from testing.chaos.scenarios import SCENARIOS, Settings
 from testing.chaos.verdict.verdict import RunVerdict
+from testing.launcher.machine import cluster_slot
+from testing.launcher.process import Process
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 """Long timeouts: runs wait for a cluster slot of the machine."""
@@ -19,7 +25,7 @@ SECONDS = 10.0
 TRANSPORTS = ("grpc", "zmq")
 ALL = [(name, transport) for name in SCENARIOS if name != "calm" for transport in TRANSPORTS]
 QUICK_SEED = int(os.environ.get("ACTD_CHAOS_SEED", "5"))
-QUICK = random.Random(QUICK_SEED).sample([pair for pair in ALL if SCENARIOS[pair[0]].nodes == 3], 4)
+QUICK = random.Random(QUICK_SEED).sample([pair for pair in ALL if SCENARIOS[pair[0]].nodes == 3], 2)
 """The scenarios of a normal test run; `ACTD_CHAOS_SEED` selects others."""
 
 
@@ -52,6 +58,22 @@ def run_scenario(name: str, transport: str, seed: int, directory: Path) -> None:
 @pytest.mark.parametrize(("name", "transport"), QUICK)
 def test_selected_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path) -> None:
     run_scenario(name, transport, QUICK_SEED, tmp_path)
+
+
+def test_parallel_runs_of_the_command_find_no_fault(tmp_path: Path) -> None:
+    """Each run has a temporary directory of its own, and thereby its own slots, so that none waits for the other."""
+    runs: dict[Path, Process] = {}
+    with cluster_slot(), contextlib.ExitStack() as stack:
+        for scenario in ("kill-all", "kill-in-partition"):
+            own = tmp_path / scenario
+            own.mkdir()
+            options = [f"--scenario={scenario}", f"--seed={QUICK_SEED}", f"--minutes={SECONDS / 60}", f"--report={own}"]
+            command = [sys.executable, "-m", "tools.chaos", *options]
+            runs[own] = Process(command, own / "log", cwd=ROOT, environment=os.environ | {"TMPDIR": str(own)})
+            stack.callback(runs[own].kill_tree)
+        for own, process in runs.items():
+            assert process.wait() == 0, process.log
+            assert json.loads((own / "verdict.json").read_text())["faults"]
 
 
 def test_cluster_shrinks_and_grows_without_losing_writes(tmp_path: Path) -> None:

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 from clusters import wait_until
-from etcd_server import ETCD, need_etcd
+from etcd_server import ETCD
+from programs import need
 
 from testing.launcher.cluster import ActdCluster, Cluster, EtcdCluster
 
@@ -16,7 +17,7 @@ def make_cluster(kind: str, directory: Path) -> Cluster:
     """Return three nodes with a proxy between them."""
     if kind == "actd":
         return ActdCluster(directory, proxied=True)
-    need_etcd()
+    need("etcd")
     return EtcdCluster(directory, [str(ETCD)], proxied=True)
 
 

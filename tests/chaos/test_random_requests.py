@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
+from programs import need
 
 from testing.chaos.cluster.target import etcd_binary
 from testing.chaos.random_requests import survival_under_kills
@@ -24,7 +25,7 @@ SECONDS = 15.0
 def test_responses_equal_those_of_etcd(seed: int, tmp_path: Path) -> None:
     """A new node of actd and one of etcd get the same requests, and no process ends."""
     if etcd_binary() is None:
-        pytest.skip("etcd is not installed (apt-get install etcd-server)")
+        need("etcd")
     with start_node_pair(tmp_path) as pair:
         found = compare(pair, seed, STEPS)
     assert found.difference is None, (

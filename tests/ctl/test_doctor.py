@@ -19,8 +19,9 @@ import pytest
 from certificate_files import HOSTS, CertificateFiles
 from clusters import Cluster, put_until_acknowledged, running, wait_until
 from command_line import ctl, spawn
-from etcd_server import CTL_ENVIRONMENT, need_etcd
+from etcd_server import CTL_ENVIRONMENT
 from mounts import SmallDisk
+from programs import need
 
 from actd import ActdError, AsyncClient, Client, NoSpace
 from actd.ctl.failure import Exit
@@ -169,7 +170,7 @@ def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_pat
 
 
 def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_path: Path) -> None:
-    need_etcd("etcdctl")
+    need("etcdctl")
     files = CertificateFiles(tmp_path / "pki")  # its CA and certificate end in ten days
     (exposed,) = free_ports(1)
     cluster = Cluster(tmp_path / "node", 1, storage={"quota_bytes": 1 << 20})

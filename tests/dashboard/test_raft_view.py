@@ -11,13 +11,9 @@ import pytest
 from clusters import ROOT, START_S, Cluster, free_ports, wait_until
 from dashboard_process import OBSERVE_RAFT_VIEW
 
-from testing.browser import CHROMIUM, Page, running_browser
+from testing.browser import Page, running_browser
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.long,
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
-]
+pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.needs("chromium")]
 LEADER = "document.querySelector('.ring .leader .name')?.textContent"
 COUNT_NEW_TIMERS = """{
   const [set, clear] = [setInterval, clearInterval];

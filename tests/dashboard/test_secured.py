@@ -19,13 +19,9 @@ from dashboard_process import Dashboard, add_users, certificate_options, log_in,
 
 from actd import Client
 from actd.recipes import Lock
-from testing.browser import CHROMIUM, Browser, Page, running_browser
+from testing.browser import Browser, Page, running_browser
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
-]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("chromium")]
 MB = 1_000_000
 CUT_OFF = """[...document.querySelectorAll('header *, main, main *')].filter((one) => {
     const box = one.getBoundingClientRect();

@@ -8,13 +8,9 @@ import pytest
 from clusters import STABLE_LEADER, START_S, Cluster, free_ports, wait_until
 from dashboard_process import running_dashboard
 
-from testing.browser import CHROMIUM, running_browser
+from testing.browser import running_browser
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
-]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("chromium")]
 PAGE_BYTES_MAX = 300_000
 PROCESS_BYTES_MAX = 80 << 20
 

@@ -19,7 +19,7 @@ from actd.errors import ActdError
 from actd.txn import TxnParts
 from testing.browser import Page, running_browser
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.needs("chromium")]
 OPERATIONS_MAX = 128
 """Limit of operations of a transaction."""
 HOSTILE = [

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
+from programs import program, unavailable
 
 PROGRAMS = Path(__file__).parent / "clients"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "actd" / "clients"
@@ -17,20 +18,12 @@ BUILD_S = 300
 BUILD_SLOW = "ACTD_BUILD_SLOW_CLIENTS"
 
 
-def program(name: str) -> str:
-    """Return the path of a program; skip the test if it is not installed."""
-    found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
-    if found is None:
-        pytest.skip(f"{name} is not installed")
-    return found
-
-
 def go(minor: int) -> str:
     """Return the path of Go; skip the test if it is older than 1.`minor`."""
     found = program("go")
     version = subprocess.run([found, "env", "GOVERSION"], capture_output=True, text=True, check=True).stdout.strip()
     if [int(part) for part in version.removeprefix("go").split(".")[:2]] < [1, minor]:
-        pytest.skip(f"the build needs Go 1.{minor}, here is {version}")
+        pytest.skip(f"needs Go 1.{minor}, here is {version} (https://go.dev/dl)")
     return found
 
 
@@ -62,10 +55,7 @@ def built(
         target.mkdir()
         done = subprocess.run(build(target), cwd=folder, capture_output=True, text=True, timeout=timeout_s, check=False)
         if done.returncode:
-            reason = f"{name} cannot be built: {(done.stdout + done.stderr)[-800:]}"
-            if os.environ.get("CI") == "true":
-                pytest.fail(reason)
-            pytest.skip(reason)
+            unavailable(f"{name} cannot be built: {(done.stdout + done.stderr)[-800:]}")
         (target / "built").touch()
     return target
 
@@ -88,7 +78,7 @@ def conda_program(name: str) -> str:
     if found := shutil.which(name):
         return found
     if shutil.which("micromamba") is None:
-        pytest.skip(f"{name} is not on the PATH, and micromamba, which would install it, is not either")
+        pytest.skip(f"needs {name}, or micromamba, which installs it from conda-forge")
     create = ["micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
     target = built(name, ["packages.txt"], lambda target: [*create, "--file=packages.txt", f"--prefix={target}/env"])
     return str(target / "env" / "bin" / name)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 from built_programs import built, go
-from etcd_server import need_etcd
+from programs import need
 
 INSTALLED = "installed"
 VERSIONS = (INSTALLED, *(pytest.param(version, marks=pytest.mark.long) for version in ("3.5", "3.6", "3.7")))
@@ -28,7 +28,7 @@ class EtcdVersion(NamedTuple):
 def etcd_version(name: str) -> EtcdVersion:
     """Return a version; skip the test if it cannot be built."""
     if name == INSTALLED:
-        need_etcd("etcdctl")
+        need("etcd", "etcdctl")
         return EtcdVersion(shutil.which("etcd") or "", shutil.which("etcdctl") or "")
     if name == "3.5":
         install = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]

@@ -12,8 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 from clusters import START_S, free_ports, wait_until
-from etcd_server import ETCD, need_etcd
+from etcd_server import ETCD
 from flag_nodes import ACTORS, READY, FlagCluster, FlagNode, etcdctl, http_get
+from programs import need
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FlagCluster]:
     """Three nodes; every test leaves them running."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     with FlagCluster(tmp_path_factory.mktemp("flags")).running() as cluster:
         yield cluster
 
@@ -189,7 +190,7 @@ def test_member_joins_with_the_variables_that_etcdctl_prints(three: FlagCluster,
 
 def test_node_configured_by_variables_notifies_systemd(tmp_path: Path) -> None:
     """There are no flags, as in the unit of etcd's package; a second node with the same directory is refused."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     client, peer = free_ports(2)
     listening = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -230,7 +231,7 @@ def _listening(client: int, peer: int) -> list[str]:
 
 def test_node_configured_by_file_ignores_flags(tmp_path: Path) -> None:
     """The log is written to the file that the configuration names, also if stderr goes to a full disk."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     client, peer = free_ports(2)
     file = tmp_path / "etcd.yml"
     file.write_text(

@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 from auth_endpoint import AuthGrpcEndpoint, permission
 from clusters import STABLE_LEADER, Cluster, running
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from google.protobuf.message import Message
+from programs import need
 
 from actd import Client, RequestRefused
 from protocol.errors import ErrorCode
@@ -33,7 +34,7 @@ def endpoints(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[AuthGrpcEndpoint, AuthGrpcEndpoint, Cluster, str]]:
     """A new etcd, and a new cluster of three nodes of which one is used."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("auth")
     options = ("--bcrypt-cost", "4", "--auth-token-ttl", "300")
     sections: dict[str, dict[str, object]] = {"auth": {"bcrypt_cost": 4}, "raft": STABLE_LEADER}
@@ -313,7 +314,7 @@ SCRIPT = [
 
 def etcdctl(address: str, user: str, words: Sequence[str]) -> tuple[int, str, str]:
     """Run etcdctl; return its exit status, its output, and its error text."""
-    assert ETCDCTL is not None, "the fixture calls `need_etcd`"
+    assert ETCDCTL is not None, "the fixture calls `need`"
     command = [ETCDCTL, f"--endpoints={address}", *([f"--user={user}"] if user else []), *words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=CTL_ENVIRONMENT)
     errors = [line for line in done.stderr.splitlines() if not line.startswith("{")]

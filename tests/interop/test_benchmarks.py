@@ -1,14 +1,16 @@
 """The commands of docs/speed.md at a small size: each ends without a failure, and has all its figures."""
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-from built_programs import go, program
+from built_programs import go
 from clusters import ROOT
+from programs import program
 
 from tools.bench import kwok
 from tools.bench.go_programs import SOURCES
@@ -55,7 +57,8 @@ def test_large_store_is_loaded_compacted_restarted_and_joined(tmp_path: Path) ->
 
 def test_all_pods_of_kwok_run_although_the_leader_is_killed(tmp_path: Path) -> None:
     for name in kwok.PROGRAMS:
-        program(name)
+        if shutil.which(name) is None:
+            pytest.skip(f"needs {name}")
     options = f"--nodes 20 --pods 300 --qps 15 --directory {tmp_path}"
     rows = figures_of("tools.bench.kwok", options, tmp_path / "figures.json")
     assert all(rows["calls for one object, count"]["3"][server][0] > 3 * 300 for server in ("actd", "etcd"))

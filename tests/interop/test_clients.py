@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from built_programs import PROGRAMS, built, go, program, python_packages
+from built_programs import PROGRAMS, built, go, python_packages
 from clusters import Cluster, free_ports, running
+from programs import program
 from typer.testing import CliRunner
 
 from tools.keygen import app as keygen

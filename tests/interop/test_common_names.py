@@ -12,8 +12,9 @@ from typing import NamedTuple
 import pytest
 from certificate_files import CertificateFiles
 from clusters import free_ports, wait_until
-from etcd_server import CTL_ENVIRONMENT, ETCD, need_etcd
+from etcd_server import CTL_ENVIRONMENT, ETCD
 from flag_nodes import FlagNode
+from programs import need
 
 from actors.tls.x509 import issue
 
@@ -58,7 +59,7 @@ class Named(NamedTuple):
 @pytest.fixture(scope="module")
 def named(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Named]:
     """Both servers run with the same flags."""
-    need_etcd("etcdctl", "curl")
+    need("etcd", "etcdctl", "curl")
     assert ETCD is not None
     directory = tmp_path_factory.mktemp("names")
     files = CertificateFiles(directory / "keys")

@@ -13,7 +13,7 @@ from actd.recipes import Lock
 from testing.browser import running_browser
 from testing.launcher.cluster import EtcdCluster
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.needs("chromium")]
 
 
 def test_dashboard_shows_etcd_and_says_what_it_cannot(tmp_path: Path, request: pytest.FixtureRequest) -> None:

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 from clusters import STABLE_LEADER, Cluster, running
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
+from programs import need
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -54,7 +55,7 @@ SCRIPT: list[tuple[list[str], str]] = [
 @pytest.fixture(scope="module", autouse=True)
 def both_are_installed() -> None:
     """Skip the test without etcd."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
 
 
 def etcdctl(address: str, arguments: list[str], stdin: str) -> "subprocess.CompletedProcess[str]":

@@ -15,9 +15,10 @@ import bcrypt
 import pytest
 from auth_endpoint import AuthGrpcEndpoint, permission
 from clusters import START_S, free_ports, wait_until
-from etcd_server import need_etcd, running_etcd, serves
+from etcd_server import running_etcd, serves
 from etcd_versions import INSTALLED, VERSIONS, etcd_version
 from flag_nodes import ACTD, FlagNode, etcdctl, single_node
+from programs import need
 
 from config.flags.sources import read_settings
 from config.flags.translation import plan
@@ -227,7 +228,7 @@ def test_unit_file_of_etcd_continues_with_its_data(tmp_path: Path) -> None:
 
     The unit file places etcd's log where actd has its own.
     """
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     node = single_node(tmp_path)
     data = tmp_path / "s1"
     places = f"--data-dir={data}", f"--wal-dir={data}/wal"
@@ -293,7 +294,7 @@ def three_nodes(directory: Path, data: Path, ports: list[int], command: str | Pa
 @pytest.mark.long
 def test_cluster_of_three_members_continues(tmp_path: Path) -> None:
     """From two of the three directories of etcd, and from three directories that `snapshot restore` has made."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     ports = free_ports(6)
     with three_nodes(tmp_path, tmp_path, ports, etcd_version(INSTALLED).server) as clients:
         etcdctl(clients[0], "put", "greeting", "hello")

@@ -1,7 +1,6 @@
 """The real etcdctl with a real cluster: its output is the one that users of etcd know."""
 
 import json
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,16 +10,7 @@ from clusters import Cluster
 from etcd_server import CTL_ENVIRONMENT
 
 ETCDCTL = shutil.which("etcdctl")
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def etcdctl_is_installed() -> None:
-    """Skip the tests without etcdctl; in CI, fail."""
-    if ETCDCTL is None:
-        if os.environ.get("CI") == "true":
-            pytest.fail("CI must have etcdctl: apt-get install etcd-client")
-        pytest.skip("etcdctl is not installed: apt-get install etcd-client")
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("etcdctl")]
 
 
 def table(text: str) -> list[list[str]]:

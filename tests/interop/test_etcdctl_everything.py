@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 from clusters import Cluster, running, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from etcdctl_script import AUTH, ELSEWHERE, ETCDCTL, EXPLAINED, FORMATS, PLAIN, SNAPSHOTS, EtcdctlRunner, ScriptLine
+from programs import need
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPTS = {"plain": PLAIN, "snapshots": SNAPSHOTS, "auth": AUTH}
@@ -18,7 +19,7 @@ COMPATIBILITY = Path(__file__).parents[2] / "docs" / "compatibility.md"
 @pytest.fixture(scope="module")
 def runners(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[EtcdctlRunner, EtcdctlRunner]]:
     """A new etcd and a new node of actd; the scripts run on both in their order."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("etcdctl")
     cluster = Cluster(directory / "actd", nodes=1, auth={"bcrypt_cost": 4})
     with running_etcd(directory, "--bcrypt-cost", "4") as etcd, running(cluster):
@@ -56,7 +57,7 @@ def test_every_explanation_is_documented() -> None:
 
 def test_every_subcommand_is_tested() -> None:
     """Each command in `etcdctl help` is in a script, or has an entry in `ELSEWHERE`."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     assert ETCDCTL is not None
     shown = subprocess.run(
         [ETCDCTL, "help"], capture_output=True, text=True, check=True, env=CTL_ENVIRONMENT, timeout=20

@@ -9,7 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 from clusters import Cluster, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd
+from etcd_server import CTL_ENVIRONMENT
+from programs import need
 from watch_stream_client import Kv, WatcherMessage, WatchStream
 
 from actd import Client, Put, version
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 @pytest.fixture(scope="module", autouse=True)
 def etcdctl_is_installed() -> None:
-    need_etcd("etcdctl")
+    need("etcdctl")
 
 
 class Watching:

@@ -20,6 +20,7 @@ from threading import Thread
 import psycopg
 import pytest
 from clusters import ROOT, Cluster, free_ports, put_until_acknowledged, running, wait_until
+from programs import program
 from zmq_node import SingleNode
 
 from actd import Client, Put
@@ -82,14 +83,6 @@ def start(store: Store) -> Iterator[StartExample]:
         yield start
 
 
-def program(name: str, package: str) -> str:
-    """Return the path of a program; skip the test if it is not installed."""
-    found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
-    if found is None:
-        pytest.skip(f"{name} is not installed (Debian: apt-get install {package})")
-    return found
-
-
 def get(port: int, path: str = "/") -> tuple[int, str]:
     """Return the status and the body of a page; 0 if nothing listens on the port, or the server ends in between."""
     try:
@@ -104,7 +97,7 @@ def get(port: int, path: str = "/") -> tuple[int, str]:
 
 def test_nginx_serves_registered_instances(start: StartExample, store: Store, tmp_path: Path) -> None:
     """An instance that has ended gets no requests. Without instances, the status is 503."""
-    program("nginx", "nginx-light")
+    program("nginx")
     port, *ports = free_ports(3)
     start("service_discovery.py", "balance", "web", "--listen", f"127.0.0.1:{port}")
     wait_until(lambda: get(port)[0] == 503, START_S, "nginx runs")
@@ -180,7 +173,7 @@ def test_feature_is_enabled_for_percentage_of_users(start: StartExample, store: 
 @pytest.fixture
 def administrator() -> Iterator[str]:
     """The connection string of the administrator of a new PostgreSQL server."""
-    installed = sorted(Path("/usr/lib/postgresql").glob("*/bin")) or [Path(program("initdb", "postgresql")).parent]
+    programs = Path(program("initdb")).parent
     # PostgreSQL refuses to run as root. The kernel stops it if the test run is killed.
     user = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.geteuid() == 0 else []
     follow = ["setpriv", "--pdeathsig=TERM", *user]
@@ -200,7 +193,7 @@ def administrator() -> Iterator[str]:
             "--username=admin",
             f"--pwfile={password}",
         ]
-        create = [*follow, installed[-1] / "initdb", *words, f"{directory}/data"]
+        create = [*follow, programs / "initdb", *words, f"{directory}/data"]
         subprocess.run(create, check=True, stdout=subprocess.DEVNULL, cwd=directory)
         options = [
             "-D",
@@ -213,7 +206,7 @@ def administrator() -> Iterator[str]:
             "-c",
             "listen_addresses=127.0.0.1",
         ]
-        server = subprocess.Popen([*follow, installed[-1] / "postgres", *options], cwd=directory)
+        server = subprocess.Popen([*follow, programs / "postgres", *options], cwd=directory)
         login = f"host=127.0.0.1 port={port} dbname=postgres user=admin password=secret"
         wait_until(lambda: accepts(login), START_S, "PostgreSQL accepts connections")
         yield login

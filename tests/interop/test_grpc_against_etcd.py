@@ -9,8 +9,9 @@ from typing import Any
 import grpc
 import pytest
 from clusters import Cluster, running
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
 from grpc_endpoint import GrpcEndpoint
+from programs import need
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.random_requests.response_normalization import Answer
@@ -25,7 +26,7 @@ Pair = tuple[GrpcEndpoint, GrpcEndpoint]
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    need_etcd()
+    need("etcd")
     directory = tmp_path_factory.mktemp("against")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", nodes=1)) as cluster:
         cluster.start()

@@ -8,6 +8,8 @@ from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import pytest
+from built_programs import built
+from programs import program
 
 sys.path.append(str(Path(__file__).parents[1] / "unit" / "gateway"))
 from echo_gateway import echo_gateway
@@ -15,8 +17,7 @@ from echo_gateway import echo_gateway
 from actors.gateway.transports.http2.limits import Http2Limits
 
 PACKAGE = "github.com/summerwind/h2spec/cmd/h2spec"
-PINNED = Path(__file__).parent / "h2spec"
-"""Versions and checksums of h2spec and its dependencies: the newest that Debian's Go 1.19 can build."""
+"""`clients/h2spec` pins it and its dependencies: the newest versions that Debian's Go 1.19 can build."""
 CASES_MIN = 145
 """Number of cases in this version of h2spec; fewer mean that it did not run to its end."""
 
@@ -26,27 +27,11 @@ def find_h2spec() -> Path:
     found = os.environ.get("H2SPEC") or shutil.which("h2spec")
     if found:
         return Path(found)
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "actd"
-    program = cache / "h2spec"
-    if program.exists():
-        return program
-    go = shutil.which("go")
-    if go is None:
-        if os.environ.get("CI") == "true":
-            pytest.fail("CI must run h2spec: install Go, or name the program in H2SPEC")
-        pytest.skip("neither h2spec nor Go is installed")
-    cache.mkdir(parents=True, exist_ok=True)
-    # Other test processes can build it too: each one replaces the file atomically.
-    fresh = cache / f"h2spec.{os.getpid()}"
-    command = [go, "build", "-mod=readonly", "-o", str(fresh), PACKAGE]
-    built = subprocess.run(command, cwd=PINNED, capture_output=True, text=True, check=False)
-    if built.returncode:
-        reason = f"h2spec cannot be built: {built.stderr.strip()[-400:]}"
-        if os.environ.get("CI") == "true":
-            pytest.fail(reason)
-        pytest.skip(reason)
-    fresh.replace(program)
-    return program
+
+    def build(target: Path) -> list[str]:
+        return [program("go"), "build", "-mod=readonly", "-o", f"{target}/", PACKAGE]
+
+    return built("h2spec", ["go.mod", "go.sum"], build) / "h2spec"
 
 
 @pytest.mark.slow
@@ -59,14 +44,14 @@ def test_every_case_passes(options: list[str], tmp_path: Path) -> None:
     The requests are for a page, which is served after the request is complete. A gRPC method would refuse them after
     their headers, and errors at their end would not be checked.
     """
-    program = find_h2spec()
+    h2spec = find_h2spec()
     report = tmp_path / "report.xml"
     with echo_gateway(http2_limits=Http2Limits(max_concurrent_streams=100)) as gateway:
         # Keep streams open long enough to exceed the limit, even on a slow machine.
         gateway.core.answer_after_ms = 50
         subprocess.run(
             [
-                program,
+                h2spec,
                 "-h",
                 "127.0.0.1",
                 "-p",

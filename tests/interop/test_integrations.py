@@ -20,8 +20,10 @@ from typing import Any
 
 import psycopg
 import pytest
-from built_programs import PROGRAMS, built, conda_program, go, program, python_packages
+from built_programs import PROGRAMS, built, conda_program, go, python_packages
 from clusters import ROOT, Cluster, free_ports, put_until_acknowledged, running, wait_until
+from namespaces import NO_NAMESPACES
+from programs import program
 
 from actd import Client
 
@@ -288,9 +290,9 @@ def query(port: int, statement: str) -> list[Any] | None:
 def test_patroni_promotes_the_replica_only_when_the_primary_dies(site: Site, cluster: Cluster, section: str) -> None:
     """Settings that one server stores reach the other one. The promoted replica has all rows."""
     if subprocess.run([*OWN_MACHINE, "true"], check=False).returncode:
-        pytest.skip("this user cannot create the namespaces that the test needs")
-    installed = sorted(Path("/usr/lib/postgresql").glob("*/bin")) or [Path(program("initdb")).parent]
-    variables = {"PYTHONPATH": str(python_packages("patroni")), "PATH": f"{installed[-1]}:{os.environ['PATH']}"}
+        pytest.skip(NO_NAMESPACES)
+    programs = Path(program("initdb")).parent
+    variables = {"PYTHONPATH": str(python_packages("patroni")), "PATH": f"{programs}:{os.environ['PATH']}"}
     primary, primary_api = site.ports[5432], site.ports[8008]
     replica, replica_api = free_ports(2)
     # Killed servers would leave their files in /dev/shm.

@@ -5,7 +5,6 @@ The reference is etcd 3.4 of Debian. `as_of_37` converts its responses where lat
 
 import http.client
 import json
-import shutil
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
@@ -14,7 +13,8 @@ from typing import Any
 import grpc
 import pytest
 from clusters import Cluster, running
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
+from programs import need, program
 from websocket_client import WebSocket
 
 from protocol.protobuf import rpc_pb2 as rpc
@@ -105,7 +105,7 @@ WATCHES: list[tuple[str, int]] = [
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    need_etcd()
+    need("etcd")
     directory = tmp_path_factory.mktemp("json")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", nodes=1)) as cluster:
         cluster.start()
@@ -238,9 +238,7 @@ def test_range_stream_equals_range(addresses: tuple[str, str]) -> None:
 @pytest.mark.parametrize("option", ["--http1.1", "--http2-prior-knowledge"])
 def test_curl_can_put_and_range(addresses: tuple[str, str], option: str) -> None:
     """The commands are those of etcd's documentation, with both versions of HTTP."""
-    curl = shutil.which("curl")
-    if curl is None:
-        pytest.skip("curl is not installed")
+    curl = program("curl")
     url = f"http://{addresses[1]}/v3/kv"
     for path, body in (("put", {"key": b("curl"), "value": b(option)}), ("range", {"key": b("curl")})):
         command = [curl, "-sS", "--max-time", "30", option, f"{url}/{path}", "-d", json.dumps(body)]

@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 from clusters import STABLE_LEADER, Cluster, running
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
 from etcd_versions import etcd_version
 from google.protobuf.message import Message
 from grpc_endpoint import GrpcEndpoint, answer_of
+from programs import need
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.random_requests.kv_requests import RequestMaker
@@ -63,7 +64,7 @@ class Pair:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    need_etcd()
+    need("etcd")
     directory = tmp_path_factory.mktemp("against")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", raft=STABLE_LEADER)) as cluster:
         cluster.start()

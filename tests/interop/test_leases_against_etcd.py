@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 from clusters import SHORT_TTL_S, STABLE_LEADER, Cluster, running, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from google.protobuf.message import Message
 from grpc_endpoint import GrpcEndpoint
+from programs import need
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.random_requests.response_normalization import comparable
@@ -51,7 +52,7 @@ SCRIPT = [
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Cluster]]:
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("leases")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", raft=STABLE_LEADER)) as cluster:
         cluster.start()

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 from clusters import STABLE_LEADER, START_S, Cluster, running, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from google.protobuf.message import Message
 from grpc_endpoint import GrpcEndpoint
+from programs import need
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.chaos.cluster.target import make_target
@@ -116,7 +117,7 @@ def _in_any_order(output: str) -> str:
 
 def test_etcdctl_member_commands_have_the_same_output(tmp_path: Path) -> None:
     """The script has lists, additions, updates, promotions, removals and invalid requests, in every format."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     with running_etcd(tmp_path) as etcd, running(Cluster(tmp_path / "actd", 1)) as cluster:
         cluster.start()
         theirs, ours = Script(etcd), Script(cluster.client_address("n1"))
@@ -133,7 +134,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_leadership_transfer_works_only_on_the_leader(cluster: Cluster) -> None:
     """Etcdctl finds the leader among its endpoints; a follower refuses with etcd's text."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     assert ETCDCTL is not None
     leader = cluster.await_leader()
     transfer_target = next(name for name in cluster.names if name != leader)
@@ -224,7 +225,7 @@ class Repair:
 
 def test_dead_member_is_removed_before_a_new_one_is_added(tmp_path: Path) -> None:
     """With one dead member of three, additions are refused; with three healthy members, two can be added."""
-    need_etcd()
+    need("etcd")
     unhealthy = "etcdserver: unhealthy cluster"
     few_started = "etcdserver: re-configuration failed due to not enough started members"
     replaced = [unhealthy, unhealthy, unhealthy, "OK", "OK", few_started]

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from clusters import free_ports
-from etcd_server import need_etcd
 from flag_nodes import FlagNode, etcdctl
+from programs import need
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -56,7 +56,7 @@ class Members:
 
 @pytest.fixture
 def members(tmp_path: Path) -> Iterator[Members]:
-    need_etcd("etcdctl")
+    need("etcdctl")
     made = Members(tmp_path)
     with contextlib.ExitStack() as stack:
         for node in made.nodes:

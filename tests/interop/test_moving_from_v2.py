@@ -8,8 +8,9 @@ from random import Random
 
 import pytest
 from clusters import Cluster, running
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
 from etcd_versions import VERSIONS, etcd_version
+from programs import need
 from typer.testing import CliRunner
 
 from config.flags.sources import read_settings
@@ -91,7 +92,7 @@ def run_import(*arguments: str) -> tuple[int, str]:
 
 def test_running_servers_keys_are_imported(tmp_path: Path) -> None:
     """A second run copies only what has changed. An old index ends with an error instead of a silent wait."""
-    need_etcd()
+    need("etcd")
     with running_etcd(tmp_path, "--enable-v2") as old_address, running(Cluster(tmp_path / "new", nodes=1)) as cluster:
         cluster.start()
         new_address = cluster.client_address("n1")
@@ -121,7 +122,7 @@ def test_running_servers_keys_are_imported(tmp_path: Path) -> None:
 
 
 def test_server_without_api_v2_is_refused(tmp_path: Path) -> None:
-    need_etcd()
+    need("etcd")
     with running_etcd(tmp_path) as address:
         status, text = run_import(f"http://{address}", f"--to=http://{address}")
     assert (status, "is API v2 turned on (--enable-v2)?" in text) == (2, True), text

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 from clusters import free_ports, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd
+from etcd_server import CTL_ENVIRONMENT
 from flag_nodes import FlagNode, etcdctl
+from programs import need
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("openssl")]
 OPENSSL = """
 openssl ecparam -name prime256v1 -genkey -noout -out ca.key
 openssl req -x509 -new -key ca.key -days 30 -subj /CN=ca -out ca.crt
@@ -65,7 +66,7 @@ class ChangingCluster:
 @pytest.fixture
 def changing(tmp_path: Path) -> Iterator[ChangingCluster]:
     """The running cluster, whose members still use the http URLs."""
-    need_etcd("etcdctl")
+    need("etcdctl")
     made = ChangingCluster(tmp_path)
     with contextlib.ExitStack() as stack:
         for node in made.nodes.values():
@@ -142,7 +143,7 @@ class SecuredCluster:
 @pytest.mark.long
 def test_guide_for_secured_cluster_works_literally(tmp_path: Path) -> None:
     """From the certificates to a restored backup: write, watch, lose a member, add and remove one."""
-    need_etcd("etcdctl")
+    need("etcdctl")
     with contextlib.closing(SecuredCluster(tmp_path)) as cluster:
         for name in NAMES:
             cluster.start(name)

@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 from clusters import ACTORS, ROOT, START_S, Cluster, free_ports, put_until_acknowledged, running, wait_until
-from etcd_server import need_etcd
 from loads import Load
+from programs import need
 from test_etcdctl import Etcdctl
 
 from actd import Client
@@ -68,7 +68,7 @@ def test_node_with_pyzmq_links_survives_death_of_every_actor(node: Cluster) -> N
 
 def test_etcdctl_uses_node_with_pyzmq_links(node: Cluster, tmp_path: Path) -> None:
     """Among the commands is `snapshot save`, which starts another process of the node."""
-    need_etcd("etcdctl")
+    need("etcdctl")
     ctl = Etcdctl(node)
     assert ctl("put", "ctl/a", "1") == "OK\n"
     assert ctl("txn", stdin='value("ctl/a") = "1"\n\nput ctl/b 2\n\n\n') == "SUCCESS\n\nOK\n"

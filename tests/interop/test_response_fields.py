@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 from clusters import Cluster
-from etcd_server import ETCD, running_etcd
+from etcd_server import running_etcd
 from google.protobuf.message import Message
 
 from protocol.protobuf import election_pb2 as election
@@ -205,11 +205,9 @@ def test_responses_have_the_message_fields_of_etcd(make_cluster: Callable[..., C
 
 def test_listed_message_fields_are_those_of_installed_etcd(tmp_path: Path) -> None:
     """The lists in this module are facts about etcd, not about actd."""
-    if ETCD is None:
-        pytest.skip("etcd is not installed")
     with running_etcd(tmp_path) as address:
         if _version(address) < (3, 7):
-            pytest.skip("an older etcd has fewer fields")
+            pytest.skip("needs etcd 3.7 on the PATH: an older one has fewer fields")
         check_all(address)
 
 

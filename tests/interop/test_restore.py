@@ -11,10 +11,11 @@ from typing import NamedTuple
 
 import pytest
 from clusters import ROOT, STABLE_LEADER, Cluster, accessible_to_others, running, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from etcd_versions import VERSIONS, etcd_version
 from flag_nodes import ACTD, single_node
 from grpc_endpoint import GrpcEndpoint
+from programs import need
 
 from actd import Client
 from protocol.protobuf import rpc_pb2 as rpc
@@ -87,7 +88,7 @@ class Saved(NamedTuple):
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Saved]:
     """A snapshot of a member with many keys."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("saved")
     with running(Cluster(directory / "actd", nodes=1)) as cluster:
         cluster.start()
@@ -171,7 +172,7 @@ def test_real_etcd_starts_with_the_snapshot(saved: Saved, tmp_path: Path) -> Non
 @pytest.fixture(scope="module")
 def large(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A snapshot whose bucket `key` has `LARGE_VALUES` leaves, and so two levels of branches."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("large")
     with running(Cluster(directory / "actd", nodes=1)) as cluster:
         cluster.start()
@@ -204,7 +205,7 @@ def test_real_etcd_checks_reads_and_compacts_a_large_snapshot(large: Path, name:
 
 def test_cluster_starts_with_a_snapshot_of_real_etcd(tmp_path: Path) -> None:
     """This is the migration from etcd."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     snapshot = tmp_path / "snapshot.db"
     with running_etcd(tmp_path) as address:
         endpoint = GrpcEndpoint(address)

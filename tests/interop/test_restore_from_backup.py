@@ -16,11 +16,12 @@ from typing import NamedTuple
 import pyrage
 import pytest
 from archives import GENERATION, START_MS, Recorder
-from built_programs import conda_program, program
+from built_programs import conda_program
 from clusters import STABLE_LEADER, START_S, Cluster, accessible_to_others, free_ports, running, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from flag_nodes import ACTD, single_node
 from mounts import SmallDisk
+from programs import need, program
 from typer.testing import CliRunner
 
 from actd import Client, errors
@@ -155,7 +156,7 @@ def test_a_killed_restore_into_a_mount_point_starts_no_node_and_is_repeated(save
 
 
 def test_real_etcd_starts_from_a_moment_of_the_backup(saved: Backup, tmp_path: Path) -> None:
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     file, data = tmp_path / "snapshot.db", f"--data-dir={tmp_path / 'etcd'}"
 
     def etcdctl(*arguments: object) -> str:

@@ -183,6 +183,7 @@ def days_left(certificate: Path) -> int:
     return (load_pem_x509_certificate(certificate.read_bytes()).not_valid_after_utc - datetime.now(UTC)).days
 
 
+@pytest.mark.needs("etcdctl")
 def test_root_and_a_restricted_user_work_with_etcdctl_and_their_variables(machines: Machines) -> None:
     def etcdctl(credentials: Credentials, line: str) -> str:
         script = f". {credentials.variables}; etcdctl --dial-timeout=60s --command-timeout=60s {line} 2>&1"

@@ -10,9 +10,10 @@ from typing import Any
 import grpc
 import pytest
 from clusters import STABLE_LEADER, Cluster, running, wait_until
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from google.protobuf.message import Message
 from grpc_endpoint import CALL_S, GrpcEndpoint, answer_of
+from programs import need
 
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import lock_pb2 as lock
@@ -33,7 +34,7 @@ PATHS: dict[type[Message], tuple[str, type[Any]]] = {
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Cluster]]:
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("services")
     with running_etcd(directory) as address, running(Cluster(directory / "actd", raft=STABLE_LEADER)) as cluster:
         cluster.start()

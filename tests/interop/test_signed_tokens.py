@@ -14,9 +14,10 @@ from auth_endpoint import SIGNED_TOKEN, AuthGrpcEndpoint, permission
 from clusters import STABLE_LEADER, Cluster, free_ports, running, wait_until
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
-from etcd_server import CTL_ENVIRONMENT, need_etcd, running_etcd
+from etcd_server import CTL_ENVIRONMENT, running_etcd
 from flag_nodes import FlagNode
 from google.protobuf.message import Message
+from programs import need
 from watch_stream_client import WatchStream
 
 from actd import Client
@@ -122,7 +123,7 @@ class Signed(NamedTuple):
 @pytest.fixture(scope="module")
 def signed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Signed]:
     """They have the same users and permissions."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("signed")
     keys = signer(directory, "RS256")
     option = keys.option(ttl=f"{TTL_S}s")
@@ -219,7 +220,7 @@ def test_etcdctl_and_client_watch_for_longer_than_a_token_is_valid(signed: Signe
 @pytest.mark.parametrize("method", ["ES256", "EdDSA"])
 def test_node_signs_with_elliptic_keys(tmp_path: Path, method: str) -> None:
     """Etcdctl works with the tokens; with only the public key, the node accepts tokens but issues none."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     keys = signer(tmp_path, method)
     client, peer = free_ports(2)
     address = f"127.0.0.1:{client}"

@@ -4,7 +4,6 @@ import contextlib
 import os
 import re
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
@@ -15,9 +14,9 @@ from pathlib import Path
 import pytest
 from certificate_files import CertificateFiles
 from clusters import START_S, free_ports, wait_until
-from etcd_server import need_etcd
 from flag_nodes import ACTD, FlagNode, etcdctl, http_get
 from namespaces import SEPARATE_MACHINE, Namespace
+from programs import need
 
 from actors.tls.x509 import issue, make_ca, write_pair
 
@@ -29,7 +28,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 def test_node_with_socket_files_shared_port_and_other_log_directory(tmp_path: Path) -> None:
     """The log records the free port that the node has chosen. The data survives kill -9."""
-    need_etcd("etcdctl")
+    need("etcdctl")
     files = CertificateFiles(tmp_path / "tls")
     (port,) = free_ports(1)
     node = FlagNode(tmp_path, "node", [
@@ -61,7 +60,7 @@ def test_node_with_socket_files_shared_port_and_other_log_directory(tmp_path: Pa
 
 def test_member_continues_alone_after_loss_of_majority(tmp_path: Path) -> None:
     """With --force-new-cluster it removes the others, and has all keys. Members connect through socket files."""
-    need_etcd("etcdctl")
+    need("etcdctl")
     ports = free_ports(2)
     nodes = [
         FlagNode(
@@ -101,8 +100,7 @@ def test_member_continues_alone_after_loss_of_majority(tmp_path: Path) -> None:
 
 def test_command_line_of_kubeadm_starts_node_unchanged(tmp_path: Path) -> None:
     """The machine has kubeadm's address and directories. The probes of its manifest succeed."""
-    if not (shutil.which("ip") and shutil.which("curl")):
-        pytest.skip("needs ip and curl (Debian: apt-get install iproute2 curl)")
+    need("ip", "curl")
     with contextlib.closing(Namespace(SEPARATE_MACHINE, tmp_path, network=True)) as machine:
         subprocess.run([*machine.prefix, "ip", "address", "add", "10.0.0.4/32", "dev", "lo"], check=True)
         directory = tmp_path / "kubernetes" / "pki" / "etcd"

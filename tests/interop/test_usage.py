@@ -16,8 +16,9 @@ from typing import Any, TypeVar
 import psutil
 import pytest
 from clusters import ROOT, STABLE_LEADER, Cluster, running, wait_until
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
 from flag_nodes import ACTD, etcdctl, single_node
+from programs import need
 
 from actd import AsyncClient, Client, PermissionDenied, RequestRefused, Unsupported, usage
 from protocol.documents.clients import Connection
@@ -312,7 +313,7 @@ def test_node_with_etcds_flags_logs_slow_requests_and_survives_a_full_audit_disk
 
 
 def test_du_of_etcd_has_keys_and_live_bytes_but_no_history(tmp_path: Path) -> None:
-    need_etcd("etcd")
+    need("etcd")
     with running_etcd(tmp_path) as address, Client(f"http://{address}", timeout_s=60) as client:
         for number in range(10, 70):
             client.put(f"/{'large' if number % 3 else 'small'}/{number}", bytes(991 if number % 3 else 1))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters import Cluster, running, wait_until
-from etcd_server import need_etcd
+from programs import need
 from test_v2_against_etcd import run_etcdctl
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -44,7 +44,7 @@ def test_hosts_origins_and_quota_are_checked(tmp_path: Path) -> None:
 
 def test_etcdctl_adds_updates_and_removes_a_member(tmp_path: Path) -> None:
     """The new member never starts; the three others remain a quorum."""
-    need_etcd("etcdctl")
+    need("etcdctl")
     with running(Cluster(tmp_path)) as cluster:
         cluster.start()
 

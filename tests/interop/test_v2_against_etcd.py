@@ -14,7 +14,8 @@ from urllib.parse import unquote
 
 import pytest
 from clusters import Cluster, running
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
+from programs import need
 
 from storage.v2.records import INDEXES_PER_REVISION
 from testing.chaos.random_requests.v2_requests import V2HttpRequest, comparable_json, random_v2_request, random_v2_wait
@@ -119,7 +120,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.mark.long
 def test_random_requests_have_equal_responses_in_a_separate_key_space(tmp_path: Path) -> None:
     """With the setting `v2_key_space`, the v2 keys are separate from those of v3, as in etcd."""
-    need_etcd()
+    need("etcd")
     separate = Cluster(tmp_path / "separate", nodes=1, http={"v2_key_space": "two"})
     with running_etcd(tmp_path, "--enable-v2") as etcd, running(separate):
         separate.start()
@@ -170,7 +171,7 @@ member list
 
 def test_etcdctl_has_equal_output(tmp_path: Path, address: str) -> None:
     """All commands for keys, with their options, except for indexes and ids."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     differences = []
     with running_etcd(tmp_path, "--enable-v2") as etcd:
         for line in ETCDCTL_LINES.strip().splitlines():
@@ -212,7 +213,7 @@ def watched(address: str) -> list[tuple[int, str]]:
 
 def test_streams_have_equal_events(tmp_path: Path, address: str) -> None:
     """The stream is open before the changes. It gets no refresh and no hidden node, but the end of a time to live."""
-    need_etcd()
+    need("etcd")
     with running_etcd(tmp_path, "--enable-v2") as etcd:
         expected, found = _streamed(etcd), _streamed(address)
     assert found == expected
@@ -245,7 +246,7 @@ def _streamed(address: str) -> list[tuple[str, str, str | None]]:
 
 def test_member_pages_have_etcds_fields(tmp_path: Path, address: str) -> None:
     """`etcdctl cluster-health` and client libraries read them."""
-    need_etcd()
+    need("etcd")
     pages = ("/v2/members", "/v2/members/leader", "/v2/machines")
     with running_etcd(tmp_path, "--enable-v2") as etcd:
         expected, found = ([_page(server, page) for page in pages] for server in (etcd, address))
@@ -264,7 +265,7 @@ def _page(address: str, path: str) -> list[Any]:
 
 def test_random_requests_have_equal_responses(tmp_path: Path, address: str) -> None:
     """Status, index, header fields and JSON are equal, except for times."""
-    need_etcd()
+    need("etcd")
     with running_etcd(tmp_path, "--enable-v2") as etcd:
         compare(1, V2Server(etcd), V2Server(address, INDEXES_PER_REVISION), REQUESTS)
 
@@ -273,7 +274,7 @@ def test_random_requests_have_equal_responses(tmp_path: Path, address: str) -> N
 @pytest.mark.timeout(7200)
 def test_100_000_random_requests_have_equal_responses(tmp_path: Path, address: str) -> None:
     """Each seed begins with the nodes of the previous one."""
-    need_etcd()
+    need("etcd")
     with running_etcd(tmp_path, "--enable-v2") as etcd:
         for seed in range(100, 200):
             compare(seed, V2Server(etcd), V2Server(address, INDEXES_PER_REVISION), 1000)
@@ -282,7 +283,7 @@ def test_100_000_random_requests_have_equal_responses(tmp_path: Path, address: s
 @pytest.mark.long
 def test_comparison_finds_no_difference_between_two_servers_of_etcd(tmp_path: Path) -> None:
     """So a difference that the other test finds is one of actd."""
-    need_etcd()
+    need("etcd")
     for name in "ab":
         (tmp_path / name).mkdir()
     with running_etcd(tmp_path / "a", "--enable-v2") as one, running_etcd(tmp_path / "b", "--enable-v2") as other:

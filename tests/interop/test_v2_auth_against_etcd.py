@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 from clusters import Cluster, running, wait_until
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
+from programs import need
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ROOT = "root:secret"
@@ -160,7 +161,7 @@ def send(address: str, request: Request) -> list[Any]:
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
     """The addresses of actd and etcd. Authentication is disabled before and after each test."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     directory = tmp_path_factory.mktemp("v2")
     with running_etcd(directory, "--enable-v2") as etcd, running(Cluster(directory / "actd", nodes=1)) as cluster:
         cluster.start()

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 from clusters import START_S, free_ports, wait_until
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
 from flag_nodes import ACTD, FlagNode, etcdctl, single_node
+from programs import need
 
 from config.discovery import find_initial_members
 from config.flags.sources import read_settings
@@ -22,7 +23,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 @pytest.fixture
 def service(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """The address of a server with the v2 API."""
-    need_etcd("etcdctl")
+    need("etcd", "etcdctl")
     if getattr(request, "param", "etcd") == "etcd":
         with running_etcd(tmp_path, "--enable-v2") as address:
             yield address

@@ -9,8 +9,9 @@ from typing import NamedTuple
 import pytest
 from certificate_files import CertificateFiles
 from clusters import free_ports
-from etcd_server import CTL_ENVIRONMENT, need_etcd
+from etcd_server import CTL_ENVIRONMENT
 from flag_nodes import FlagNode
+from programs import need
 
 from actd import Client
 
@@ -29,7 +30,7 @@ class Node(NamedTuple):
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """A node that also serves https, for clients with a certificate."""
-    need_etcd("etcdctl", "curl")
+    need("etcdctl", "curl")
     directory = tmp_path_factory.mktemp("first")
     files = CertificateFiles(directory / "keys")
     files.client("alice")

@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator
 import grpc
 import pytest
 from clusters import Cluster, running
-from etcd_server import need_etcd, running_etcd
+from etcd_server import running_etcd
+from programs import need
 from watch_stream_client import Kv, WatcherMessage, WatchStream
 
 from protocol.protobuf import rpc_pb2 as rpc
@@ -108,7 +109,7 @@ def half_closed(stream: WatchStream, kv: Kv, p: bytes) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def etcd_is_installed() -> None:
-    need_etcd("etcd")
+    need("etcd")
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,6 @@
 """The container image of `deploy/Containerfile`, built and run without a container engine."""
 
 import os
-import shutil
 import tempfile
 from pathlib import Path
 
@@ -9,6 +8,7 @@ import pytest
 from clusters import ROOT
 from container_build import build, make_base
 from flag_nodes import single_node
+from programs import need
 
 from actd import Client
 
@@ -18,8 +18,9 @@ from actd import Client
 @pytest.mark.timeout(3600)
 def test_container_runs_node_with_compiled_modules(tmp_path: Path) -> None:
     """The base image is Debian with Python, because there may be no container registry."""
-    if os.geteuid() != 0 or shutil.which("debootstrap") is None:
-        pytest.skip("needs root and debootstrap (Debian: apt-get install debootstrap)")
+    need("debootstrap")
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
     with tempfile.TemporaryDirectory() as directory:
         base, stages = Path(directory, "base"), Path(directory, "stages")
         stages.mkdir()

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from clusters import ROOT
+from programs import need
 
 BASE_IMAGE = "docker.io/library/python:3.12-slim"
 BASE_PACKAGES = "ca-certificates,python3,python3-dev,python3-venv"
@@ -38,8 +39,9 @@ tmp_dir = "{directory}/engine"
 @pytest.fixture
 def own_podman(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Return a temporary directory in which podman keeps its images, containers and volumes."""
-    if os.geteuid() != 0 or not all(map(shutil.which, ("debootstrap", "podman", "runc"))):
-        pytest.skip("needs root, and on Debian: apt-get install debootstrap podman runc")
+    need("debootstrap", "podman", "runc")
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
     with tempfile.TemporaryDirectory() as directory:  # podman refuses a path as long as `tmp_path`
         for variable, text in (("CONTAINERS_STORAGE_CONF", STORAGE), ("CONTAINERS_CONF", ENGINE)):
             file = Path(directory, variable)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 from clusters import ROOT
+from namespaces import NO_NAMESPACES
+from programs import need
 from run_pages import namespaces
 from workshop_pages import File, ReadersValues, Step, steps_of
 
@@ -26,8 +28,9 @@ SECURITY = f"{ROOT}/docs/security.md#A secured cluster with your own certificate
 
 def follow(pages: Sequence[Path | str]) -> None:
     """Do what the pages say, with a new cluster."""
+    need("curl", "etcdctl", "fuser", "git", "ip", "openssl")
     if not namespaces():
-        pytest.skip("this user cannot create namespaces, which the workshop needs")
+        pytest.skip(NO_NAMESPACES)
     command = [sys.executable, str(Path(__file__).with_name("run_pages.py")), *map(str, pages)]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]

@@ -7,9 +7,9 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 from node_plans import planned, warned
+from programs import need
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 
@@ -54,9 +54,7 @@ def test_systemd_unit_starts_node_with_variables() -> None:
 
 
 def test_systemd_accepts_unit(tmp_path: Path) -> None:
-    """Needs systemd-analyze."""
-    if shutil.which("systemd-analyze") is None:
-        pytest.skip("systemd-analyze is not installed")
+    need("systemd-analyze")
     unit = tmp_path / "actd.service"
     text = (DEPLOY / "actd.service").read_text()
     unit.write_text(text.replace("/opt/actd/bin/actd", shutil.which("true") or "/bin/true"))

@@ -1,7 +1,6 @@
 """Every flag of etcd is supported, ignored with a warning, or refused."""
 
 import re
-import shutil
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -9,6 +8,7 @@ from pathlib import Path
 import pyrage
 import pytest
 from node_plans import LISTEN, planned, settings_of, warned
+from programs import program
 
 from config.flags.help import help_text
 from config.flags.sources import CommandLineError
@@ -244,9 +244,7 @@ def test_help_contains_all_flags() -> None:
 
 def test_table_contains_flags_of_installed_etcd() -> None:
     """The defaults are equal, except for those that newer versions have changed, and `enable-v2`."""
-    etcd = shutil.which("etcd")
-    if etcd is None:
-        pytest.skip("etcd is not installed (apt-get install etcd-server)")
+    etcd = program("etcd")
     shown = subprocess.run([etcd, "--help"], capture_output=True, text=True, check=False)
     text = shown.stdout + shown.stderr
     found = dict(re.findall(r"^  --([a-z0-9-]+) '?([^'\n]*)'?$", text, re.MULTILINE))

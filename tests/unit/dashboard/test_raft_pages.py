@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator
 
@@ -14,8 +13,6 @@ from actd import AsyncClient
 from actors.runtime.actor import Source
 from dashboard.raft.reports import reports_of_members
 from protocol.messages.gateway_raft import RaftTraced
-
-NODE = shutil.which("node")
 
 
 @pytest.fixture
@@ -58,7 +55,7 @@ def event(at: int, member: str, name: str, **fields: object) -> dict[str, object
     return {"type": "event", "at": at, "member": member, "event": name, "fields": fields}
 
 
-@pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
+@pytest.mark.needs("node")
 def test_page_says_why_each_leader_was_lost() -> None:
     """The reason of an election is in the events of several members."""
     records = [
@@ -79,12 +76,12 @@ def test_page_says_why_each_leader_was_lost() -> None:
         const history = historyOf(cluster).map((one) => [one.winner, one.loss?.kind, one.loss?.by, one.gapMs]);
         console.log(JSON.stringify(history));
     """
-    command = [str(NODE), "--input-type=module", "--eval", script]
+    command = ["node", "--input-type=module", "--eval", script]
     printed = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     assert json.loads(printed) == [["3", "transfer", None, 5], ["2", "silent", "2", 1530], ["1", None, None, None]]
 
 
-@pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
+@pytest.mark.needs("node")
 def test_election_after_long_outage_names_the_previous_leader() -> None:
     """Only the first term has no leader before it."""
     records = [
@@ -101,7 +98,7 @@ def test_election_after_long_outage_names_the_previous_leader() -> None:
         for (const record of {json.dumps(records)}) cluster.apply(record);
         for (const one of historyOf(cluster)) console.log(reasonOf(cluster, one));
     """
-    command = [str(NODE), "--input-type=module", "--eval", script]
+    command = ["node", "--input-type=module", "--eval", script]
     assert subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines() == [
         "n2 was the leader in term 2.",
         "n1 stepped down: no quorum.",

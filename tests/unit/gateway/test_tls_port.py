@@ -377,6 +377,7 @@ def test_large_responses_over_tls_arrive_completely(files: CertificateFiles) -> 
             assert len(future.result()) > len(value)
 
 
+@pytest.mark.needs("openssl")
 def test_openssl_commands_in_documentation_work(tmp_path: Path) -> None:
     """Server and client accept the certificates that the commands in docs/security.md create."""
     page_text = (Path(__file__).parents[3] / "docs" / "security.md").read_text()
