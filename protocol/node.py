@@ -7,7 +7,7 @@ from protocol.damage import RepairStory
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import NEWEST, Version
 
-ETCD_VERSION: Final = "3.7.1"
+ETCD_VERSION: Final = "3.7.5"
 """The version of etcd that actd behaves like; clients use it to decide which requests they can send."""
 STORAGE_VERSION: Final = "3.7.0"
 """etcd's name for the format of its data."""

@@ -53,7 +53,7 @@ class MemberReading:
 
     @property
     def release(self) -> str:
-        """Such as `actd 0.2.0 (74c084af)` or `etcd 3.7.1`; empty if the member does not answer."""
+        """Such as `actd 0.2.0 (74c084af)` or `etcd 3.7.5`; empty if the member does not answer."""
         for build in self.labels("actd_build_info"):
             return f"actd {build['release']} ({build['commit']})"
         return "".join(f"etcd {each['server_version']}" for each in self.labels("etcd_server_version"))

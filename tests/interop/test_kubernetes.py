@@ -20,7 +20,7 @@ from testing.launcher.process import Process
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(9000)]
 PAGE = (ROOT / "docs" / "kubernetes.md").read_text()
-IMAGE = "registry.example/etcd:3.7.1-actd"
+IMAGE = "registry.example/etcd:3.7.5-actd"
 OBJECTS = 15_000
 CONFIG_MAPS = "/registry/configmaps/"
 TOKEN = "t" * 40

@@ -1,4 +1,4 @@
-"""Every RPC sets the same message fields in its responses as etcd 3.7.1.
+"""Every RPC sets the same message fields in its responses as etcd 3.7.5.
 
 Go clients read the fields of a message without a check whether it is present, so a missing message ends them with a nil
 pointer. The lists of fields below are etcd's: if the installed etcd is new enough, the same calls are checked with it.

@@ -322,7 +322,7 @@ def test_short_reads_are_answered_in_one_message_by_position(node: Node) -> None
     ]  # fmt: skip
     assert RangeResponse.FromString(served.results[0][1]).kvs[0].value == b"v"
     status = StatusResponse.FromString(served.results[4][1])
-    assert (status.raftIndex, status.raftAppliedIndex, status.raftTerm, status.version) == (1, 1, 2, "3.7.1")
+    assert (status.raftIndex, status.raftAppliedIndex, status.raftTerm, status.version) == (1, 1, 2, "3.7.5")
 
 
 def test_read_before_the_store_is_open_returns_unhealthy(tmp_path: Path) -> None:

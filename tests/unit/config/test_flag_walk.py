@@ -17,7 +17,7 @@ from config.flags.translation import FEATURE_GATES
 from protocol.errors import ConfigError
 
 NAMES = frozenset((Path(__file__).parent / "etcd_flags.txt").read_text().split())
-"""The flags of etcd 3.4.45, 3.5.33, 3.6.14 and 3.7.1, from their source code."""
+"""The flags of etcd 3.4.45, 3.5.33, 3.6.14 and 3.7.5, from their source code."""
 SAMPLE_OF_KIND = {
     Kind.TEXT: "other",
     Kind.NUMBER: "7",

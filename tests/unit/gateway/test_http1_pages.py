@@ -17,7 +17,7 @@ from config.cluster import LimitsConfig
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER
 
-VERSION = {"etcdserver": "3.7.1", "etcdcluster": "3.7.0", "storage": "3.7.0"}
+VERSION = {"etcdserver": "3.7.5", "etcdcluster": "3.7.0", "storage": "3.7.0"}
 
 
 @pytest.fixture(name="gateway")
@@ -134,7 +134,7 @@ def test_metrics_page_is_prometheus_text(gateway: EchoGateway) -> None:
 
     assert status == 200
     assert fields["content-type"].startswith("text/plain")
-    assert 'etcd_server_version{server_version="3.7.1"} 1.0\n' in body
+    assert 'etcd_server_version{server_version="3.7.5"} 1.0\n' in body
     assert 'etcd_server_id{server_id="1f"} 1.0\n' in body
     assert "etcd_server_health_success 1.0\n" in body
     assert 'etcd_server_healthchecks_total{name="non_learner",status="success",type="readyz"} 1.0\n' in body

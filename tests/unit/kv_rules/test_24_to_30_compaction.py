@@ -235,7 +235,7 @@ def test_rule_27_every_change_changes_the_hash(store: StoreDriver) -> None:
 def test_rule_30_status_before_and_after_compaction(store: StoreDriver) -> None:
     make_history(store)
     before = store.status(commit=30, quota_bytes=1000)
-    assert (before.version, before.raftIndex, before.raftAppliedIndex, before.raftTerm) == ("3.7.1", 30, 8, 1)
+    assert (before.version, before.raftIndex, before.raftAppliedIndex, before.raftTerm) == ("3.7.5", 30, 8, 1)
     assert before.dbSizeQuota == 1000
     assert before.dbSize == before.dbSizeInUse > 0
     store.compact(9)

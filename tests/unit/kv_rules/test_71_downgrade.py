@@ -1,4 +1,4 @@
-"""docs/reference/etcd-semantics.md, rule 71 for version 3.7.1, and rules 27 and 28 for Hash and Defragment."""
+"""docs/reference/etcd-semantics.md, rule 71 for version 3.7.5, and rules 27 and 28 for Hash and Defragment."""
 
 import pytest
 

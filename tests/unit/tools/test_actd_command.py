@@ -21,7 +21,7 @@ def test_version_has_etcds_format_and_line_for_actd(capsys: pytest.CaptureFixtur
     assert main(["--version"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert (lines[0], lines[1], lines[-1]) == (
-        "etcd Version: 3.7.1",
+        "etcd Version: 3.7.5",
         f"Git SHA: {commit()}",
         f"actd Version: {RELEASE}",
     )
