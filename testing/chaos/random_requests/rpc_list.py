@@ -55,3 +55,5 @@ def _all_rpcs() -> dict[str, Rpc]:
 
 RPCS: Final = _all_rpcs()
 """By service and method, for example `etcdserverpb.KV/Put`."""
+RPC_OF: Final = {method.request: method for method in reversed(RPCS.values()) if not method.is_stream}
+"""The unary RPC of each type of request; the first one if several have the same."""
