@@ -56,6 +56,7 @@ def write_first_data(node: NodeDirectory, source: Source | None) -> None:
         directory, first.config.storage, term, mark, lambda engine: StoreBuilder(engine, term, index).build_with_root()
     )
     fresh.rename(node.data)
+    PosixDisk(node.path).sync_dir(".")  # before the caller notes that the founding is complete
 
 
 def backup_flags(url: str, recipients: str) -> dict[str, str]:

@@ -17,6 +17,7 @@ from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.errors import StartRefused
 from protocol.types import MemberId
+from storage.engine.disk import PosixDisk
 from tools.command import Command
 from tools.takeover.etcd_directory import EtcdDirectory, EtcdMember, find_etcd_data, locked, read_member
 from tools.takeover.new_directory import write_log_end, write_node, write_other_node
@@ -103,6 +104,7 @@ def main(
                 write_log_end(own, given[member])
         os.sync()  # copied files are not synced
         partial.rename(target)
+        PosixDisk(target.parent).sync_dir(".")
     end = source.log.last
     typer.echo(f"cluster {source.log.cluster:x}, up to entry {end.index} of term {end.term} from {source.path}")
     for member in source.members.members:

@@ -23,7 +23,7 @@ from protocol.messages import peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from storage.engine.engine import Engine
-from storage.snapshot_dirs import partial_path, snapshot_path, stage_path
+from storage.snapshot_dirs import STORE_DIR, partial_path, replace_store, snapshot_path, stage_path
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 LEADER, FOLLOWER = MemberId(1), MemberId(2)
@@ -148,6 +148,21 @@ def test_snapshot_is_staged_despite_lost_duplicated_and_reordered_messages(seed:
     transfer.to_disk.crash()
     assert transfer.stage() == CONTENT
     assert not transfer.to_disk.exists(partial_path("s"))
+
+
+def test_received_snapshot_keeps_its_name_in_a_power_cut_that_loses_all_that_is_not_synced() -> None:
+    """The log's mark names the staged snapshot, and raft then relies on the store. etcd 3.7.1 lacked such a sync."""
+    transfer = Transfer()
+    disk = transfer.to_disk = SimDisk(Mock(random.Random, randint=min, randrange=lambda fates: fates - 1))
+    answers = transfer.accept(transfer.offered())
+    while not transfer.staged:
+        answers = transfer.deliver(transfer.answer(answers))
+        assert answers, "the transfer goes on"
+    disk.crash()
+    assert transfer.stage() == CONTENT
+    replace_store(disk, "s")
+    disk.crash()
+    assert disk.list(STORE_DIR) == sorted(CONTENT)
 
 
 def test_sender_waits_after_window_chunks() -> None:
