@@ -1,16 +1,21 @@
 """Makes a stopped member the only one of its cluster, as etcd does with --force-new-cluster."""
 
+from contextlib import closing
 from pathlib import Path
 
 import structlog
 
 from actors.supervisor.data_dir import DataDirectory
-from config.cluster import ClusterConfig
+from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState
+from protocol.errors import StartRefused
 from protocol.node import InitialCluster
 from protocol.types import Index, MemberId, Term
 from raft.configuration import LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.wal.writer import Wal, WalOwner
 
 
@@ -21,15 +26,16 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
     itself. It keeps all its entries: those without a known commit can have been acknowledged to a client.
 
     Raises:
-        StartRefused: the data directory is in use, belongs to another node, or has a newer version.
-        Corruption: the log is damaged.
+        StartRefused: the data directory is in use, belongs to another node, or has a newer version; or its store does
+            not belong to its log. No entry was written.
+        Corruption: the log or the store is damaged.
         DiskFailed: the log cannot be written.
     """
     directory = DataDirectory(path, config, name, founding)
     directory.open()
-    try:
-        owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
-        wal = Wal.open(PosixDisk(path), owner, config.storage.wal_segment_bytes)
+    owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+    with closing(directory), closing(Wal.open(PosixDisk(path), owner, config.storage.wal_segment_bytes)) as wal:
+        _check_store(path, wal, config.storage)
         first = founding_configuration(directory.founding.initial_members)
         _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
         # `first` describes the member if it was removed.
@@ -41,13 +47,38 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
             entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
             # Committed at once, for the reason in `raft.core.Raft.continue_alone`.
             wal.append(HardState(term, directory.member, entry.index), (entry,))
-        wal.close()
-        removed = tuple(member for member in latest.all_members() if member not in alone.members)
-        structlog.get_logger().warning(
-            "this member is now the only one of its cluster; remove the flag before you add members",
-            flag="--force-new-cluster",
-            removed=[f"{member:x}" for member in removed],
+    removed = tuple(member for member in latest.all_members() if member not in alone.members)
+    structlog.get_logger().warning(
+        "this member is now the only one of its cluster; remove the flag before you add members",
+        flag="--force-new-cluster",
+        removed=[f"{member:x}" for member in removed],
+    )
+    return removed
+
+
+def _check_store(path: Path, wal: Wal, config: StorageConfig) -> None:
+    """Refuse a store that the log does not continue, because no member would be left to repair it.
+
+    The check at the node's start comes too late, and the new entry can hide from it that the store is one entry ahead.
+    """
+    import multiprocessing  # only here, because every node would keep these modules in its memory
+    from concurrent.futures import ProcessPoolExecutor
+
+    if wal.mark.stage and (path / stage_path(wal.mark.stage)).exists():
+        return  # the start replaces the store by this snapshot
+    # This process forks the actors later, and RocksDB's threads do not survive a fork.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:
+        applied = child.submit(_applied_index, path, config).result()
+    if not wal.mark.index <= applied <= wal.last_index:
+        raise StartRefused(
+            f"{path}: the store has applied entry {applied}, and the log continues only a store from entry "
+            f"{wal.mark.index} to {wal.last_index}. Nothing was changed; force the new cluster on another member, or "
+            "restore a backup if there is none"
         )
-        return removed
-    finally:
-        directory.close()
+
+
+def _applied_index(path: Path, config: StorageConfig) -> int:
+    if not (path / STORE_DIR / "CURRENT").exists():
+        return 0
+    with closing(RocksEngine(path, STORE_DIR, config, read_only=True)) as engine:
+        return unpack_state(engine.get(STATE_KEY)).applied

@@ -13,8 +13,14 @@ from clusters import Cluster, put_until_acknowledged, wait_until
 from flag_nodes import ACTD
 
 from actd import ActdError, Client
-from actors.supervisor.data_dir import stopped_member
+from actors.supervisor.data_dir import DataDirectory, stopped_member
+from config.loader import load_config
+from protocol.entries import LogMark
+from protocol.types import Index, Term
+from raft.configuration import founding_configuration
+from storage.snapshot_file import StoreBuilder
 from testing.launcher.cluster import ActdCluster, EtcdCluster
+from tools.restore import write_directory
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 NO_LAZY_FOLLOWERS = {"lazy_replication_delay_ms": 0}
@@ -168,6 +174,28 @@ def test_removed_member_can_be_recovered_if_the_survivor_is_lost_too(tmp_path: P
         wait_until(lambda: recover(cluster.data / "n2", "--wait-s=1", "--yes")[0] == 0, 120)
         with cluster.client("n2", timeout_s=60) as client:
             assert client.get("k") is not None
+
+
+def test_member_whose_store_is_ahead_of_its_log_is_neither_forced_nor_recovered(tmp_path: Path) -> None:
+    """The store is one entry ahead, so the entry that removes the others would make the two look alike."""
+    with contextlib.closing(Cluster(tmp_path, 3)) as cluster:
+        config, data = load_config(cluster.file), cluster.data / "n1"
+        mark = LogMark(Index(5), Term(1), founding_configuration(config.founding().initial_members).encode(), "")
+        directory = DataDirectory(data, config, "n1")
+        write_directory(
+            directory, config.storage, Term(1), mark, lambda db: StoreBuilder(db, Term(1), Index(6)).build_with_root()
+        )
+        before = {file: file.read_bytes() for folder in ("wal", "store") for file in (data / folder).iterdir()}
+        forced = cluster.launch("n1", options=["--force-new-cluster"])
+        assert forced.wait(60) == 2
+        assert "the store has applied entry 6" in forced.log
+        assert "Traceback" not in forced.log
+        assert before == {file: file.read_bytes() for folder in ("wal", "store") for file in (data / folder).iterdir()}
+        node = cluster.launch("n1")
+        wait_until(lambda: "store and log do not belong together" in node.log, 60, lambda: node.log)
+        status, output = recover(data, "--wait-s=0.5", "--yes")
+        assert (status, "repair" in output) == (2, True), output
+        assert "continuing_alone" not in node.log
 
 
 @pytest.mark.long

@@ -1,6 +1,6 @@
 """A member that has lost the others for good becomes the only one of its cluster."""
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,13 +9,15 @@ import pytest
 from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
 from config.cluster import ClusterConfig
-from protocol.entries import Entry, EntryKind, HardState
-from protocol.errors import NewerVersion
+from protocol.entries import Entry, EntryKind, HardState, LogMark
+from protocol.errors import NewerVersion, StartRefused
 from protocol.types import NO_MEMBER, Index, Term
 from protocol.versions import NEWEST, V0_1
 from raft.configuration import Configuration, founding_configuration
 from storage.engine.disk import PosixDisk
+from storage.snapshot_file import StoreBuilder
 from storage.wal.writer import Wal, WalOwner
+from tools.restore import write_directory
 
 NODES = [{"name": f"n{at}", "client": f"127.0.0.1:{at}1", "peer": f"127.0.0.1:{at}2", "zmq": ""} for at in (1, 2, 3)]
 
@@ -72,3 +74,21 @@ def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:
     """It has no log yet."""
     config = ClusterConfig.model_validate({"nodes": NODES})
     assert force_new_cluster(tmp_path, config, "n1", config.founding()) == ()
+
+
+@pytest.mark.parametrize(("applied", "is_refused"), [(4, True), (5, False), (6, False), (7, True), (90, True)])
+def test_store_that_the_log_does_not_continue_is_refused(tmp_path: Path, applied: Index, is_refused: bool) -> None:
+    """The log begins after entry 5, and has entry 6. etcd 3.7.1 forced a store that is ahead of its log, too."""
+    config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
+    mark = LogMark(Index(5), Term(1), founding_configuration(config.founding().initial_members).encode(), "")
+    directory = DataDirectory(tmp_path, config, "n1")
+    write_directory(
+        directory, config.storage, Term(1), mark, lambda db: StoreBuilder(db, Term(1), applied).build_with_root()
+    )
+    owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+    with closing(Wal.open(PosixDisk(tmp_path), owner, 1 << 16)) as wal:
+        wal.append(None, (Entry(Term(1), Index(6), EntryKind.NOOP, b""),))
+    with pytest.raises(StartRefused, match=f"applied entry {applied},") if is_refused else nullcontext():
+        force_new_cluster(tmp_path, config, "n1", config.founding())
+    with closing(Wal.open(PosixDisk(tmp_path), owner, 1 << 16)) as wal:
+        assert wal.last_index == (6 if is_refused else 7)
