@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from testing.bursts import REQUEST_BYTES_MAX
 from testing.chaos.faults.table import ACTD_ONLY, CHANGE_MEMBERS, FAULTS
-from testing.chaos.workloads.table import WORKLOADS
+from testing.chaos.workloads.table import UNRECORDED_WORKLOADS, WORKLOADS
 from testing.launcher.cluster import ROOT
 
 
@@ -38,6 +39,11 @@ class Scenario:
     """Whether a client compacts the history repeatedly."""
     settings: dict[str, dict[str, object]] = field(default_factory=dict)
     """Sections of the cluster file that differ from the defaults of chaos runs."""
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the calls are in a history. If not, there is one workload, and faults may end only whole nodes."""
+        return self.workloads[0] not in UNRECORDED_WORKLOADS
 
 
 @dataclass(frozen=True)
@@ -72,8 +78,10 @@ class PlannedFault:
 
 
 PARTITIONS: Final = ("halves", "leader-alone", "one-way", "ring", "bridge")
-EVERYTHING: Final = tuple(name for name in FAULTS if name not in ("file-system-full", *CHANGE_MEMBERS))
-"""All faults that need no right to mount and do not change the members."""
+EVERYTHING: Final = tuple(
+    name for name in FAULTS if name not in ("file-system-full", "kill-other-node", *CHANGE_MEMBERS)
+)
+"""All faults that need no right to mount, do not change the members, and are no special case of another."""
 SCENARIOS: Final[dict[str, Scenario]] = {
     scenario.name: scenario
     for scenario in (
@@ -121,6 +129,32 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         Scenario("members", ("shrink-and-grow",), nodes=5, fault_duration_s=(2.0, 4.0)),
         Scenario("replace-members", CHANGE_MEMBERS[1:], nodes=5, fault_duration_s=(1.0, 4.0)),
         Scenario("combined", EVERYTHING, concurrent_faults=3, fault_duration_s=(2.0, 8.0), pause_between_s=(2.0, 8.0)),
+        Scenario(
+            "survival",
+            ("kill-node",),
+            workloads=("survival",),
+            fault_duration_s=(0.5, 2.0),
+            pause_between_s=(6.0, 12.0),
+            settings={"auth": {"bcrypt_cost": 4}, "raft": {"heartbeat_interval_ms": 100, "election_timeout_ms": 1000}},
+        ),
+        Scenario(
+            "bursts",
+            (),
+            workloads=("bursts",),
+            settings={"limits": {"max_request_bytes": REQUEST_BYTES_MAX}, "storage": {"quota_bytes": 0}},
+        ),
+        Scenario(
+            "soak",
+            ("kill-other-node",),
+            workloads=("soak",),
+            fault_duration_s=(0.5, 1.0),
+            pause_between_s=(300.0, 300.0),
+            # Caches and log files are small, so that they reach their final size in the first half of the run.
+            settings={
+                "raft": {"snapshot_count": 10_000, "snapshot_catchup_entries": 5_000},
+                "storage": {"wal_segment_bytes": 1 << 24, "block_cache_bytes": 1 << 23},
+            },
+        ),
     )
 }
 """Every scenario by its name."""

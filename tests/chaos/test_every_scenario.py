@@ -15,7 +15,9 @@ from clusters import ROOT
 from testing.chaos.faults.table import CHANGE_MEMBERS
 from testing.chaos.run_phases import run
 from testing.chaos.scenarios import SCENARIOS, Settings
+from testing.chaos.verdict.trends import TOLERANCES
 from testing.chaos.verdict.verdict import RunVerdict
+from testing.chaos.workloads import soak
 from testing.launcher.machine import cluster_slot
 from testing.launcher.process import Process
 
@@ -23,7 +25,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 """Long timeouts: runs wait for a cluster slot of the machine."""
 SECONDS = 10.0
 TRANSPORTS = ("grpc", "zmq")
-ALL = [(name, transport) for name in SCENARIOS if name != "calm" for transport in TRANSPORTS]
+RECORDED = [name for name, scenario in SCENARIOS.items() if scenario.is_recorded and scenario.faults]
+ALL = [(name, transport) for name in RECORDED for transport in TRANSPORTS]
 QUICK_SEED = int(os.environ.get("ACTD_CHAOS_SEED", "5"))
 QUICK = random.Random(QUICK_SEED).sample([pair for pair in ALL if SCENARIOS[pair[0]].nodes == 3], 2)
 """The scenarios of a normal test run; `ACTD_CHAOS_SEED` selects others."""
@@ -104,3 +107,14 @@ def test_lost_member_is_replaced_without_losing_writes(nodes: int, fault: str, t
 @pytest.mark.parametrize(("name", "transport"), ALL)
 def test_every_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path) -> None:
     run_scenario(name, transport, 1 + TRANSPORTS.index(transport), tmp_path)
+
+
+@pytest.mark.chaos
+def test_soak_measures_every_quantity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run is too short for a trend."""
+    monkeypatch.setattr(soak, "SAMPLE_S", 1.0)
+    monkeypatch.setattr(soak, "IDLE_CONNECTIONS", 90)
+    verdict = run(Settings(SCENARIOS["soak"], 1, 6.0), tmp_path / "run")
+    assert verdict.ok, shown(verdict)
+    assert verdict.faults
+    assert verdict.measurements.keys() == TOLERANCES.keys()

@@ -72,7 +72,7 @@ def test_simulated_bursts_keep_all_rules(scale: Scale, seeds: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_bursts_end_no_real_process() -> None:
+def test_bursts_end_no_real_process(tmp_path: Path) -> None:
     """This seed deletes large values under a watch with `prev_kv`, which has ended the gateways."""
-    arguments = ("--small-limits", "bytes", "--part", "bursts", "--seed", "2", "--minutes", "0")
-    assert "passed" in python("-m", "tools.random_requests", *arguments)
+    arguments = ("--small-limits", "bytes", "--scenario", "bursts", "--seed", "2", "--minutes", "0")
+    assert "passed" in python("-m", "tools.chaos", *arguments, f"--report={tmp_path}")

@@ -22,6 +22,7 @@ KINDS: Final = {
         "compact": "KV/Compact",
         "status": "Maintenance/Status",
         "hash": "Maintenance/HashKV",
+        "state_hash": "Maintenance/Hash",
         "defragment": "Maintenance/Defragment",
         "member_list": "Cluster/MemberList",
         "member_add": "Cluster/MemberAdd",

@@ -79,6 +79,16 @@ class KillNodes:
         start_stopped_nodes(target, self._nodes)
 
 
+class KillOtherNode(KillNodes):
+    """SIGKILL any node but the first, whose processes are measured over the whole run."""
+
+    def begin(self, target: Cluster, rng: random.Random) -> str:
+        """Kill the node."""
+        self._nodes = [rng.choice(target.names[1:])]
+        target.kill_node(self._nodes[0])
+        return f"kill -9 {self._nodes[0]}"
+
+
 class PauseNodes:
     """SIGSTOP every process of one node or of all nodes, SIGCONT them later."""
 

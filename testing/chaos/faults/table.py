@@ -18,12 +18,13 @@ from testing.chaos.faults.network import (
     one_way,
     ring,
 )
-from testing.chaos.faults.processes import BrokenTransfer, KillActor, KillNodes, PauseActor, PauseNodes
+from testing.chaos.faults.processes import BrokenTransfer, KillActor, KillNodes, KillOtherNode, PauseActor, PauseNodes
 
 FAULTS: Final[dict[str, Callable[[], Fault]]] = {
     **{f"kill-{role}": partial(KillActor, role) for role in ("raft", "wal", "applier", "gateway")},
     **{f"pause-{role}": partial(PauseActor, role) for role in ("raft", "wal", "applier", "gateway")},
     "kill-node": KillNodes,
+    "kill-other-node": KillOtherNode,
     "kill-all": lambda: KillNodes(all_nodes=True),
     "pause-node": PauseNodes,
     "pause-all": lambda: PauseNodes(all_nodes=True),

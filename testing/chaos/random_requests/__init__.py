@@ -1,1 +1,1 @@
-"""Random requests to every RPC of etcd's API, with faults or in comparison with real etcd."""
+"""Random requests to every RPC of etcd's API, and the comparison of their responses with real etcd."""

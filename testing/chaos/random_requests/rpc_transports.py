@@ -26,6 +26,7 @@ from testing.chaos.random_requests.rpc_list import RPCS, Rpc
 
 MESSAGES_MAX: Final = 1_000
 """Limit for the responses of a stream."""
+SHOWN_CHARS_MAX: Final = 400
 NO_ANSWER: Final = "NO_ANSWER"
 """The status if the connection failed before a response."""
 
@@ -112,6 +113,13 @@ class RawJsonTransport:
 
 def json_of(message: Message) -> str:
     return json.dumps(json_format.MessageToDict(message, preserving_proto_field_name=True))
+
+
+def command(step: Step) -> str:
+    """Return a step as a command line; a long body is truncated."""
+    body = "".join(map(json_of, step.messages))
+    shown = body if len(body) < SHOWN_CHARS_MAX else body[:SHOWN_CHARS_MAX] + f"… ({len(body)} characters)"
+    return f"curl HOST{step.rpc.json_path or step.rpc.path} -d '{shown}'  # as {step.user or 'nobody'}"
 
 
 def _answer_of_json(method: Rpc, values: list[dict[str, Any]]) -> CallResult:

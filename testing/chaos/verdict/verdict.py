@@ -10,6 +10,7 @@ from testing.chaos.scenarios import Settings
 from testing.chaos.verdict.call_records import History
 from testing.chaos.verdict.linearizability_checks import checker_history, cross_check, linearizability
 from testing.chaos.verdict.revision_checks import RevisionChecker
+from testing.chaos.verdict.trends import Measurements, trends
 from testing.chaos.workloads.interface import Workload
 from testing.checker.entry_point import CheckResult
 from testing.checker.revision_feed import Feed
@@ -48,13 +49,18 @@ class RunVerdict:
     """The changes of every revision, from a watcher of all keys; None if the watcher missed a revision."""
     feed_status: str = "none"
     """The state of that watcher, as text for the report."""
+    answers: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The calls that are not in the history, by kind and status."""
+    measurements: Measurements = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:
         return not self.safety and not self.liveness
 
     def outcomes(self) -> Counter[str]:
-        """Count the calls by transport and outcome, for example `grpc ok`."""
+        """Count the calls by transport and outcome, for example `grpc ok`; those without a history by status."""
+        if not self.settings.scenario.is_recorded:
+            return Counter(status for _, status in self.answers.elements())
         return Counter(f"{record.transport} {record.outcome}" for record in self.history.records)
 
 
@@ -72,6 +78,17 @@ def check_history(verdict: RunVerdict, workloads: Sequence[Workload]) -> None:
     if verdict.feed is not None:
         differs = cross_check(checker_history(history), verdict.feed)
         verdict.safety += [f"feed: {differs}"] if differs else []
-    good = sum(record.ok for record in history.records)
+    _check_calls(verdict, sum(record.ok for record in history.records))
+
+
+def check_unrecorded(verdict: RunVerdict) -> None:
+    """Add the faults to the verdict that the counted calls and the measurements show."""
+    for name, trend in trends(verdict.measurements).items():
+        if trend is not None and not trend.flat:
+            verdict.safety.append(f"{name} {trend}")
+    _check_calls(verdict, verdict.outcomes()["OK"])
+
+
+def _check_calls(verdict: RunVerdict, good: int) -> None:
     if good < OK_CALLS_MIN:
         verdict.liveness.append(f"only {good} calls succeeded: the run proves nothing")

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from testing.chaos.workloads.bank import BankWorkload
+from testing.chaos.workloads.bursts import BurstsWorkload
 from testing.chaos.workloads.interface import Workload
 from testing.chaos.workloads.kubernetes_objects import ObjectsWorkload
 from testing.chaos.workloads.leases import LeaseWorkload
@@ -13,6 +14,9 @@ from testing.chaos.workloads.register import RegisterWorkload
 from testing.chaos.workloads.ring import RingWorkload
 from testing.chaos.workloads.set_of_elements import SetWorkload
 from testing.chaos.workloads.shared_keys import SharedKeysWorkload
+from testing.chaos.workloads.soak import SoakWorkload
+from testing.chaos.workloads.survival import SurvivalWorkload
+from testing.chaos.workloads.unrecorded import UnrecordedWorkload
 from testing.chaos.workloads.watching import WatchWorkload
 
 WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
@@ -27,6 +31,12 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "v2": SharedKeysWorkload,
     "leases": LeaseWorkload,
 }
-"""Every workload by its name."""
+"""Every workload with a history, by its name."""
+UNRECORDED_WORKLOADS: Final[dict[str, type[UnrecordedWorkload]]] = {
+    "survival": SurvivalWorkload,
+    "bursts": BurstsWorkload,
+    "soak": SoakWorkload,
+}
+"""The others; they need actd."""
 ACTD_WORKLOADS: Final = ("v2",)
 """Workloads that need an API that etcd has removed."""

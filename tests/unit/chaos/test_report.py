@@ -7,8 +7,8 @@ from histories import MadeUpHistory, listing, pair, put_answer
 
 from testing.chaos.clients.requests import get, put
 from testing.chaos.scenarios import SCENARIOS, Settings
-from testing.chaos.verdict.report import FAULTS, FEED, HISTORY, LOGS, PLOT, VERDICT, write
-from testing.chaos.verdict.verdict import Event, RunVerdict
+from testing.chaos.verdict.report import FAULTS, FEED, HISTORY, LOGS, MEASUREMENTS, PLOT, VERDICT, write
+from testing.chaos.verdict.verdict import Event, RunVerdict, check_unrecorded
 from testing.checker.history_file import Outcome, read_history
 from testing.checker.revision_feed import read_feed
 
@@ -65,3 +65,18 @@ def test_one_fault_makes_the_verdict_failed(tmp_path: Path) -> None:
     write(broken, tmp_path)
     summary = json.loads((tmp_path / VERDICT).read_text())
     assert (summary["verdict"], summary["safety"]) == ("FAILED", ["two writes at revision 2"])
+
+
+def test_series_that_grows_fails_a_run_without_a_history_and_is_plotted(tmp_path: Path) -> None:
+    soak = verdict()
+    soak.settings = Settings(SCENARIOS["soak"], 7, 3600.0)
+    soak.answers["put", "OK"] = 1000
+    times = range(0, 3600, 100)
+    soak.measurements = {"memory, MiB": {"raft": [(at, 60) for at in times], "wal": [(at, at / 60) for at in times]}}
+    check_unrecorded(soak)
+    write(soak, tmp_path)
+    summary = json.loads((tmp_path / VERDICT).read_text())
+    assert [line.partition(":")[0] for line in summary["safety"]] == ["memory, MiB of wal GROWS"]
+    assert (summary["calls"], summary["liveness"]) == (1000, [])
+    assert summary["trends"]["memory, MiB of raft"].startswith("flat")
+    assert {file.name for file in tmp_path.iterdir()} == {FAULTS, VERDICT, LOGS, MEASUREMENTS, PLOT}

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from testing.chaos.soak.trends import Series, Tolerance, trend_of
+from testing.chaos.verdict.trends import Series, Tolerance, trend_of
 
 TOLERANCE = Tolerance(0.05, 1.0)
 HOUR = range(0, 3600, 10)

@@ -1,17 +1,17 @@
-"""Send the bursts of `testing.bursts` to three members while clients watch, and check that each call fails only itself.
+"""The bursts of `testing.bursts` while clients watch: each call may fail only itself.
 
-Checks: no process ends, no call ends with a bug or with an error that its neighbours have caused, a put that was
-refused is not applied, every watch gets every event, and a snapshot of the store arrives. The simulator checks the
-contents of responses; this run adds the real links, files and transports.
+Checks: no call ends with a bug or with an error that its neighbours have caused, a put that was refused is not applied,
+every watch gets every event, and a snapshot of the store arrives. The simulator checks the contents of responses; this
+workload adds the real links, files and transports.
 """
 
 import http.client
 import threading
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 from random import Random
 from time import monotonic
 from typing import Any, Final
@@ -22,47 +22,21 @@ from google.protobuf.message import Message
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2 import V2Read
-from testing.bursts import PREFIX, PREFIX_END, REQUEST_BYTES_MAX, Burst, Bursts
-from testing.chaos.cluster.target import make_target, status_of
+from testing.bursts import PREFIX, PREFIX_END, Burst, Bursts
 from testing.chaos.random_requests.requests_to_all_rpcs import NO_MEMBER, Step
-from testing.chaos.random_requests.rpc_list import RPCS
-from testing.chaos.random_requests.rpc_transports import CallResult, Endpoint
-from testing.chaos.random_requests.survival_under_kills import SurvivalVerdict
+from testing.chaos.random_requests.rpc_list import RPC_OF, RPCS
+from testing.chaos.random_requests.rpc_transports import CallResult
 from testing.chaos.verdict.node_log_checks import ended_processes
-from testing.launcher.cluster import Cluster
-from testing.launcher.machine import cluster_slot
-from testing.launcher.process import wait_for
+from testing.chaos.workloads.unrecorded import UnrecordedWorkload
 
 CALL_S: Final = 60.0
 """Time limit of a call, and for the last events. Nothing is killed, so only a fault reaches it."""
 CALLS_AT_ONCE: Final = 300
 ROUNDS_PER_SEED: Final = 2
 """After these, the run takes other sizes and kinds of bursts."""
-SETTINGS: Final[dict[str, dict[str, object]]] = {
-    "limits": {"max_request_bytes": REQUEST_BYTES_MAX},
-    "storage": {"quota_bytes": 0},
-}
 END: Final = PREFIX + b"end"
-_RPC_OF: Final = {method.request: method for method in reversed(RPCS.values()) if not method.is_stream}
 _TOO_LARGE: Final = WIRE_ERRORS[ErrorCode.RESPONSE_TOO_LARGE].text
 _DEFINITE: Final = {error.text for error in WIRE_ERRORS.values() if not error.outcome_unknown}
-
-
-def run(seed: int, seconds: float, directory: Path) -> SurvivalVerdict:
-    """Start a cluster, send bursts for `seconds`, and return the verdict.
-
-    Raises:
-        ClusterFailed: the cluster did not start.
-    """
-    with cluster_slot(), closing(make_target("actd", directory, 3, SETTINGS)) as target:
-        target.launch_separately()
-        target.await_leader()
-        # A late member would refuse the connection of its watch.
-        wait_for(lambda: all(status_of(target, name) for name in target.names), f"all members answer; see {directory}")
-        with closing(_Run(target, Random(seed))) as load:
-            load.run(monotonic() + seconds)
-            load.verdict.failures[:0] = ended_processes(target)
-            return load.verdict
 
 
 def _can_be_too_large(request: Message | V2Read) -> bool:
@@ -103,52 +77,49 @@ class _Watcher(threading.Thread):
         self._channel.close()
 
 
-class _Run:
-    """One run on a started cluster."""
+class BurstsWorkload(UnrecordedWorkload):
+    """Up to `CALLS_AT_ONCE` small requests at once, whose responses and events are large."""
 
-    def __init__(self, target: Cluster, rng: Random) -> None:
-        self.verdict = SurvivalVerdict()
-        self._target = target
-        self._rng = rng
-        self._endpoints = {name: Endpoint(target.client_address(name), target.zmq(name)) for name in target.names}
-        self._pool = ThreadPoolExecutor(CALLS_AT_ONCE)
+    def prepare(self) -> None:
+        """Begin to watch, and send the first bursts: even the shortest run must have some."""
+        self._rng = Random(self.seed)
+        self._bursts = Bursts(self._rng)
+        self._pool = self.resources.enter_context(ThreadPoolExecutor(CALLS_AT_ONCE))
+        self._endpoints = self.endpoints()
         self._watchers: list[_Watcher] = []
         self._refused_values: dict[bytes, str] = {}
-
-    def run(self, until: float) -> None:
-        """Send bursts until the monotonic clock has passed `until`, then check the watches and a snapshot."""
+        for endpoint in self._endpoints.values():  # a late member would refuse the connection of its watch
+            self.ask(endpoint, rpc.StatusRequest(), NO_MEMBER)
         self._watch()
-        bursts = Bursts(self._rng)
-        for burst in bursts:
-            self._send(burst, self._rng.choice(self._target.names))
-            if self.verdict.failures or ended_processes(self._target):
-                return
-            if bursts.rounds == ROUNDS_PER_SEED:
-                if monotonic() > until:
-                    break
-                self._send([rpc.DeleteRangeRequest(key=PREFIX, range_end=PREFIX_END)], "n1")
-                bursts.draw_kinds()
-        self._watch()  # These catch up.
-        until = monotonic() + CALL_S
-        while self._call("n1", "grpc", rpc.PutRequest(key=END)).status != "OK" and monotonic() < until:
-            self._target.await_leader(CALL_S)
+        self._send_rounds()
+
+    def clients(self) -> list[Callable[[], None]]:
+        return [self._send_other_kinds]
+
+    def conclude(self) -> None:
+        """Check the watches, also new ones that catch up, and a snapshot."""
+        self._watch()
+        self.ask(self._endpoints["n1"], rpc.PutRequest(key=END), NO_MEMBER, CALL_S)
         self._check_watchers()
         snapshot = Step(RPCS["etcdserverpb.Maintenance/Snapshot"], (rpc.SnapshotRequest(),), NO_MEMBER)
         if (answer := self._endpoints["n1"].send(snapshot, CALL_S)).status != "OK":
-            self.verdict.failures.append(f"Snapshot ended with {answer.status}: {answer.text}")
+            self.failures.append(f"Snapshot ended with {answer.status}: {answer.text}")
 
-    def close(self) -> None:
-        for watcher in self._watchers:
-            watcher.close()
-        for endpoint in self._endpoints.values():
-            endpoint.close()
-        self._pool.shutdown()
+    def _send_other_kinds(self) -> None:
+        self._send([rpc.DeleteRangeRequest(key=PREFIX, range_end=PREFIX_END)], "n1")
+        self._bursts.draw_kinds()
+        self._send_rounds()
+
+    def _send_rounds(self) -> None:
+        for burst in self._bursts:
+            self._send(burst, self._rng.choice(self.target.names))
+            if self._bursts.rounds == ROUNDS_PER_SEED or self.failures or ended_processes(self.target):
+                return
 
     def _watch(self) -> None:
-        for name, (prev_kv, fragment) in zip(self._target.names, ((1, 0), (1, 1), (0, 0)), strict=True):
-            self._watchers.append(
-                _Watcher(self._target.client_address(name), prev_kv=bool(prev_kv), fragment=bool(fragment))
-            )
+        for name, (prev_kv, fragment) in zip(self.target.names, ((1, 0), (1, 1), (0, 0)), strict=True):
+            watcher = _Watcher(self.target.client_address(name), prev_kv=bool(prev_kv), fragment=bool(fragment))
+            self._watchers.append(self.resources.enter_context(closing(watcher)))
 
     def _send(self, burst: Burst, name: str) -> None:
         transport = self._rng.choice(("grpc", "grpc", "zmq", "json"))
@@ -156,20 +127,19 @@ class _Run:
         self._endpoints[name].connect(transport, NO_MEMBER)
         for request, answer in zip(burst, self._pool.map(call, burst), strict=True):
             kind = type(request).__name__
-            self.verdict.answers[kind, answer.status] += 1
+            self.count(kind, answer.status)
             if answer.status == "OK":
                 continue
-            self.verdict.texts[f"{answer.status}: {answer.text[:100]}"] += 1
             if isinstance(request, rpc.PutRequest) and answer.text in _DEFINITE:
                 self._refused_values[request.value] = answer.text
             if answer.status == "INTERNAL" or (_TOO_LARGE in answer.text and not _can_be_too_large(request)):
-                self.verdict.failures.append(f"{kind} at {name} over {transport} got {answer.status}: {answer.text}")
+                self.failures.append(f"{kind} at {name} over {transport} got {answer.status}: {answer.text}")
                 return
 
     def _call(self, name: str, transport: str, request: Message | V2Read) -> CallResult:
         if not isinstance(request, V2Read):
-            return self._endpoints[name].send(Step(_RPC_OF[type(request)], (request,), NO_MEMBER, transport), CALL_S)
-        with closing(http.client.HTTPConnection(self._target.client_address(name), timeout=CALL_S)) as connection:
+            return self._endpoints[name].send(Step(RPC_OF[type(request)], (request,), NO_MEMBER, transport), CALL_S)
+        with closing(http.client.HTTPConnection(self.target.client_address(name), timeout=CALL_S)) as connection:
             try:
                 connection.request("GET", f"/v2/keys{request.path.decode()}?recursive={request.recursive}")
                 response = connection.getresponse()
@@ -183,8 +153,6 @@ class _Run:
         for watcher in self._watchers:
             watcher.join(max(0, until - monotonic()))
             if watcher.is_alive() or watcher.error or watcher.events != self._watchers[0].events:
-                self.verdict.failures.append(f"{watcher.name} got {len(watcher.events)} events: {watcher.error}")
+                self.failures.append(f"{watcher.name} got {len(watcher.events)} events: {watcher.error}")
         applied = Counter(self._refused_values.get(value) for _, _, value in self._watchers[0].events)
-        self.verdict.failures += [
-            f"{count} puts were applied, but got {text!r}" for text, count in applied.items() if text
-        ]
+        self.failures += [f"{count} puts were applied, but got {text!r}" for text, count in applied.items() if text]

@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 
 Series = Sequence[tuple[float, float]]
 """Pairs of a time in seconds and a value."""
+Measurements = dict[str, dict[str, list[tuple[float, float]]]]
+"""Series by quantity, which is a key of `TOLERANCES`, and by source."""
 POINTS_MIN: Final = 6
 """Minimum number of points in the second half for a trend."""
 POINTS_MAX: Final = 200
@@ -44,6 +46,19 @@ class Trend(NamedTuple):
     noise: float
     """Median distance of the points from the line."""
     flat: bool
+
+    def __str__(self) -> str:
+        numbers = f"level {self.level:.2f}, growth {self.growth:.2f}, noise {self.noise:.2f}"
+        return f"{'flat' if self.flat else 'GROWS'}: {numbers}"
+
+
+def trends(measurements: Measurements) -> dict[str, Trend | None]:
+    """Return the trend of every series, by a name such as `descriptors of raft`."""
+    return {
+        f"{quantity} of {source}": trend_of(series, TOLERANCES[quantity])
+        for quantity, sources in measurements.items()
+        for source, series in sources.items()
+    }
 
 
 def trend_of(series: Series, tolerance: Tolerance) -> Trend | None:

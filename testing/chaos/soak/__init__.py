@@ -1,1 +1,0 @@
-"""A soak test: one hour of constant changes on a cluster."""
