@@ -94,9 +94,13 @@ class NodePair:
         Servers send historical events with a delay. The events of the last watcher arrive with or after all others.
         """
         put = Step(RPCS["etcdserverpb.KV/Put"], (rpc.PutRequest(key=LAST_KEY),), ROOT)
+        etcd, actd = (side.send(put, CALL_S) for side in self.sides)
+        if not (etcd.responses and actd.responses):
+            return etcd[:2], actd[:2]  # during an alarm no event can mark the end, so only the refusals are compared
         watches = []
-        for address, side in zip(self._addresses, self.sides, strict=True):
-            (written,) = side.send(put, CALL_S).responses
+        for address, side, (written,) in zip(
+            self._addresses, self.sides, (etcd.responses, actd.responses), strict=True
+        ):
             assert isinstance(written, rpc.PutResponse), "the put of root succeeds"
             last = rpc.WatchCreateRequest(key=LAST_KEY, start_revision=written.header.revision, watch_id=LAST_WATCH)
             before = [message for message in step.messages if isinstance(message, rpc.WatchRequest)]
