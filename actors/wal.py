@@ -13,7 +13,7 @@ from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, 
 from config.cluster import StorageConfig
 from protocol.damage import Damage
 from protocol.entries import Entry, HardState
-from protocol.errors import Corruption, DiskFailed, NewerVersion, StartRefused
+from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.message import Message
 from protocol.messages import lifecycle, raft_wal
 from protocol.node import NodeIdentity
@@ -67,7 +67,7 @@ class WalActor:
         try:
             self._wal = Wal.open(self._disk, self._owner, self._config.wal_segment_bytes, self._on_progress)
         except (Corruption, StartRefused) as error:
-            damage = None if isinstance(error, NewerVersion) else Damage.LOG
+            damage = None if isinstance(error, UnsupportedVersion) else Damage.LOG
             return [Halt(str(error), failed=True, fatal=True, damage=damage)]
         except DiskFailed as error:
             return [Halt(str(error), failed=True, fatal=True)]

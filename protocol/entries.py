@@ -10,8 +10,8 @@ each is msgpack that begins with a version:
 - A hash check, `[1, revisions]`, comes from the leader's gateway. Every member hashes this part of its history as of
   the check's entry, and proposes `[1, number, member, crc]`. Both are commands within `CommandKind.AS_NODE`.
 
-From cluster version 0.3 on, the leader puts its time before the data of the entries that can change keys, COMMANDS and
-LEASE_UPKEEP: `TIME_MARK`, and milliseconds since 1970 in 8 bytes. These times never decrease along the log.
+A leader that knows the time puts it before the data of the entries that can change keys, COMMANDS and LEASE_UPKEEP:
+`TIME_MARK`, and milliseconds since 1970 in 8 bytes. These times never decrease along the log.
 """
 
 from collections.abc import Iterable

@@ -298,8 +298,8 @@ class StartRefused(ActdError):
     """The node must not start; the text gives the reason and the remedy."""
 
 
-class NewerVersion(StartRefused):
-    """The data or the cluster has a version that this build cannot read. Nothing is damaged, and nothing is changed."""
+class UnsupportedVersion(StartRefused):
+    """The data or the cluster is too new or too old for this build. Nothing is damaged, and nothing is changed."""
 
 
 class InvariantViolation(ActdError):

@@ -11,7 +11,7 @@ from protocol.errors import PeerFault
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 
 PEER_WIRE_VERSION: Final = 5
-"""Keeps out release 0.1, which has no cluster version. Later changes are in `protocol.versions` instead."""
+"""It no longer changes, because `protocol.versions` says what members can send each other."""
 ACTOR_NAME_BYTES_MAX: Final = 24
 _HEADER: Final = struct.Struct(">4sHQQQQQ24s")
 _MAGIC: Final = b"actp"

@@ -17,47 +17,39 @@ from typing import Final, NamedTuple, NewType
 
 import msgpack
 
-from protocol.errors import Corruption, NewerVersion
+from protocol.errors import Corruption, UnsupportedVersion
 
 RELEASE: Final = "0.4.0.dev0"
 
 Version = NewType("Version", int)
 """A cluster version: 100 times the first number of the release that has introduced it, plus the second."""
-V0_1: Final = Version(1)
-V0_2: Final = Version(2)
 V0_3: Final = Version(3)
 
 ADDED: Final[dict[Version, dict[str, str]]] = {
-    V0_1: {
+    V0_3: {
         "command": (
             "PUT DELETE_RANGE TXN COMPACT LEASE_GRANT LEASE_REVOKE AS_USER AUTH_ENABLE AUTH_DISABLE ASSIGN_TOKEN "
             "USER_ADD USER_DELETE USER_CHANGE_PASSWORD USER_GRANT_ROLE USER_REVOKE_ROLE ROLE_ADD ROLE_DELETE "
             "ROLE_GRANT_PERMISSION ROLE_REVOKE_PERMISSION ALARM AS_NODE HASH_CHECK MEMBER_HASH DOWNGRADE V2"
         ),
         "entry": "NOOP COMMANDS CONFIGURATION LEASE_UPKEEP",
-        "change": "ADD REMOVE UPDATE PROMOTE PUBLISH",
+        "change": "ADD REMOVE UPDATE PROMOTE PUBLISH HOLD_VERSION RESUME_VERSION MARK_SPARE UNMARK_SPARE",
         "message": (
             "RequestVote RequestVoteReply AppendEntries AppendEntriesReply Heartbeat HeartbeatReply ForwardProposal "
             "ForwardProposalReply ProbeProposal ProposalMissing RequestReadIndex ReadIndexReply ForwardLeaseRequests "
             "ForwardLeaseRequestsReply ForwardMemberChange ForwardMemberChangeReply TimeoutNow ConfirmMembership "
             "PeerRefused JoinRequest ClusterDescription OfferSnapshot SnapshotChunk SnapshotProgress ProbeSnapshot "
-            "ProbeSnapshotReply"
+            "ProbeSnapshotReply Ping PingReply RepairRequest RepairReply RequestLogState LogState ContinueAlone"
         ),
         "format": (
-            "wal/2 store/2 lease/1 auth/1 v2-record/1 batch/1 upkeep/1 hash-check/1 v2-command/2 configuration/2"
+            "wal/2 store/3 lease/1 auth/1 v2-record/1 batch/1 entry-time/1 upkeep/1 hash-check/1 v2-command/2 "
+            "configuration/3"
         ),
     },
-    V0_2: {
-        "change": "HOLD_VERSION RESUME_VERSION MARK_SPARE UNMARK_SPARE",
-        "message": "Ping PingReply RepairRequest RepairReply RequestLogState LogState ContinueAlone",
-        "format": "configuration/3",
-    },
-    V0_3: {
-        "format": "entry-time/1 store/3",
-    },
 }
-"""The names of what each version has added, by category."""
+"""The names of what each version has added, by category. The first also has those of all versions before it."""
 OLDEST: Final = min(ADDED)
+"""The oldest version at which this build can be a member. Logs and stores can still have data of earlier ones."""
 NEWEST: Final = max(ADDED)
 
 FIRST_VERSIONED_CONFIGURATION: Final = 3
@@ -77,7 +69,7 @@ def version_text(version: int) -> str:
 
 def too_new(category: str, version: int) -> frozenset[str]:
     """Return the names in a category of `ADDED` that a cluster of this version must not use."""
-    later = [added.get(category, "") for since, added in ADDED.items() if since > version]
+    later = [added.get(category, "") for since, added in ADDED.items() if since > max(version, OLDEST)]
     return frozenset(" ".join(later).split())
 
 
@@ -90,7 +82,7 @@ def cluster_version_of(configuration: bytes) -> ClusterVersion:
     try:
         format_number, version, is_held, *_ = msgpack.unpackb(configuration, strict_map_key=False)
         if format_number < FIRST_VERSIONED_CONFIGURATION:
-            return ClusterVersion(V0_1, is_held=False)
+            return ClusterVersion(Version(1), is_held=False)
         if type(version) is int and 0 < version < 1 << 16 and type(is_held) is bool:
             return ClusterVersion(Version(version), is_held)
     except (ValueError, TypeError, msgpack.UnpackException):
@@ -107,6 +99,17 @@ def too_old_reason(version: int, newest: int) -> str:
 
 
 def require_readable(version: int, newest: int) -> None:
-    """Raise `NewerVersion` if a build that reads versions up to `newest` cannot read `version`."""
+    """Raise `UnsupportedVersion` if a build that reads versions up to `newest` cannot read `version`."""
     if version > newest:
-        raise NewerVersion(too_old_reason(version, newest))
+        raise UnsupportedVersion(too_old_reason(version, newest))
+
+
+def require_supported(version: int) -> None:
+    """Raise `UnsupportedVersion` if this build is too new to be a member of a cluster of `version`."""
+    if version < OLDEST:
+        oldest = version_text(OLDEST)
+        raise UnsupportedVersion(
+            f"the cluster version is {version_text(version)}, and this build of actd needs {oldest} or later. First "
+            f"run this member and all others with release {oldest}.0, until `actdctl status` shows cluster version "
+            f"{oldest}; if the version is held, `actdctl upgrade resume` lets it rise"
+        )

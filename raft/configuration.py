@@ -19,15 +19,11 @@ from protocol.errors import Corruption, PeerFault
 from protocol.messages.membership import MemberView
 from protocol.node import InitialMember
 from protocol.types import Index, MemberId, StoreId
-from protocol.versions import NEWEST, V0_1, Version, cluster_version_of, require_readable
+from protocol.versions import NEWEST, Version, cluster_version_of, require_readable, require_supported
 
 CONFIGURATION_FORMAT_VERSION = 3
-FORMAT_WITHOUT_VERSION = 2
-"""The format of cluster version 0.1."""
-FORMAT_WITHOUT_REMOVED = 1
-"""An earlier format, which is still read. It has no removed members."""
-FIELDS_OF_V0_1 = 7
-RECORD_FIELDS_OF_V0_1 = 5
+FIELDS_ENCODED_MIN = 7
+RECORD_FIELDS_ENCODED_MIN = 5
 REMOVED_REMEMBERED_MAX = 1000
 """Number of removed members that are kept. Their ids depend on the time of creation, so old ones are not issued again.
 """
@@ -71,7 +67,7 @@ class Configuration:
     their machines return under a new id, as voters if the record has `auto_promote`. A record without URLs only lets
     the old identity learn of its end: another member has its place, and its name."""
     generation: int = 0
-    """The folder of this history in the backup; 0: it has none yet. From cluster version 0.3 on."""
+    """The folder of this history in the backup; 0: it has none yet."""
 
     @property
     def joint(self) -> bool:
@@ -92,16 +88,12 @@ class Configuration:
     def encode(self) -> bytes:
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         version, is_held = values.pop("version"), values.pop("is_held")
-        records = [(member, *_trimmed(self.members[member], RECORD_FIELDS_OF_V0_1)) for member in sorted(self.members)]
-        values["members"] = records
+        values["members"] = [
+            (member, *_trimmed(self.members[member], RECORD_FIELDS_ENCODED_MIN)) for member in sorted(self.members)
+        ]
         values["returning"] = [(member, *record) for member, record in self.returning.items()]
-        parts = _trimmed(list(values.values()), FIELDS_OF_V0_1)
-        head: tuple[object, ...] = (CONFIGURATION_FORMAT_VERSION, version, is_held)
-        if version == V0_1:
-            is_old = len(parts) == FIELDS_OF_V0_1 and all(len(each) == 1 + RECORD_FIELDS_OF_V0_1 for each in records)
-            assert is_old, "cluster version 0.1 has only its own fields"
-            head = (FORMAT_WITHOUT_VERSION,)
-        packed: bytes = msgpack.packb((*head, *parts))
+        parts = _trimmed(list(values.values()), FIELDS_ENCODED_MIN)
+        packed: bytes = msgpack.packb((CONFIGURATION_FORMAT_VERSION, version, is_held, *parts))
         return packed
 
     @classmethod
@@ -113,10 +105,10 @@ class Configuration:
         """
         try:
             number, *parts = msgpack.unpackb(data, use_list=False, strict_map_key=False)
-            if number == FORMAT_WITHOUT_REMOVED:
-                parts.append(())
-            if number in (FORMAT_WITHOUT_REMOVED, FORMAT_WITHOUT_VERSION):
-                number, parts = CONFIGURATION_FORMAT_VERSION, [V0_1, False, *parts]
+            if number in (1, 2):
+                # An upgraded cluster has these until its log is cut. Both lack the version; format 1 also `removed`.
+                number = CONFIGURATION_FORMAT_VERSION
+                parts = [*cluster_version_of(data), *parts[:6], *(parts[6:] or [()])]
             if number == CONFIGURATION_FORMAT_VERSION:
                 version, is_held, voters, outgoing, learners, learners_next, auto_leave, members, removed, *rest = parts
                 records = {member: MemberRecord(*record) for member, *record in members}
@@ -131,7 +123,7 @@ class Configuration:
 
     @classmethod
     def readable(cls, data: bytes, newest_version: Version) -> "Configuration":
-        """As `decode`; raises `NewerVersion` if the cluster version in `data` is above `newest_version`."""
+        """As `decode`; raises `UnsupportedVersion` if the cluster version in `data` is above `newest_version`."""
         require_readable(cluster_version_of(data).number, newest_version)
         return cls.decode(data)
 
@@ -141,7 +133,7 @@ class Configuration:
 
         Raises:
             PeerFault: the configuration is invalid.
-            NewerVersion: as `readable`.
+            UnsupportedVersion: as `readable`.
         """
         try:
             configuration = cls.readable(data, newest_version)
@@ -149,6 +141,14 @@ class Configuration:
         except (Corruption, AssertionError, TypeError) as error:
             raise PeerFault(f"invalid configuration: {error}") from error
         return configuration
+
+    def require_supported(self, member: MemberId) -> None:
+        """Raise `UnsupportedVersion` if this configuration, the latest that `member` has, is too old for this build.
+
+        One from before the member was added says nothing: a new member of an upgraded cluster gets the whole log.
+        """
+        if member in self.members or member in self.removed:
+            require_supported(self.version)
 
     def with_member(self, member: MemberId, record: MemberRecord) -> "Configuration":
         """Return a copy with `record` for `member`; roles do not change."""
@@ -173,7 +173,7 @@ class Configuration:
             if not taken.isdisjoint(record.peer_urls):
                 returning[member] = MemberRecord(record.name, (), (), record.store)
         gone = [member for member in lost if member not in self.removed and member not in self.members]
-        kept = dict(list(returning.items())[-RETURNING_REMEMBERED_MAX:]) if self.version > V0_1 else {}
+        kept = dict(list(returning.items())[-RETURNING_REMEMBERED_MAX:])
         return replace(self, removed=(*self.removed, *gone), returning=kept)
 
     def enter_joint(
@@ -286,7 +286,7 @@ class LoggedConfigurations:
         """Read the configurations from the mark and the recovered entries.
 
         Raises:
-            NewerVersion: one has a higher version than `founding`, which has the newest that this build can read.
+            UnsupportedVersion: one has a higher version than `founding`, which has the newest that this build can read.
         """
         self._newest_version = founding.version
         base = Configuration.readable(mark.configuration, founding.version) if mark.configuration else founding

@@ -23,7 +23,7 @@ from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ForwardMemberChange, ForwardMemberChangeReply
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId
-from protocol.versions import V0_3, too_new, version_text
+from protocol.versions import too_new, version_text
 from raft.check_quorum import quorum_is_active
 from raft.configuration import Configuration, MemberRecord
 from raft.forwarding import Request, RequestTable
@@ -248,7 +248,7 @@ def bind_store(state: MemberState, member: MemberId, store: StoreId) -> None:
 
 def begin_generation(state: MemberState, generation: int) -> None:
     """Log a new generation of the backup, if this member can change the configuration now."""
-    if can_change(state) and state.version >= V0_3 and generation > state.configuration.generation:
+    if can_change(state) and generation > state.configuration.generation:
         _propose(state, replace(state.configuration, generation=generation))
 
 

@@ -14,7 +14,6 @@ from protocol.entries import Entry, EntryKind, with_time, without_time
 from protocol.errors import ErrorCode
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply, ProbeProposal, ProposalMissing
 from protocol.types import NO_MEMBER, MemberId, Term
-from protocol.versions import V0_3
 from raft.forwarding import Request, RequestTable
 from raft.state import MemberState
 from raft.transfer import LeadershipTransfer
@@ -151,7 +150,7 @@ class ProposalQueue(RequestTable[bytes]):
             return ErrorCode.TOO_MANY_REQUESTS
         if log.bytes_between(state.applied, state.commit) >= config.max_unapplied_bytes:
             return ErrorCode.TOO_MANY_REQUESTS
-        unix_ms = state.wall_clock(state.now) if state.version >= V0_3 else None
+        unix_ms = state.wall_clock(state.now)
         state.append(kind, data if unix_ms is None else with_time(data, max(unix_ms, log.unix_ms)))
         return ErrorCode.OK
 

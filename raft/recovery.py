@@ -14,7 +14,7 @@ from protocol.errors import ActdError
 from protocol.messages.peer import LogState
 from protocol.types import NO_MEMBER, MemberId
 from protocol.urls import parse_url
-from protocol.versions import NEWEST, V0_2
+from protocol.versions import NEWEST
 from raft.configuration import Configuration, MemberRecord
 from raft.quorum import VoteResult, vote_result
 
@@ -67,8 +67,6 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState]) -> Move | Resta
     best = newest(states.values())
     configuration = configuration_of(best)
     members = configuration.members
-    if configuration.version < V0_2:
-        raise RecoveryRefused("members of cluster version 0.1 cannot be asked; start one with --force-new-cluster")
     if not set(members) <= set(configuration_of(states[asker]).members):
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
     votes = dict.fromkeys(states, True)

@@ -14,8 +14,8 @@ A periodic `HashCheck` covers a part of the history. A log entry names the part,
 revision at that entry. The same versions count as in HashKV, and for the newest version of a key the row for current
 reads is compared too.
 
-Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied,
-converted or physically compacted since; successive checks cover the whole history, then start again.
+Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied or
+physically compacted since, or on which rows are stubs; successive checks cover the whole history, then start again.
 """
 
 from collections.abc import Generator
@@ -58,7 +58,7 @@ from storage.mvcc.records import (
     trailer,
     unpack_old_version,
 )
-from storage.mvcc.values import is_large, size_and_crc, stub_of, with_value
+from storage.mvcc.values import size_and_crc, stub_of, with_value
 
 COMPACTED_CHANGES_KEY: Final = META + b"compacted"
 _BUCKET: Final = b"key"
@@ -243,10 +243,8 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
         record = with_value(engine, row) if counts else row
         if counts:
             parts.append(record)
-            # The conversion can have replaced the live row since the scan began.
-            forms = (record, stub_of(record) if is_large(record) else record)
             is_live = version.kind != TOMBSTONE and not superseded
-            if row not in forms or (is_live and engine.get(KV + record_key(row)) not in forms):
+            if (row != record and row != stub_of(record)) or (is_live and engine.get(KV + record_key(row)) != row):
                 return INCONSISTENT_STORE
         if budget.is_spent_by(record, lookups=2):
             crc = int(google_crc32c.extend(crc, b"".join(parts)))

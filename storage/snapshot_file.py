@@ -26,7 +26,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.types import Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
-from protocol.versions import NEWEST, V0_3, ClusterVersion, require_readable
+from protocol.versions import NEWEST, ClusterVersion, require_readable
 from storage.alarms import alarm_key
 from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
@@ -36,7 +36,6 @@ from storage.mvcc.records import (
     ATTACHMENT,
     ATTACHMENT_END,
     AUTH_KEY,
-    CONVERTED_KEY,
     KV,
     LEASE,
     LEASE_END,
@@ -218,8 +217,10 @@ class RestoredStore(NamedTuple):
 def cluster_version_in(file: BoltFile) -> ClusterVersion:
     """Return the version of a cluster that starts from a snapshot: the saved one, or else the newest.
 
+    A snapshot of a version before `OLDEST` has the same format, and gives `OLDEST`.
+
     Raises:
-        NewerVersion: this build cannot read the snapshot.
+        UnsupportedVersion: this build cannot read the snapshot.
     """
     saved = file.value(b"cluster", _ACTD_VERSION)
     version = ClusterVersion(NEWEST, is_held=False) if saved is None else unpack_cluster_version(saved)
@@ -237,7 +238,6 @@ class StoreBuilder:
         self._revision = 1
         self._keys = 0
         self._bytes = 0
-        self._writes_stubs = False
 
     def build(
         self, file: BoltFile, *, bump: int = 0, mark_compacted: bool = False, keep_alarms: bool = False
@@ -255,11 +255,7 @@ class StoreBuilder:
         """
         if b"key" not in file.buckets:
             raise Corruption("this bbolt file has no bucket `key`: it is not a snapshot")
-        version = cluster_version_in(file)
-        self._unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
-        self._writes_stubs = version.number >= V0_3
-        if self._writes_stubs:
-            self._unwritten.changes[CONVERTED_KEY] = LOG_END
+        self._unwritten.changes[VERSION_KEY] = pack_cluster_version(cluster_version_in(file))
         try:
             for key, value in file.pairs(b"key"):
                 self._add_revision(key, value)
@@ -320,7 +316,7 @@ class StoreBuilder:
             if pair.lease:
                 changes[attachment_key(pair.lease, pair.key)] = b""
         row_key = log_key(main, sub)
-        row = separate(changes, row_key, record) if self._writes_stubs and is_large(record) else record
+        row = separate(changes, row_key, record) if is_large(record) else record
         changes[row_key] = row
         changes[KV + pair.key] = None if is_tombstone else row
         self._bytes += len(record) + LOG_KEY_BYTES

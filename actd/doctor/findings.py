@@ -393,10 +393,7 @@ def _backup(reading: Reading) -> Iterator[Finding]:
         severity: Literal["bad", "warn"] = "bad" if state.lag_s is None and reading.leader else "warn"
         yield Finding("backup_differs", severity, "The members differ in their backup", evidence, remedy)
     url, in_log = shlex.quote(state.url), "The leader's log has the reason, as"
-    if "version" in state.failing:
-        evidence, remedy = "It needs cluster version 0.3.", "Upgrade all members, and let the version rise:"
-        yield Finding("backup_late", "bad", "The backup has not begun", evidence, remedy, ("actdctl upgrade resume",))
-    elif state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
+    if state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
         remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."
         yield Finding("backup_late", "bad", "The backup is late", state.text, remedy)
     elif set(state.failing) - {"log"}:

@@ -81,8 +81,6 @@ REPORT_DELAY_MS: Final = 100
 """The applier reports to raft after this many entries or bytes, or after this delay. raft needs the report only for
 its limits, and one wake-up of raft per entry would be the largest cost of a single put."""
 
-CONVERSION_PAUSE_MS: Final = 3
-"""Time between two slices of a conversion. Without it RocksDB would fall behind, and then stop all writes."""
 COMPACTION_SLICES_PER_FLUSH: Final = 5000
 """A crash loses this much of a compaction: a few seconds. Its deletions are so small that they fill no memtable."""
 
@@ -244,7 +242,6 @@ def measure_store(
     gauges["etcd_mvcc_db_total_size_in_bytes"] = BASE_BYTES + store.size
     gauges["etcd_mvcc_db_total_size_in_use_in_bytes"] = BASE_BYTES + store.size_in_use
     gauges["etcd_mvcc_db_open_read_transactions"] = reads.in_progress
-    gauges["actd_store_unconverted_revisions"] = store.conversion.revisions_left if store.converting else 0
     gauges["etcd_disk_defrag_inflight"] = int(defragmentation.is_running)
 
 
@@ -314,7 +311,6 @@ class ApplierActor:
             BulkWork(self._v2_waits.has_work, self._v2_waits.advance, is_upkeep=False),
             BulkWork(lambda _store: hash_checks.busy, lambda _store: hash_checks.advance(), is_upkeep=True),
             BulkWork(self._may_compact, self._advance_compaction, is_upkeep=True, is_behind=self._is_walk_behind),
-            BulkWork(self._may_convert, self._advance_conversion, is_upkeep=True, pause_ms=CONVERSION_PAUSE_MS),
         ]
 
     def _add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
@@ -598,16 +594,6 @@ class ApplierActor:
     def _on_compaction_flushed(self, _message: CompactionFlushed) -> list[Effect]:
         self._checkpoints.flushing -= 1
         return self._handle_after_background()
-
-    def _may_convert(self, store: MvccStore) -> bool:
-        return store.converting and not self._has_job
-
-    def _advance_conversion(self, store: MvccStore) -> list[Effect]:
-        store.conversion.step(SLICE_ROWS)
-        if store.converting or not store.conversion.moved_bytes:
-            return []
-        # Stubs are so small that RocksDB would not merge them with the rows that they replace for a long time.
-        return [Log("info", "store_converted", {"bytes": store.conversion.moved_bytes}), self._defragment(store)]
 
     # --- defragmentation -------------------------------------------------------------------------
 

@@ -44,14 +44,11 @@ class BulkWork:
         run_slice: Callable[[MvccStore], list[Effect]],
         *,
         is_upkeep: bool,
-        pause_ms: int = 0,
         is_behind: Callable[[MvccStore], bool] = lambda _store: False,
     ) -> None:
-        """Its slices are at least `pause_ms` apart, also without requests."""
         self.has_work = has_work
         self.run_slice = run_slice
         self.is_upkeep = is_upkeep
-        self.pause_ms = pause_ms
         self.is_behind = is_behind
         self.due = Millis(0)
 
@@ -107,7 +104,7 @@ class Pace:
             ended = store.clock()
             rests = kind.is_upkeep and now < self._busy_until
             rest_ms = min(int(UPKEEP_PERIOD_FACTOR * 1000 * (ended - began)), REST_MS_MAX) if rests else 0
-            kind.due = Millis(now + max(kind.pause_ms, rest_ms))
+            kind.due = Millis(now + rest_ms)
             if ended - turn_began >= self._slices_s(store):
                 return
             began = ended

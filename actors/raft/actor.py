@@ -33,7 +33,7 @@ from config.cluster import RaftConfig
 from protocol import codec
 from protocol.damage import Damage
 from protocol.entries import Entry
-from protocol.errors import Corruption, EntriesLost, ErrorCode, InvariantViolation, NewerVersion, PeerFault
+from protocol.errors import Corruption, EntriesLost, ErrorCode, InvariantViolation, PeerFault, UnsupportedVersion
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
 from protocol.messages.gateway_raft import BatchCommitted
@@ -41,6 +41,7 @@ from protocol.messages.lifecycle import ActorStalled
 from protocol.messages.raft_backup import BACKUP
 from protocol.node import NodeIdentity
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
+from protocol.versions import OLDEST
 from raft import invariants, membership
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from raft.core import Raft
@@ -261,7 +262,7 @@ class RaftActor(ActorEffects):
                 self._handlers.of(message)(message, self.core, now)
             else:
                 self._on_local_while_starting(message, now)
-        except (Corruption, NewerVersion) as error:
+        except (Corruption, UnsupportedVersion) as error:
             self.halt(Halt(str(error), failed=True, fatal=True))
         return self._take_effects()
 
@@ -341,8 +342,9 @@ class RaftActor(ActorEffects):
         if isinstance(message, raft_wal.LogRecovered):
             self._replay.on_recovered(message)
             if message.final:
-                # Raises `NewerVersion` while the store is untouched: to open it changes its files.
-                LoggedConfigurations(self._founding, message.mark, self._replay.entries)
+                # Raises `UnsupportedVersion` while the store is untouched: to open it changes its files.
+                _, latest = LoggedConfigurations(self._founding, message.mark, self._replay.entries).entries[-1]
+                latest.require_supported(self.identity.member)
                 self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark)))
             else:
                 self.emit(Send("wal", raft_wal.RecoverLog()))
@@ -421,6 +423,8 @@ class RaftActor(ActorEffects):
                 if core.elections.abstains:
                     self.removal.on_heard(core, source.member, message)
                 core.step(source.member, message, now)
+                if core.configuration.version < OLDEST:  # before the entry is written
+                    core.configuration.require_supported(core.member)
                 if known and isinstance(message, peer.ConfirmMembership):
                     self.addresses.on_announced(core, source.member, message.peer_urls)
             elif isinstance(message, peer.OfferSnapshot):

@@ -25,7 +25,6 @@ from protocol.messages.raft_backup import (
     ReadLog,
 )
 from protocol.types import Index, Millis, Term
-from protocol.versions import V0_3
 from raft import membership
 from raft.core import Raft
 from raft.log import Log as RaftLog
@@ -74,7 +73,7 @@ class BackupFeed:
             core.backup_needs_after = core.log.mark.index
             if self._name:
                 self._actor.emit(Send(BACKUP, StopActor()))
-        if not self._name and term == self.points[-1][1] and now >= self._spawn_at and core.version >= V0_3:
+        if not self._name and term == self.points[-1][1] and now >= self._spawn_at:
             self._spawned, self._spawned_at = self._spawned + 1, now
             self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
             self._actor.emit(SpawnHelper(BACKUP, {"name": self._name}))
@@ -140,8 +139,6 @@ class BackupFeed:
             self._awaited = (core.applied, core.now) if core.applied > self._report.restorable else None
         gauges.update(self._report.gauges)
         gauges["actd_backup_lag_seconds"] = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
-        if core.version < V0_3:
-            gauges[f'{FAILING}{{task="version"}}'] = 1
 
 
 def _contradicts(log: RaftLog, point: tuple[int, int, int, int]) -> bool:

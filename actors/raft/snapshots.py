@@ -215,9 +215,9 @@ class SnapshotScheduler:
 
         Raises:
             PeerFault: the offer has an invalid configuration or a term above ours.
-            NewerVersion: this build cannot read the snapshot.
+            UnsupportedVersion: the snapshot is too new or too old for this build.
         """
-        Configuration.received(offer.configuration, core.newest_version)
+        configuration = Configuration.received(offer.configuration, core.newest_version)
         if offer.term > core.term:
             raise PeerFault(f"snapshot {offer.name} is of term {offer.term}, this member is in {core.term}")
         is_in_log = offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index))
@@ -231,6 +231,7 @@ class SnapshotScheduler:
             # A snapshot replaces all data of this member, so only the leader's is accepted. The leader repeats its
             # offer.
             return
+        configuration.require_supported(core.member)
         if self._receiving == (sender, offer.transfer):
             # The reply was lost: the receiver repeats it.
             self._actor.emit(Send("snapshot_receiver", offer))

@@ -35,13 +35,15 @@ from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.repair import KEPT_DIR, STORIES_FILE, Repair, move_aside, read_stories
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged, RepairStory
-from protocol.errors import Corruption, DiskFailed, StartRefused
+from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.node import InitialCluster, InitialMember
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
+from protocol.versions import OLDEST
+from raft.configuration import LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
 from storage.wal.end import END_FILE
-from storage.wal.reader import WAL_DIR
+from storage.wal.reader import WAL_DIR, LogReader
 from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
 
 MEMBER_PATH: Final = "member"
@@ -237,6 +239,8 @@ class DataDirectory:
         """The peer URLs of the other members, as last known. The initial members may all be gone."""
         self._was_replaced = False
         """A repair has given the node its identity, so the configuration has another one."""
+        self._is_version_checked = False
+        """The last start was of a release with the same oldest cluster version. Each start writes the file anew."""
         self._incarnation = 0
         self._member_path = MemberPath.NOTHING
         self._lock: int | None = None
@@ -262,6 +266,8 @@ class DataDirectory:
         if identity.exists():
             self._read(identity)
             self._check_complete()
+            if not self._is_version_checked:
+                self._check_version()
             self._check_log_place()
         else:
             self._check_empty()
@@ -309,6 +315,26 @@ class DataDirectory:
         if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
             log = (self.path / WAL_DIR).resolve()
             raise Damaged(Damage.LOG, f"{log} is missing, so this member has lost its votes and entries")
+
+    def _check_version(self) -> None:
+        """Refuse a log of a cluster version that this build does not support, while no byte has changed.
+
+        The raft actor would refuse it too, but only after writes to the identity file and to the end of the log. Damage
+        is left to the WAL actor.
+        """
+        reader, segments = LogReader(), sorted((self.path / WAL_DIR).glob("*.wal"))
+        try:
+            with suppress(OSError, Corruption):
+                for segment in segments:
+                    reader.take(segment.name, segment.read_bytes(), last=segment == segments[-1])
+                reader.finish()
+                if not reader.problems:
+                    first = founding_configuration(self.founding.initial_members)
+                    _, latest = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark()).entries[-1]
+                    latest.require_supported(self.member)
+        except UnsupportedVersion:
+            self._unlock()  # or `close` would empty the lock file
+            raise
 
     def repair(self, repair: Repair) -> RepairStory:
         """Move the old data aside after the cluster has granted a repair, and store the new identity if there is one.
@@ -392,6 +418,7 @@ class DataDirectory:
             self._incarnation = int(known["incarnation"])
             self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
             self.peers = tuple(map(str, known.get("peers", ())))
+            self._is_version_checked = known.get("oldest_version") == OLDEST
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
         except OSError as error:
             raise StartRefused(f"{identity}: cannot be read: {error.strerror}") from error
@@ -446,6 +473,7 @@ class DataDirectory:
                 "incarnation": self._incarnation,
                 "member_path": self._member_path,
                 "was_replaced": self._was_replaced,
+                "oldest_version": OLDEST,
                 "peers": self.peers,
                 "founders": [
                     {

@@ -26,8 +26,8 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
     itself. It keeps all its entries: those without a known commit can have been acknowledged to a client.
 
     Raises:
-        StartRefused: the data directory is in use, belongs to another node, or has a newer version; or its store does
-            not belong to its log. No entry was written.
+        StartRefused: the data directory is in use, belongs to another node, or has an unsupported version; or its
+            store does not belong to its log. No entry was written.
         Corruption: the log or the store is damaged.
         DiskFailed: the log cannot be written.
     """

@@ -150,10 +150,6 @@ class Engine(Protocol):
         """Free the space of deleted and overwritten keys. Can be called from another thread."""
         ...
 
-    def is_behind(self) -> bool:
-        """Return whether writes that can wait should, because the engine would otherwise soon delay all writes."""
-        ...
-
     def disk_bytes(self) -> int:
         """Return the approximate size of the store on disk."""
         ...

@@ -248,11 +248,6 @@ class RocksEngine:
         except Exception as error:
             raise _failure("compaction failed", error) from error
 
-    def is_behind(self) -> bool:
-        """Return whether a memtable waits for its flush, or level 0 has twice its usual files."""
-        level_0_files = int(self._db.property_value("rocksdb.num-files-at-level0") or 0)
-        return bool(self._count("num-immutable-mem-table")) or level_0_files >= 2 * _LEVEL_0_FILES
-
     def disk_bytes(self) -> int:
         """Return the size of table files and memtables."""
         return self._count("total-sst-files-size") + self._count("cur-size-all-mem-tables")

@@ -13,13 +13,11 @@ from typing import Final, NamedTuple
 from protocol.commands import Origin
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Revision
-from protocol.versions import V0_3
 from storage.engine.engine import Engine, SliceBudget, row_cost
 from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes
 from storage.mvcc.records import (
     STUB,
     TOMBSTONE,
-    VERSION_KEY,
     WALKED_KEY,
     log_key,
     next_to_walk,
@@ -27,7 +25,6 @@ from storage.mvcc.records import (
     parse_log_key,
     record_key,
     trailer,
-    unpack_cluster_version,
 )
 from storage.mvcc.stamps import delete_stamps
 from storage.mvcc.values import record_bytes, value_key
@@ -70,25 +67,23 @@ def check_compaction(target: int, compacted: int, revision: int) -> None:
 def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed: int) -> CompactionSlice:
     """Scan about `rows` small revisions, or fewer large ones, from main revision `cursor` up to `target`.
 
-    From cluster version 0.3 on, a slice can end within a revision, which can be the deletion of a million keys. The
-    walk of a revision deletes only what reads of earlier revisions need, so it stops after `needed`.
+    A slice can end within a revision, which can be the deletion of a million keys. The walk of a revision deletes
+    only what reads of earlier revisions need, so it stops after `needed`.
     """
     changes: dict[bytes, bytes | None] = {}
     freed_bytes = freed_revisions = 0
     budget, is_spent = SliceBudget(engine.timings, rows), False
     next_cursor = target + 1
     hashed = compacted_changes(engine, target)
-    can_split = unpack_cluster_version(engine.get(VERSION_KEY)).number >= V0_3
     within = engine.get(WALKED_KEY)
     last_main = 0 if within is None else cursor
     if within is not None:
         changes[WALKED_KEY] = None
     for row_key, record in engine.scan(next_to_walk(within, cursor, target), log_key(target + 1, 0)):
         main, sub = parse_log_key(row_key)
-        is_within = main == last_main
-        if (is_spent or main > needed) and (can_split or not is_within):
+        if is_spent or main > needed:
             next_cursor = main
-            if is_within:
+            if main == last_main:
                 changes[WALKED_KEY] = log_key(target, 0) + row_key
             break
         is_spent |= budget.is_spent_after(row_cost(len(record) + record_bytes(record) // _HASHED_PER_READ_BYTE))

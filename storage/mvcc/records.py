@@ -35,11 +35,11 @@ from typing import Final, NamedTuple
 from protocol.errors import Corruption
 from protocol.types import Index, LeaseId, Revision, Term
 from protocol.varint import read_varint, varint
-from protocol.versions import V0_1, ClusterVersion
+from protocol.versions import OLDEST, ClusterVersion
 
 FORMAT_VERSION: Final = 3
-"""Format 1 has all key counts in one row, which is also a valid first section. A store keeps format 2, without stamps
-and `StoreState.unix_ms`, until it applies an entry with a time. Stubs also belong to format 3.
+"""Formats 1 and 2 are still read. Their state lacks `StoreState.unix_ms`, and they have no stamps and no stubs.
+Format 1 has all key counts in one row, which is also a valid first section.
 """
 
 VALUE: Final = b"B"
@@ -71,7 +71,6 @@ COUNTS_END: Final = META + b"countt"
 VERSION_KEY: Final = META + b"version"
 WALKED_KEY: Final = META + b"walked"
 """Exists while a compaction is within the revision of its cursor: the log keys of its target and of its next row."""
-CONVERTED_KEY: Final = META + b"converted"
 AUTH_KEY: Final = META + b"auth"
 WINDOW_PREFIX: Final = META + b"window/"
 WINDOW_END: Final = META + b"window0"
@@ -102,7 +101,6 @@ _TWO_U64: Final = Struct(">QQ")
 _TRAILER: Final = Struct(">BQIQI")
 _OLD_VERSION: Final = Struct(">BQ")
 _STATE: Final = Struct(">HQQQqqqQQQ")
-_STATE_WITHOUT_TIME: Final = Struct(">HQQQqqqQQ")
 _LEASE: Final = Struct(">BqQq")
 _CLUSTER_VERSION: Final = Struct(">H?")
 
@@ -402,16 +400,17 @@ def pack_cluster_version(version: ClusterVersion) -> bytes:
 
 
 def unpack_cluster_version(data: bytes | None) -> ClusterVersion:
-    """Return the stored cluster version; version 0.1 stores none."""
+    """Return the stored cluster version, but at least `OLDEST`, because this build writes no older format."""
     if data is None:
-        return ClusterVersion(V0_1, is_held=False)
+        return ClusterVersion(OLDEST, is_held=False)
     if len(data) != _CLUSTER_VERSION.size:
         raise Corruption(f"cluster version of {len(data)} bytes")
-    return ClusterVersion._make(_CLUSTER_VERSION.unpack(data))
+    number, is_held = _CLUSTER_VERSION.unpack(data)
+    return ClusterVersion(max(number, OLDEST), is_held)
 
 
 def pack_state(state: StoreState) -> bytes:
-    return _STATE.pack(FORMAT_VERSION, *state) if state.unix_ms else _STATE_WITHOUT_TIME.pack(2, *state[:-1])
+    return _STATE.pack(FORMAT_VERSION, *state)
 
 
 def unpack_state(data: bytes | None) -> StoreState:
@@ -422,7 +421,7 @@ def unpack_state(data: bytes | None) -> StoreState:
     """
     if data is None:
         return StoreState()
-    if len(data) == _STATE_WITHOUT_TIME.size:
+    if len(data) == _STATE.size - 8:  # without the time
         data += bytes(8)
     if len(data) != _STATE.size:
         raise Corruption(f"store state of {len(data)} bytes, this build writes {_STATE.size}")

@@ -13,7 +13,7 @@ from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep, time_of
 from protocol.errors import Corruption
 from protocol.types import ClusterId, MemberId, Revision
-from protocol.versions import V0_1, V0_3, cluster_version_of
+from protocol.versions import cluster_version_of
 from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
 from storage.mvcc.apply import CommandHandlers, Result
@@ -32,7 +32,6 @@ from storage.mvcc.records import (
     unpack_state,
 )
 from storage.mvcc.undo import EarlyWrites, undo_unfinished_entry
-from storage.mvcc.values import Conversion
 from storage.mvcc.writer import PENDING_BYTES_MAX, KeyWriter
 from storage.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
 
@@ -75,13 +74,6 @@ class MvccStore(CommandHandlers):
         self._counts_revision = writer.keys.restore(engine)
         self.listings = Listings()
         self._to_skip = rows_to_skip(engine)
-        self.conversion = Conversion(engine, self.revision)
-        writer.writes_stubs = self.version >= V0_3
-
-    @property
-    def converting(self) -> bool:
-        """Return whether `conversion` has steps left that the cluster version allows."""
-        return self._writer.writes_stubs and not self.conversion.is_complete
 
     @property
     def keys(self) -> KeyCount:
@@ -174,12 +166,8 @@ class MvccStore(CommandHandlers):
 
     def _apply_configuration(self, entry: Entry) -> None:
         version = cluster_version_of(entry.data)
-        if self.version < V0_3 <= version.number:
-            self._writer.writes_stubs = True
-            self.conversion = Conversion(self.engine, self.revision)
         self.version = version.number
-        if version.number > V0_1:
-            self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
+        self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:
         """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a

@@ -3,10 +3,10 @@
 A stub is the record without its value, so whatever needs only keys, revisions, leases or sizes reads no values. It
 begins with `STUB` instead of the frame's tag, and before its trailer it has the size and the CRC-32C of the KeyValue.
 Each row says itself whether it is a stub, so reading needs no mode. Small values stay in their rows, because a third
-row would cost more than their second copy.
+row would cost more than their second copy. So do large ones from before release 0.3, until a compaction deletes them.
 
 Invariants: a stub and its record are written and deleted in one write; the rows of a live version in ``k`` and ``r``
-are equal; only a store of cluster version 0.3 or later has stubs; a stub never becomes a record again.
+are equal.
 """
 
 from typing import Final
@@ -15,21 +15,15 @@ import google_crc32c
 
 from protocol.errors import Corruption
 from protocol.varint import varint
-from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc.records import (
-    CONVERTED_KEY,
-    KV,
-    LOG_END,
     REFERENCE,
     STUB,
     STUB_TAIL_BYTES,
     TRAILER_BYTES,
     VALUE,
     key_value_bytes,
-    log_key,
     log_key_parts,
     main_and_sub,
-    parse_log_key,
     record_key,
     without_value,
 )
@@ -87,47 +81,3 @@ def record_bytes(row: bytes) -> int:
         return len(row)
     size = size_and_crc(row)[0]
     return 1 + len(varint(size)) + size + TRAILER_BYTES
-
-
-class Conversion:
-    """Replaces the large records that a store has from before cluster version 0.3 by stubs, in slices.
-
-    Each member converts at its own pace, and nothing that it answers depends on its progress. A slice is one write that
-    includes the position of the next, so the conversion continues after a crash, and in a member that gets a snapshot.
-    """
-
-    def __init__(self, engine: Engine, revision: int) -> None:
-        """The large versions after `revision` are written as stubs."""
-        self.moved_bytes = 0
-        self._engine = engine
-        self._next = engine.get(CONVERTED_KEY) or log_key(0, 0)
-        self._end = log_key(revision + 1, 0)
-
-    @property
-    def is_complete(self) -> bool:
-        return self._next == LOG_END
-
-    @property
-    def revisions_left(self) -> int:
-        """While it is not complete: the revisions that it has not walked yet."""
-        return parse_log_key(self._end)[0] - parse_log_key(self._next)[0]
-
-    def step(self, rows: int) -> None:
-        """Between entries, convert a slice that costs as much as `rows` small rows, unless the engine is behind."""
-        if self._engine.is_behind():
-            return
-        engine, budget = self._engine, SliceBudget(self._engine.timings, rows)
-        changes: dict[bytes, bytes | None] = {}
-        following = LOG_END
-        for row_key, row in engine.scan(self._next, self._end):
-            if is_large(row):
-                stub = changes[row_key] = separate(changes, row_key, row)
-                live_key = KV + record_key(row)
-                if engine.get(live_key) == row:
-                    changes[live_key] = stub
-                self.moved_bytes += len(row)
-            if budget.is_spent_by(row):
-                following = row_key + b"\0"
-                break
-        changes[CONVERTED_KEY] = self._next = following
-        engine.write(changes.items())

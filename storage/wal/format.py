@@ -26,7 +26,7 @@ import google_crc32c
 import msgpack
 
 from protocol.entries import Entry, HardState, LogMark
-from protocol.errors import Corruption, NewerVersion
+from protocol.errors import Corruption, UnsupportedVersion
 from protocol.packer import pack
 from protocol.types import Index
 
@@ -117,7 +117,7 @@ def unpack_head(data: bytes) -> tuple[SegmentHead, int] | None:
     if magic != _MAGIC or int(_crc(data[: HEAD_BYTES - _HEAD_CRC.size])) != crc:
         return None
     if version > WAL_FORMAT_VERSION:
-        raise NewerVersion(f"wal/ has format {version}, and this build of actd is too old. Start a later release")
+        raise UnsupportedVersion(f"wal/ has format {version}, and this build of actd is too old. Start a later release")
     if version != WAL_FORMAT_VERSION:
         raise Corruption(f"offset 8: WAL format {version}, this build knows {WAL_FORMAT_VERSION}")
     return SegmentHead(cluster, member, store, segment_number, Index(last_index), chain), crc

@@ -22,7 +22,6 @@ from testing.launcher import cluster as launcher
 from testing.launcher.cluster import ROOT
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(1200)]
-RELEASE_0_1 = "80bb16be"
 PRINT_FIELDS = """
 from protocol.message import REGISTRY
 from protocol.messages import membership, peer
@@ -128,36 +127,42 @@ def test_messages_of_the_last_release_have_the_same_fields(tmp_path: Path) -> No
     assert fields_in(last_release(tmp_path)) - fields_in(ROOT) == set()
 
 
-def test_three_members_of_release_0_1_are_restarted_together(tmp_path: Path) -> None:
-    """Their logs are cut, and one is behind. The version waits for the last member; then all convert their large
-    values, and release 0.1 refuses.
-    """
-    old = build_commit(RELEASE_0_1, tmp_path / "old")
-    raft = {"snapshot_count": 20, "snapshot_catchup_entries": 5}
-    with running(Cluster(tmp_path / "run", raft=raft)) as cluster:
-        cluster.cwd = old
-        cluster.launch_separately()
-        client = Client([cluster.zmq(name) for name in ("n1", "n2")], timeout_s=60)
-        with client:
-            wait_until(lambda: cluster.term_as_leader("n1") or cluster.log.count("leader_elected"), 120, "a leader")
-            for number in range(100):
-                put_until_acknowledged(client, f"key{number}", "old" * 1000)
-                if number == 50:
-                    cluster.kill_node("n3")
-            cluster.kill_everything()
+def files_in(directory: Path) -> dict[Path, bytes | bool]:
+    return {path: path.is_file() and path.read_bytes() for path in directory.rglob("*")}
 
-            cluster.cwd = ROOT
-            cluster.launch("n1", "n2")
-            put_until_acknowledged(client, "key", "new")
-            for name in ("n1", "n2"):
-                assert labels_of("actd_cluster_version_info", cluster.client_address(name))[0]["version"] == "0.1"
-            cluster.launch("n3")
-            wait_until(lambda: len(found := versions(cluster)) == 1 and min(found) > "0.1", 60)
-            wait_until(lambda: cluster.log.count("store_converted") == 3, 60, "all stores are converted")
-            assert [pair.text for pair in client.get_prefix("key").pairs] == ["new", *["old" * 1000] * 100]
-            assert len(set(cluster.hashes(put_until_acknowledged(client, "last", "")).values())) == 1
+
+def test_data_of_release_0_2_is_refused_until_release_0_3_has_upgraded_it(tmp_path: Path) -> None:
+    """Release 0.3.0 is killed before it has converted the large values, and the logs keep their entries of 0.2."""
+    first, second = (build_commit(recorded_commits()[each], tmp_path / each) for each in ("0.2.0", "0.3.0"))
+    applier = second / "actors/applier/actor.py"
+    applier.write_text(applier.read_text().replace("CONVERSION_PAUSE_MS: Final = 3", "CONVERSION_PAUSE_MS = 10**7"))
+    values = {f"key{number:02}": f"{number:02}" * 50_000 for number in range(40)}
+    with running(Cluster(tmp_path / "run")) as cluster, Client(cluster.zmq("n1"), timeout_s=60) as client:
+        cluster.cwd = first
+        cluster.start_separately()
+        for key, value in (*values.items(), *values.items()):
+            put_until_acknowledged(client, key, value)
         cluster.kill_everything()
-        cluster.cwd = old
+
+        cluster.cwd, before = ROOT, files_in(cluster.data / "n1")
         refused = cluster.launch("n1")
         assert refused.wait(60) != 0
-        assert "configuration of format 3, this build knows 2" in refused.log
+        assert "all others with release 0.3.0" in refused.log
+        assert files_in(cluster.data / "n1") == before
+
+        cluster.cwd = second
+        cluster.start_separately()
+        wait_until(lambda: versions(cluster) == {"0.3"}, 60, "the version has risen")
+        put_until_acknowledged(client, "last", "")
+        for name in ("n1", "n2"):
+            cluster.kill_node(name)
+        assert "store_converted" not in cluster.log
+
+        cluster.cwd = ROOT  # n3 stays with 0.3.0
+        cluster.start("n1", "n2")
+        values["key00"] = "new" * 1000
+        revision = put_until_acknowledged(client, "key00", values["key00"])
+        assert len(set(cluster.hashes(revision).values())) == 1
+        client.compact(revision, physical=True)
+        assert {pair.key.decode(): pair.text for pair in client.get_prefix("key").pairs} == values
+        assert len(set(cluster.hashes(put_until_acknowledged(client, "last", "")).values())) == 1

@@ -58,7 +58,6 @@ RESTORABLE = (
         ("actd_backup_lag_seconds 1801", "backup_late"),
         ('actd_backup_info{url="s3://b",keep="1d"} 1', "backup_differs"),
         ('actd_backup_lag_seconds 11;actd_backup_failing{task="log"} 1', "backup_late"),
-        ('actd_backup_lag_seconds 0;actd_backup_failing{task="version"} 1', "backup_late"),
         ('actd_backup_lag_seconds 0;actd_backup_failing{task="tidy"} 1', "backup_failing"),
         (f"{RESTORABLE(NOW - 60)};actd_backup_gap_timestamp_seconds 5", "backup_gap"),
         (f"{RESTORABLE(NOW - 2 * DAY_S)};actd_backup_gap_timestamp_seconds 5", ""),

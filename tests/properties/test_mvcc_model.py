@@ -35,7 +35,6 @@ from protocol.protobuf.rpc_pb2 import (
     TxnRequest,
 )
 from protocol.types import Index, LeaseId, Term
-from protocol.versions import V0_2, V0_3
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
@@ -44,7 +43,7 @@ from storage.leases import leases_from
 from storage.mvcc.reads import ReadJob, advance_read
 from testing.simulator.checks.store_model import KvModel
 from testing.simulator.storage.memory_engine import SimEngine
-from testing.simulator.storage.store_driver import Answer, Request, StoreDriver
+from testing.simulator.storage.store_driver import Answer, Request, StoreDriver, inline_values
 
 KEYS = [b"\x00", b"a", b"a\x00", b"a\x00\x01", b"a\xff", b"ab", b"b", b"b\x00\xff", b"\xff", b"\xff\xff"]
 keys = st.sampled_from(KEYS)
@@ -165,7 +164,7 @@ class _MvccAgainstModel(RuleBasedStateMachine):
     """Two stores and the model; one store compacts and writes as early as possible, the other as late as possible.
 
     The lazy store also postpones every response that it can, and reads them between later entries and compactions.
-    The eager store has stubs from the start; the lazy one is upgraded at some point, and converted slice by slice.
+    Its first values can be in their rows, as releases before 0.3 have written them.
     """
 
     def make_engine(self, name: str) -> Engine:
@@ -177,28 +176,14 @@ class _MvccAgainstModel(RuleBasedStateMachine):
         self.disk = PosixDisk(self.root)
         self.model = KvModel()
 
-    @initialize(first=st.lists(st.builds(PutRequest, key=keys, value=values), max_size=8), upgrades=st.booleans())
-    def open(self, first: list[Request], *, upgrades: bool) -> None:
+    @initialize(first=st.lists(st.builds(PutRequest, key=keys, value=values), max_size=8), is_old=st.booleans())
+    def open(self, first: list[Request], *, is_old: bool) -> None:
         self.eager = StoreDriver(lambda: self.make_engine("eager"), pending_bytes_max=0)
         self.lazy = StoreDriver(lambda: self.make_engine("lazy"))
         self.unread: list[_Unread] = []
-        self.eager.raise_version(V0_3)
-        self.lazy.raise_version(V0_2)
         self.apply(first)
-        if upgrades:
-            self.upgrade()
-
-    @precondition(lambda self: self.lazy.store.version < V0_3)
-    @rule()
-    def upgrade(self) -> None:
-        for driver in (self.eager, self.lazy):
-            driver.raise_version(V0_3)
-
-    @precondition(lambda self: self.lazy.store.converting)
-    @rule(rows=st.integers(1, 20))
-    def convert_a_slice(self, rows: int) -> None:
-        self.lazy.store.conversion.step(rows)
-        self.lazy.check()
+        if is_old:
+            inline_values(self.lazy.store.engine)
 
     @rule(batch=st.lists(requests, min_size=1, max_size=5))
     def apply(self, batch: list[Request]) -> None:
@@ -269,7 +254,7 @@ class _MvccAgainstModel(RuleBasedStateMachine):
 
     @rule(revision=st.integers(0, 40))
     def hashes(self, revision: int) -> None:
-        """Check that HashKV does not depend on the progress of the physical compaction, or of the conversion."""
+        """Check that HashKV does not depend on the progress of the physical compaction, or on which rows are stubs."""
         assert self.eager.hash_kv(revision) == self.lazy.hash_kv(revision)
         compacted = self.lazy.store.compacted
         assert self.eager.hash_kv(compacted) == self.lazy.hash_kv(compacted)

@@ -14,13 +14,12 @@ from protocol.entries import GrantedLease
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId
 from protocol.v2 import V2Action, V2Command
-from protocol.versions import V0_3
 from storage.leases import lease_record
 from storage.mvcc.records import COUNTS_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
 from storage.mvcc.undo import undo_unfinished_entry
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import Request, StoreDriver
+from testing.simulator.storage.store_driver import Request, StoreDriver, inline_values
 
 Rows = dict[bytes, bytes]
 Step = list[Request] | tuple[int, ...] | V2Command
@@ -101,7 +100,8 @@ def test_interrupted_entry_is_rolled_back(steps: list[Step]) -> None:
     whole, early = Store(pending_bytes_max=1 << 20), Store()
     for store in (whole, early):
         store.apply(FIRST)
-        store.driver.raise_version(V0_3)  # so stubs replace records, and each other
+        inline_values(store.engine)  # so stubs replace records, and each other
+        del store.engine.images[:-1]
         for step in steps:
             store.apply(step)
     before: dict[bytes | None, Rows] = {None: {}}

@@ -85,7 +85,7 @@ class ProductionActorFactory:
 
     def is_idle(self, applier: Any) -> bool:
         """Return whether the store is open and no compaction runs."""
-        return applier.store is not None and not (applier.store.compacting or applier.store.converting)
+        return applier.store is not None and not applier.store.compacting
 
     def is_reading(self, applier: Any) -> bool:
         """Return whether a long read or a hash check runs. Their slices have no effects."""

@@ -182,8 +182,6 @@ class BackupRun:
 
 def _rows(store: MvccStore) -> Rows:
     """Return keys, history, leases, users and all else that members have in common."""
-    while store.converting:
-        store.conversion.step(100)
     while store.compacting:
         store.compact_step(1000)
     return compared_rows(store.engine)

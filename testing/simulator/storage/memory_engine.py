@@ -133,9 +133,6 @@ class SimEngine:
         """Do nothing: deleted keys take no space."""
         assert start is None or end is None or start <= end, "the start is after the end"
 
-    def is_behind(self) -> bool:
-        return False
-
     def disk_bytes(self) -> int:
         """Return the size of all keys and values."""
         return sum(len(key) + len(value) for key, value in self._values.items())

@@ -6,8 +6,6 @@ Keeps all applied entries, so that they can be applied again after a crash.
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
 from protocol.caller import Identity, encode_with_identity
 from protocol.commands import CommandKind, Origin, ReadKind, decode_kinds_and_bodies, encode_batch
 from protocol.entries import Entry, EntryKind, GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep, with_time
@@ -38,7 +36,6 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Revision, Term
 from protocol.v2 import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
-from protocol.versions import FIRST_VERSIONED_CONFIGURATION, V0_3, Version
 from storage.engine.engine import Engine
 from storage.mvcc.apply import Result
 from storage.mvcc.encoding import can_reply_early, early_put_results, header_prefix
@@ -60,10 +57,11 @@ from storage.mvcc.records import (
     lease_key,
     log_key,
     main_and_sub,
+    record_key,
 )
 from storage.mvcc.status import StatusFields
 from storage.mvcc.store import BatchResults, MvccStore
-from storage.mvcc.values import is_large, stub_of, value_key, with_value
+from storage.mvcc.values import stub_of, value_key, with_value
 from storage.mvcc.writer import PENDING_BYTES_MAX
 from storage.v2.apply import V2Response, unpack_v2_response
 
@@ -129,15 +127,21 @@ def check_leases(engine: Engine) -> None:
     assert attached == named, f"attachments without pairs or pairs without attachments: {attached ^ named}"
 
 
+def inline_values(engine: Engine, first: int = 0) -> None:
+    """Replace the stubs from revision `first` on by their records, as releases before 0.3 have written them."""
+    for row_key, row in list(engine.scan(log_key(first, 0), LOG_END)):
+        record, live_key = with_value(engine, row), KV + record_key(row)
+        live = [(live_key, record)] if engine.get(live_key) == row else []
+        engine.write([(row_key, record), (value_key(row_key), None), *live])
+
+
 def check_stubs(store: MvccStore) -> None:
-    """Assert that stubs and large values match, that live rows equal those of the log, and that none is left out."""
+    """Assert that stubs and large values match, and that live rows equal those of the log."""
     engine = store.engine
     values = dict(engine.scan(VALUE, VALUE_END))
-    assert not values or store.version >= V0_3, "a stub before cluster version 0.3"
     for row_key, row in engine.scan(LOG, LOG_END):
         if row[0] == STUB:
             assert row == stub_of(values.pop(value_key(row_key))), f"{row_key!r} is the stub of another record"
-        assert not (is_large(row) and store.conversion.is_complete), f"{row_key!r} was not converted"
     assert not values, f"values without a stub: {list(values)}"
     for row_key, row in engine.scan(KV, KV_END):
         assert row == engine.get(log_key(*main_and_sub(row))), f"{row_key!r} differs from its row in the log"
@@ -250,10 +254,6 @@ class StoreDriver:
         """Apply a lease upkeep entry of a leader. `term` is the leader's term if it is not the entry's."""
         upkeep = LeaseUpkeep(self.term if term is None else term, tuple(expired), tuple(recorded))
         self.apply(EntryKind.LEASE_UPKEEP, encode_upkeep(upkeep))
-
-    def raise_version(self, version: Version) -> None:
-        """Apply a configuration with this cluster version, which is all that the store reads of it."""
-        self.apply(EntryKind.CONFIGURATION, msgpack.packb([FIRST_VERSIONED_CONFIGURATION, version, False]))
 
     def finish_compaction(self, rows: int = 2) -> int:
         """Run all steps of a compaction; return their number."""

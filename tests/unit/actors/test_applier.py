@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from actors.applier.actor import CONVERSION_PAUSE_MS, REPORT_DELAY_MS, REPORT_ENTRIES, ApplierActor
+from actors.applier.actor import REPORT_DELAY_MS, REPORT_ENTRIES, ApplierActor
 from actors.applier.maintenance import BACKGROUND_ATTEMPTS
 from actors.applier.pace import BUSY_MS
 from actors.runtime.actor import Source
@@ -61,7 +61,6 @@ from protocol.protobuf.rpc_pb2 import (
     StatusResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from protocol.versions import V0_3
 from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
@@ -131,7 +130,7 @@ class Node:
 
     def work(self) -> list[Effect]:
         """Call `wake` until its deadline is in the future. The time passes in which upkeep would rest."""
-        if (store := self.actor.store) is not None and (store.compacting or store.converting):
+        if (store := self.actor.store) is not None and store.compacting:
             self.now = Millis(self.now + BUSY_MS)
         effects: list[Effect] = []
         for _ in range(100_000):
@@ -201,29 +200,6 @@ def test_batch_of_another_member_is_applied_without_answer(node: Node) -> None:
     assert sent(effects, CommandsApplied) == []
     assert node.actor.store is not None
     assert node.actor.store.revision == 2
-
-
-def test_store_is_converted_with_pauses_after_the_version_rises_and_frees_its_copies(node: Node) -> None:
-    rng = random.Random(0)
-    for number in range(30):
-        put = PutRequest(key=b"%d" % number, value=rng.randbytes(100_000))
-        node.apply(node.commands(CommandKind.PUT, put.SerializeToString()))
-    node.restart()
-    node.work()
-    assert node.actor.store is not None
-    assert node.actor.store.engine.disk_bytes() > 6_000_000
-    node.index += 1
-    configuration = Configuration((MEMBER,), version=V0_3).encode()
-    node.apply(Entry(Term(2), Index(node.index), EntryKind.CONFIGURATION, configuration))
-    node.work()
-    assert node.actor.deadline >= node.now + CONVERSION_PAUSE_MS
-    node.restart()
-    while node.actor.store.converting:
-        node.now = Millis(node.now + CONVERSION_PAUSE_MS)
-        node.background += [effect for effect in node.work() if isinstance(effect, RunInBackground)]
-    while node.background:
-        node.run_background()
-    assert 3_000_000 < node.actor.store.engine.disk_bytes() < 3_300_000
 
 
 def test_entry_that_cannot_be_applied_halts_the_node_fatally(tmp_path: Path) -> None:

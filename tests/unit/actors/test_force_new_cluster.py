@@ -10,9 +10,9 @@ from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
 from config.cluster import ClusterConfig
 from protocol.entries import Entry, EntryKind, HardState, LogMark
-from protocol.errors import NewerVersion, StartRefused
+from protocol.errors import StartRefused, UnsupportedVersion
 from protocol.types import NO_MEMBER, Index, Term
-from protocol.versions import NEWEST, V0_1
+from protocol.versions import NEWEST
 from raft.configuration import Configuration, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.snapshot_file import StoreBuilder
@@ -48,7 +48,7 @@ def test_only_this_member_is_left_in_log(tmp_path: Path) -> None:
     assert alone.members[directory.member].name == "n1"
 
 
-def test_version_and_hold_are_kept_and_a_newer_log_is_refused(tmp_path: Path) -> None:
+def test_hold_is_kept_and_a_newer_log_is_refused(tmp_path: Path) -> None:
     config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
     first = founding_configuration(config.founding().initial_members)
 
@@ -64,9 +64,8 @@ def test_version_and_hold_are_kept_and_a_newer_log_is_refused(tmp_path: Path) ->
         with closing(Wal.open(PosixDisk(path), owner, 1 << 16)) as wal:
             return Configuration.decode(wal.recovered[1].data)
 
-    assert last_entry_after_force(tmp_path / "old", replace(first, version=V0_1)).version == V0_1
     assert last_entry_after_force(tmp_path / "held", replace(first, is_held=True)).is_held
-    with pytest.raises(NewerVersion):
+    with pytest.raises(UnsupportedVersion):
         last_entry_after_force(tmp_path / "newer", replace(first, version=NEWEST + 1))
 
 

@@ -25,8 +25,6 @@ from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from protocol.v2 import V2Read, encode_v2_read
-from protocol.versions import NEWEST, V0_2
-from raft.configuration import Configuration
 from storage.engine.engine import SLICE_ROWS, Timings, sorted_in_slices
 from storage.hash import hash_kv_response_slices
 from storage.mvcc.records import LOG, LOG_END, WALKED_KEY
@@ -34,6 +32,7 @@ from storage.mvcc.sizes import SizesRequest
 from storage.mvcc.store import MvccStore
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.store_driver import inline_values
 
 TURN_US_MAX = 3000
 """Of the engine's work. One slice has 500 to 1,500; a turn that begins a read can also count keys."""
@@ -43,8 +42,8 @@ COLD_FACTOR = 50
 """So much longer it takes for what has to be read and decompressed."""
 IDENTITY = NodeIdentity(ClusterId(7), MemberId(1), "n1", StoreId(1), Incarnation(1), ())
 CONFIG = ClusterConfig(nodes=(NodeConfig(name="n1", client="127.0.0.1:1", peer="127.0.0.1:2", zmq="127.0.0.1:3"),))
-STORES = {"small values": (4000, 10, NEWEST), "pods": (400, 6000, NEWEST), "pods of 0.2": (400, 6000, V0_2)}
-"""The number of keys, of which each has two versions, the size of their values, and the cluster version."""
+STORES = {"small values": (4000, 10, False), "pods": (400, 6000, False), "pods without stubs": (400, 6000, True)}
+"""The number of keys, of which each has two versions, the size of their values, and whether those are in their rows."""
 ALL: dict[str, Any] = {"key": b"/", "range_end": b"0"}
 LEASE = 1
 
@@ -159,17 +158,15 @@ def _flat(kind: int, requests: Iterable[Any]) -> list[Any]:
 def images() -> dict[str, dict[str, bytes | None]]:
     """The files of each of `STORES`."""
     images = {}
-    for name, (keys, value_bytes, version) in STORES.items():
+    for name, (keys, value_bytes, is_inline) in STORES.items():
         applier = Applier(SimDisk(Random(1)))
-        voters = Configuration((IDENTITY.member,), version=version).encode()
-        applier.turn(
-            ApplyEntries(entries=(Entry(Term(1), Index(1), EntryKind.CONFIGURATION, voters),), commit=Index(1))
-        )
         applier.write(CommandKind.LEASE_GRANT, *[rpc.LeaseGrantRequest(ID=LEASE + n, TTL=60) for n in range(keys)])
         numbers = Random(1).sample(range(keys), keys)
         puts = [rpc.PutRequest(key=b"/%04d" % number, value=bytes(value_bytes), lease=LEASE) for number in numbers]
         applier.write(CommandKind.PUT, *puts, *puts)
         applier.finish()
+        if is_inline:
+            inline_values(applier.engine)
         applier.store.save_counts()
         applier.engine.flush()
         images[name] = applier.disk.files()

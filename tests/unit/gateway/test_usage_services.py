@@ -259,7 +259,7 @@ def test_du_of_many_children_reads_small_pages_reports_progress_and_lists_the_la
         tell(node.core, "applier", serve_reads(node.store, batch), node.now)
         assert node.rows_read < 2100
         reports += [decode(DiskUsage, message) for (message,) in node.core.streams.take(stream)[0]]
-    assert [report.total.keys for report in reports] == [0, 1999, 3999, 5001]
+    assert [report.total.keys for report in reports] == [0, 2000, 4000, 5001]
     last = reports[-1]
     assert [row.name for row in last.children] == ["n:" + "long" * 64, "n:2500:"]
     assert (last.other_children, last.others.keys, last.others.name) == (4999, 4999, OTHERS)

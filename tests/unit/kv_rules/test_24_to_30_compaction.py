@@ -110,13 +110,13 @@ def test_rule_24_new_compaction_extends_running_one(store: StoreDriver) -> None:
     assert revisions(store) == [7, 9]
 
 
-def test_rule_24_slice_contains_whole_txn(store: StoreDriver) -> None:
+def test_rule_24_slice_can_end_within_a_txn(store: StoreDriver) -> None:
     keys = [b"%03d" % number for number in range(50)]
     for _ in range(3):
         puts = [RequestOp(request_put=PutRequest(key=key)) for key in keys]
         store.one(TxnRequest(success=puts))
     store.compact(4)
-    assert store.finish_compaction(rows=7) == 3
+    assert store.finish_compaction(rows=7) >= 150 / 7
     assert revisions(store) == [4] * 50
 
 

@@ -434,14 +434,3 @@ def test_stale_leader_does_not_answer_update_without_change(members: Members) ->
     members.cluster.advance(5000)
     (answer,) = members.answers()
     assert answer.code in (ErrorCode.OK, ErrorCode.LEADER_CHANGED)
-
-
-def test_configuration_of_format_1_is_readable() -> None:
-    """A configuration of format 1 has no removed members."""
-    import msgpack
-
-    old = msgpack.packb((1, (1, 2), (), (), (), False, [(1, "a", ("u",), ("c",), 7), (2, "b", ("v",), (), 0)]))
-    configuration = Configuration.decode(old)
-    assert configuration.voters == (1, 2)
-    assert (configuration.members[MemberId(1)].store, configuration.members[MemberId(1)].auto_promote) == (7, False)
-    assert Configuration.decode(configuration.encode()) == configuration

@@ -12,16 +12,16 @@ from protocol.entries import GrantedLease, RemainingTtl
 from protocol.errors import Corruption, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Term
-from protocol.versions import V0_3
+from protocol.versions import OLDEST, ClusterVersion
 from storage.bbolt import PAGE_BYTES, BoltFile, BoltWriter, bytes_needed, fnv_1a
 from storage.engine.engine import Engine
 from storage.leases import lease_record
-from storage.mvcc.records import ATTACHMENT, ATTACHMENT_END, KV
+from storage.mvcc.records import ATTACHMENT, ATTACHMENT_END, KV, pack_cluster_version
 from storage.mvcc.store import MvccStore
-from storage.snapshot_file import RestoredStore, StoreBuilder, etcd_file
+from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import CLUSTER, MEMBER, StoreDriver, check_leases
+from testing.simulator.storage.store_driver import CLUSTER, MEMBER, StoreDriver, check_leases, inline_values
 
 
 def fresh_engine() -> SimEngine:
@@ -117,7 +117,7 @@ steps = st.lists(
         st.tuples(st.just("put"), st.sampled_from((b"a", b"b", b"c\x00", b"d")), st.integers(0, 2)),
         st.tuples(st.just("delete"), st.sampled_from((b"a", b"b", b"c\x00", b"d")), st.booleans()),
         st.tuples(st.just("compact"), st.integers(1, 12), st.integers(0, 3)),
-        st.tuples(st.just("convert"), st.integers(1, 3), st.none()),
+        st.tuples(st.just("inline"), st.integers(1, 3), st.none()),
         st.tuples(st.just("revoke"), st.integers(1, 2), st.none()),
     ),
     max_size=25,
@@ -126,7 +126,7 @@ steps = st.lists(
 
 @given(steps)
 def test_restored_store_equals_exported_store(history: list[tuple[str, object, object]]) -> None:
-    """Hashes, ranges and leases are equal at every revision, also during a compaction or a conversion."""
+    """Hashes, ranges and leases are equal at every revision, also during a compaction, and with old rows."""
     store = StoreDriver(fresh_engine)
     for step, first, second in history:
         if step == "put":
@@ -137,9 +137,8 @@ def test_restored_store_equals_exported_store(history: list[tuple[str, object, o
             store.put(first, value, lease=lease)  # type: ignore[arg-type]
         elif step == "delete":
             store.delete(first, b"\x00" if second else b"")  # type: ignore[arg-type]
-        elif step == "convert":
-            store.raise_version(V0_3)
-            store.store.conversion.step(first)  # type: ignore[arg-type]
+        elif step == "inline":
+            inline_values(store.store.engine, first)  # type: ignore[arg-type]
         elif step == "revoke":
             store.revoke(first)  # type: ignore[arg-type]
         else:
@@ -247,6 +246,12 @@ def test_invalid_snapshot_is_refused() -> None:
     ):
         with pytest.raises(Corruption, match=word):
             restored(BoltFile(memoryview(bytes(write(buckets)))))
+
+
+def test_snapshot_of_an_unsupported_older_version_gives_the_oldest_and_keeps_the_hold() -> None:
+    saved = pack_cluster_version(ClusterVersion(OLDEST - 1, is_held=True))
+    file = BoltFile(memoryview(bytes(write({b"key": {}, b"cluster": {b"actdVersion": saved}}))))
+    assert cluster_version_in(file) == (OLDEST, True)
 
 
 def test_key_stays_if_its_lease_is_missing() -> None:

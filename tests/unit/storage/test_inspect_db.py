@@ -6,7 +6,6 @@ import pytest
 from typer.testing import CliRunner
 
 from config.cluster import StorageConfig
-from protocol.versions import V0_3
 from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
 from tools.inspect.__main__ import app
@@ -18,7 +17,6 @@ def data_dir(tmp_path: Path) -> Path:
     """A data directory with a small store, closed cleanly."""
     driver = StoreDriver(lambda: RocksEngine(tmp_path, "store", StorageConfig()))
     driver.put(b"alpha", b"one")
-    driver.raise_version(V0_3)
     driver.put(b"alpha", b"two" * 200)
     driver.put(b"beta", b"\x00\xff")
     driver.delete(b"beta")

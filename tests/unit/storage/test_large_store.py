@@ -58,18 +58,6 @@ def test_values_are_compressed_across_rows_and_readable_with_the_options_of_0_2(
         assert dict(db.items()) == rows
 
 
-def test_engine_is_behind_long_before_it_delays_writes(tmp_path: Path) -> None:
-    engine = RocksEngine(tmp_path, "store", StorageConfig())
-    engine._db.set_options({"disable_auto_compactions": "true"})
-    behind = []
-    for _ in range(16):
-        engine.write([(b"k", b"v")])
-        engine.flush()
-        behind.append(engine.is_behind())
-    engine.close()
-    assert behind == [False] * 15 + [True]
-
-
 def test_compactions_are_short_and_leave_a_thread_for_level_0(tmp_path: Path) -> None:
     """One thread that compacted 1.5 GB let level 0 fill, and RocksDB slowed down writes to 4 MB/s."""
     RocksEngine(tmp_path, "store", StorageConfig()).close()

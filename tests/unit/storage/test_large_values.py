@@ -1,6 +1,6 @@
-"""A large value is stored once, only reads that return it fetch it, and the conversion changes no answer."""
+"""A large value is stored once, only reads that return it fetch it, and old rows give the same answers."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from random import Random
 
 import msgpack
@@ -14,7 +14,6 @@ from protocol.errors import Corruption
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index
 from protocol.v2 import V2Read, encode_v2_read
-from protocol.versions import NEWEST, V0_2, V0_3, Version
 from storage.engine.engine import SLICE_BYTES
 from storage.hash import HashCheck, hash_check_slices
 from storage.mvcc.history import ranges_of, read_history
@@ -25,9 +24,10 @@ from storage.mvcc.status import StatusFields
 from storage.mvcc.values import value_key
 from storage.snapshot_file import etcd_buckets
 from storage.v2.history import read_events
+from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import StoreDriver, finish_read
+from testing.simulator.storage.store_driver import StoreDriver, finish_read, inline_values
 
 KEYS = 5
 VALUE_BYTES = SLICE_BYTES
@@ -52,11 +52,10 @@ class CountingEngine(SimEngine):
         return pair
 
 
-def filled(version: Version, value_bytes: int = VALUE_BYTES) -> tuple[StoreDriver, CountingEngine]:
+def filled(value_bytes: int = VALUE_BYTES) -> tuple[StoreDriver, CountingEngine]:
     """Return a store in which each key has two large versions, and the first key is deleted."""
     engine = CountingEngine(SimDisk(Random(1)), "store")
     driver = StoreDriver(lambda: engine)
-    driver.raise_version(version)
     driver.grant(7)
     values = [bytes([99 - number]) * value_bytes for number in range(2 * KEYS)]
     driver.do(*(rpc.PutRequest(key=b"/%d" % (n % KEYS), value=v, lease=n % 2 * 7) for n, v in enumerate(values)))
@@ -107,14 +106,13 @@ def read(driver: StoreDriver, kind: ReadKind, body: bytes) -> bytes:
     return response
 
 
-def checked(driver: StoreDriver, between_slices: Callable[[], object] = lambda: None) -> int:
+def checked(driver: StoreDriver) -> int:
     """Return the result of a hash check of the whole store."""
     revision = driver.store.revision
     slices = hash_check_slices(driver.store.engine, HashCheck(Index(1), 1, revision, revision, -1))
     try:
         while True:
             next(slices)
-            between_slices()
     except StopIteration as stop:
         return int(stop.value)
 
@@ -134,7 +132,7 @@ def answers(driver: StoreDriver) -> list[object]:
 
 
 def test_replaced_pair_is_found_whichever_of_the_two_values_is_large() -> None:
-    driver, engine = filled(NEWEST)
+    driver, engine = filled()
     values = [b"small", b"1" * 600, b"2" * 600, b"small again"]
     for value in values:
         driver.put(b"k", value)
@@ -143,17 +141,15 @@ def test_replaced_pair_is_found_whichever_of_the_two_values_is_large() -> None:
     assert [rpc.PutResponse.FromString(pair).prev_kv.value for pair in found.previous] == values[:-1]
 
 
-@pytest.mark.parametrize(("version", "copies_of_live"), [(V0_2, 2), (V0_3, 1)])
-def test_live_value_is_stored_once_from_cluster_version_0_3_on(version: Version, copies_of_live: int) -> None:
-    driver, engine = filled(version)
-    assert driver.store.converting == (version == V0_3)
+def test_live_value_is_stored_once() -> None:
+    driver, engine = filled()
     driver.compact(driver.store.revision)
     driver.finish_compaction()
-    assert sum(len(row) for _, row in engine.scan(b"", b"\xff")) // VALUE_BYTES == (KEYS - 1) * copies_of_live
+    assert sum(len(row) for _, row in engine.scan(b"", b"\xff")) // VALUE_BYTES == KEYS - 1
 
 
 def test_keys_counts_compares_sizes_writes_and_compaction_read_no_value() -> None:
-    driver, engine = filled(V0_3)
+    driver, engine = filled()
     driver.check = lambda: None  # type: ignore[method-assign]
     for name, each in WITHOUT_VALUES.items():
         read(driver, *each)
@@ -167,7 +163,7 @@ def test_keys_counts_compares_sizes_writes_and_compaction_read_no_value() -> Non
 
 @pytest.mark.parametrize("name", WITH_VALUES)
 def test_fetched_value_counts_for_its_slice(name: str) -> None:
-    driver, engine = filled(V0_3)
+    driver, engine = filled()
     job = begin(driver, *WITH_VALUES[name])
     assert isinstance(job, ReadJob)
     for _ in job.slices:
@@ -176,42 +172,25 @@ def test_fetched_value_counts_for_its_slice(name: str) -> None:
     assert engine.values_read <= 2
 
 
-def test_every_state_of_the_conversion_gives_the_same_answers() -> None:
-    driver, _ = filled(V0_2, 600)
-    driver.raise_version(V0_3)
-    wanted = answers(driver)
-    steps = 0
-    while driver.store.converting:
-        driver.store.conversion.step(1)
-        steps += 1
-        driver.restart(crash=True)  # opens the same engine again
-        assert answers(driver) == wanted
-    assert steps > 2 * KEYS
-
-
-def test_conversion_waits_while_the_engine_is_behind() -> None:
-    driver, engine = filled(V0_2, 600)
-    driver.raise_version(V0_3)
-    conversion = driver.store.conversion
-    conversion.step(3)
-    left = conversion.revisions_left
-    assert 0 < left <= 2 * KEYS
-    engine.is_behind = lambda: True  # type: ignore[method-assign]
-    conversion.step(3)
-    assert conversion.revisions_left == left
-
-
-def test_hash_check_accepts_rows_that_are_converted_while_it_runs() -> None:
-    driver, _ = filled(V0_2)
-    wanted = checked(driver)
-    driver.raise_version(V0_3)
-    conversion = driver.store.conversion
-    assert checked(driver, lambda: None if conversion.is_complete else conversion.step(1 << 20)) == wanted
+@pytest.mark.parametrize("first", [0, KEYS + 3], ids=["all", "newer"])
+def test_large_values_in_their_rows_give_the_same_answers_and_are_compacted(first: int) -> None:
+    """Release 0.3.0 has replaced those of earlier releases by stubs, oldest first, and may not have finished."""
+    (old, engine), (new, _) = filled(600), filled(600)
+    inline_values(engine, first)
+    assert len(list(engine.scan_keys(VALUE, VALUE_END))) == max(0, first - 2)
+    assert answers(old) == answers(new)
+    for driver in (old, new):
+        driver.do(*(rpc.PutRequest(key=b"/%d" % number, value=bytes(600)) for number in range(KEYS)))
+    assert answers(old) == answers(new)
+    for driver in (old, new):
+        driver.compact(driver.store.revision)
+        driver.finish_compaction()
+    assert compared_rows(engine) == compared_rows(new.store.engine)
 
 
 @pytest.mark.parametrize("row_key", [KV + b"/1", log_key(3, 0), value_key(log_key(3, 0))])
 def test_hash_check_finds_a_stub_that_differs_from_its_record(row_key: bytes) -> None:
-    driver, engine = filled(V0_3, 600)
+    driver, engine = filled(600)
     row = bytearray(engine.get(row_key) or b"")
     row[-STUB_TAIL_BYTES + 6] ^= 1
     engine.write([(row_key, bytes(row))])
@@ -219,7 +198,7 @@ def test_hash_check_finds_a_stub_that_differs_from_its_record(row_key: bytes) ->
 
 
 def test_missing_value_is_corruption() -> None:
-    driver, engine = filled(V0_3, 600)
+    driver, engine = filled(600)
     engine.write([(key, None) for key in engine.scan_keys(VALUE, VALUE_END)])
     with pytest.raises(Corruption, match=r"the value of revision 8\.0 is missing"):
         driver.range(b"/1")

@@ -21,7 +21,7 @@ from storage.mvcc.reads import ReadJob, begin_read
 from storage.mvcc.status import StatusFields
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import StoreDriver
+from testing.simulator.storage.store_driver import StoreDriver, inline_values
 
 KEYS = 60
 VALUE = bytes(200_000)
@@ -110,6 +110,7 @@ def test_slice_of_large_values_is_short(name: str, key: bytes) -> None:
     driver = StoreDriver(lambda: engine)
     for number in range(KEYS):
         driver.put(key % number, VALUE)
+    inline_values(engine)  # the worst case: a scan cannot skip the value in an old row
     slices = SCANS[name](driver)
     engine.scanned_bytes = 0
     marks = [0, *(engine.scanned_bytes for _ in slices), engine.scanned_bytes]

@@ -11,7 +11,7 @@ from protocol.errors import ClientError
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import LeaseId
 from protocol.v2 import V2Action, V2Command, encode_v2_command
-from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY
+from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY, unpack_state
 from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, revision_at, stamp_of
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -33,7 +33,8 @@ def at(driver: StoreDriver, unix_ms: int) -> int | None:
 def test_revisions_have_the_time_of_their_entry_and_their_own_author() -> None:
     driver = new_driver()
     driver.put(b"old")
-    assert driver.store.engine.get(STATE_KEY)[:2] == b"\0\2", "release 0.2 can still read it"
+    state = driver.store.engine.get(STATE_KEY)
+    assert unpack_state(b"\0\2" + state[2:-8]) == driver.store.state(), "format 2, without a time, is still read"
     driver.unix_ms = 1000
     driver.do_as(Identity("ann", 1), PutRequest(key=b"a"), PutRequest(key=b"", value=b"refused"), PutRequest(key=b"b"))
     driver.unix_ms = 2000

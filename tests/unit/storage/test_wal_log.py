@@ -7,7 +7,7 @@ import google_crc32c
 import pytest
 
 from protocol.entries import Entry, HardState, LogMark
-from protocol.errors import Corruption, NewerVersion, StartRefused
+from protocol.errors import Corruption, StartRefused, UnsupportedVersion
 from protocol.types import Index, MemberId, Term
 from storage.wal.end import END_FILE
 from storage.wal.format import begins_segment
@@ -254,7 +254,7 @@ def test_segment_of_a_later_format_is_recognised_and_not_taken_for_damage() -> N
     assert begins_segment(bytes(data))
     assert not begins_segment(bytes(data[:1]) + bytes(63))
     replace(disk, last(disk), bytes(data))
-    with pytest.raises(NewerVersion, match="wal/ has format 77"):
+    with pytest.raises(UnsupportedVersion, match="wal/ has format 77"):
         reopen(disk)
 
 
