@@ -15,6 +15,7 @@ into 20 minutes, and `--minutes 0` only shows the record. To run some parts only
 import json
 import math
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -45,7 +46,14 @@ STATIC: Final[tuple[Part, ...]] = (
 KUBERNETES: Final = ("tests/interop/test_kubernetes.py", "tests/interop/test_kubernetes_repair.py")
 INTEGRATIONS: Final = "tests/interop/test_integrations.py"
 UPGRADES: Final = "tests/chaos/test_upgrades.py"
+CHAOS_SEED: Final = random.randrange(1, 1 << 31)
 WITH_PROCESSES: Final = "processes and not chaos and not long"
+
+
+def chaos(scenario: str, *options: str) -> list[str]:
+    return ["tools.chaos", f"--scenario={scenario}", f"--seed={CHAOS_SEED}", f"--report=build/{scenario}", *options]
+
+
 FULL: Final[tuple[Part, ...]] = (
     ("tests", ["pytest", "-n", "auto", "-q"]),
     ("newest Python", ["tools.newest_python"]),
@@ -75,11 +83,16 @@ FULL: Final[tuple[Part, ...]] = (
         (f"small limits, all, {mode}", ["tools.simulate", "--small-limits=all", f"--{mode}", "--seeds", "0..200"])
         for mode in ("bursts", "watches", "leases", "v2", "members")
     ),
-    ("small limits, processes, bytes", ["tools.random_requests", "--small-limits=bytes", "--minutes", "5"]),
-    ("small limits, processes, all", ["tools.random_requests", "--small-limits=all", "--minutes", "3"]),
+    *(
+        (f"small limits, {scale}, processes, {scenario}", chaos(scenario, f"--small-limits={scale}", "--rounds=2"))
+        for scale in ("bytes", "all")
+        for scenario in ("survival", "bursts")
+    ),
     ("fuzzing, a minute for each target", ["tools.fuzz", "--seconds", "60"]),
     ("300 rounds against etcd", ["pytest", "-q", "tests/interop/test_kv_against_etcd.py", "--etcd-rounds=300"]),
-    ("random requests, half an hour", ["tools.random_requests", "--minutes", "30"]),
+    ("random requests against etcd, 10 minutes", ["tools.random_requests", "--minutes", "10"]),
+    ("survival, 10 minutes", chaos("survival", "--rounds=10")),
+    ("bursts, 10 minutes", chaos("bursts", "--rounds=10")),
     ("benchmark, one round", ["tools.bench.compare_servers", "--rounds", "1", "--scale", "0.1"]),
 )
 TESTS_OF_ALL_FILES: Final = (
