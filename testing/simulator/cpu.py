@@ -8,6 +8,8 @@ Invariant: a cost depends only on counts and sizes, so a seed gives the same run
 from collections.abc import Callable
 from typing import Final
 
+from storage.mvcc.records import META
+
 MESSAGE_US: Final = 5
 """To decode and handle a message of another actor."""
 REQUEST_US: Final = 25
@@ -30,13 +32,15 @@ SLOW_MEMBER_FACTOR: Final = 10
 class Cpu:
     """Adds up the work of the turn or background job that runs on a machine. Each of them has a core of its own."""
 
-    __slots__ = ("_factor", "_work_us", "_world_us", "factor", "store_factor")
+    __slots__ = ("_factor", "_work_us", "_world_us", "factor", "has_written", "store_factor")
 
     def __init__(self, world_us: Callable[[], int]) -> None:
         self.factor = 1
         """All work on this machine takes so many times as long."""
         self.store_factor = 1
-        """The work of the store takes so many times as long again, as if its rows were not in memory."""
+        """Rows take so many times as long again, as if they were not in memory. The store's own state always is."""
+        self.has_written = False
+        """Whether the store was written since `begin`."""
         self._world_us = world_us
         self._factor = 1
         self._work_us = 0.0
@@ -44,13 +48,15 @@ class Cpu:
     def begin(self, factor: int = 1) -> None:
         """Begin a turn or a job that is slowed down by `factor`, or by that of the machine if it is larger."""
         self._factor = max(factor, self.factor)
+        self.has_written = False
         self._work_us = 0.0
 
     def charge(self, cost_us: float, size_bytes: int = 0) -> None:
         self._work_us += cost_us + size_bytes * BYTE_US
 
-    def charge_store(self, cost_us: float, size_bytes: int = 0) -> None:
-        self._work_us += (cost_us + size_bytes * ROW_BYTE_US) * self.store_factor
+    def charge_row(self, cost_us: float, key: bytes, value: bytes | None = None) -> None:
+        cost_us += (len(key) + len(value) if value else len(key)) * ROW_BYTE_US
+        self._work_us += cost_us if self.store_factor == 1 or key.startswith(META) else cost_us * self.store_factor
 
     @property
     def spent_us(self) -> int:
@@ -65,5 +71,6 @@ class Cpu:
 def timeless_cpu() -> Cpu:
     """Return a processor whose clock never advances, for a store that belongs to no simulated machine."""
     cpu = Cpu(lambda: 0)
-    cpu.store_factor = 0
+    cpu.factor = 0
+    cpu.begin(0)
     return cpu

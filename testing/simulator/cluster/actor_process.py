@@ -45,7 +45,7 @@ EFFECTS_PER_TURN_MAX: Final = 20_000
 
 
 IDLE_WAKES_MAX: Final = 300
-"""An actor that wakes this many times in a row without a message or an effect has a deadline in the past."""
+"""An actor that wakes this many times in a row without a message, an effect or a write has a deadline in the past."""
 
 
 class MailboxItem(NamedTuple):
@@ -269,7 +269,8 @@ class Process:
     def _turn(self) -> None:
         self.turns += 1
         effects = self._run_actor(self._handle_all)
-        if effects or (self.name == "applier" and self._actor_factory.is_reading(self.actor)):
+        has_worked = bool(effects) or self.node.cpu.has_written  # the slices of a compaction have no effects
+        if has_worked or (self.name == "applier" and self._actor_factory.is_reading(self.actor)):
             self._idle_wakes = 0
         if self.alive:
             self._release_effects(effects)

@@ -30,7 +30,8 @@ class SimEngine:
         """`on_read` gets the key of each row that `get` or `scan` reads, and can raise. `cpu` is charged the work."""
         cpu = cpu or timeless_cpu()
         self._on_read = on_read
-        self._charge = cpu.charge_store
+        self._cpu = cpu
+        self._charge = cpu.charge_row
         self.timings = Timings(cpu.clock)
         self.on_progress: ProgressCallback = no_report
         self._disk = disk
@@ -51,7 +52,7 @@ class SimEngine:
         assert not self._closed, "the engine is closed"
         self._on_read(key)
         value = self._values.get(key)
-        self._charge(ROW_LOOKUP_US, len(value) if value else 0)
+        self._charge(ROW_LOOKUP_US, key, value)
         return value
 
     def classify_error(self, error: Exception) -> Exception:
@@ -64,14 +65,14 @@ class SimEngine:
         keys = self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)]
         if reverse:
             keys.reverse()
-        self._charge(ROW_LOOKUP_US)
+        self._cpu.charge(ROW_LOOKUP_US)
         scan = _Scan(keys, self._values, self.on_progress, self._on_read, self._charge)
         self._scans.add(scan)
         return scan
 
     def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         assert not self._closed, "the engine is closed"
-        self._charge(ROW_LOOKUP_US)
+        self._cpu.charge(ROW_LOOKUP_US)
         return self._reported(self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)])
 
     def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
@@ -82,7 +83,7 @@ class SimEngine:
         def first_from(key: bytes) -> tuple[bytes, bytes] | None:
             place = bisect_left(pairs, (key, b""))
             pair = pairs[place] if place < len(pairs) else None
-            self._charge(ROW_LOOKUP_US, len(pair[1]) if pair else 0)
+            self._charge(ROW_LOOKUP_US, key, pair[1] if pair else None)
             return pair
 
         return first_from
@@ -92,13 +93,14 @@ class SimEngine:
         assert not self._closed, "the engine is closed"
         self._pin_scans()
         self._writes += 1
+        self._cpu.has_written = True
         for key, value in changes:
             if value is None:
-                self._charge(ROW_DELETE_US, len(key))
+                self._charge(ROW_DELETE_US, key)
                 if self._values.pop(key, None) is not None:
                     del self._keys[bisect_left(self._keys, key)]
             else:
-                self._charge(ROW_PUT_US, len(key) + len(value))
+                self._charge(ROW_PUT_US, key, value)
                 if key not in self._values:
                     insort(self._keys, key)
                 self._values[key] = value
@@ -147,7 +149,7 @@ class SimEngine:
         for position, key in enumerate(keys):
             if position % PROGRESS_ROWS == 0:
                 self.on_progress()
-            self._charge(ROW_SCAN_US, len(key))
+            self._charge(ROW_SCAN_US, key)
             yield key
 
     def _pin_scans(self) -> None:
@@ -185,7 +187,7 @@ class _Scan:
         values: dict[bytes, bytes],
         on_progress: ProgressCallback,
         on_read: Callable[[bytes], None],
-        charge: Callable[[float, int], None],
+        charge: Callable[[float, bytes, bytes], None],
     ) -> None:
         self._charge = charge
         self._on_progress = on_progress
@@ -206,7 +208,7 @@ class _Scan:
         self._on_read(key)
         self._position += 1
         value = self._values[key]
-        self._charge(ROW_SCAN_US, len(value))
+        self._charge(ROW_SCAN_US, key, value)
         return key, value
 
     def pin(self) -> None:
