@@ -77,6 +77,7 @@ FULL: Final[tuple[Part, ...]] = (
         (f"{mode}, 300 seeds", ["tools.simulate", f"--{mode}", "--seeds", "0..300", "--jobs", "2"])
         for mode in ("leases", "watches", "auth")
     ),
+    ("overload, 60 seeds", ["tools.simulate", "--overload", "--seeds", "0..59", "--jobs", "2"]),
     ("v2 clients, 300 seeds", ["tools.simulate", "--v2", "--seeds", "0..300", "--jobs", "2"]),
     ("small limits, bytes", ["tools.simulate", "--small-limits=bytes", "--bursts", "--seeds", "0..600", "--jobs", "2"]),
     *(

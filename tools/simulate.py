@@ -8,6 +8,8 @@ import sys
 from testing import small_limits
 from tools.compile import import_compiled
 
+if __name__ == "__main__" and "--overload" in sys.argv and small_limits.FLAG not in " ".join(sys.argv):
+    sys.argv.insert(1, f"{small_limits.FLAG}=bytes")
 if __name__ == "__main__" and not small_limits.use(sys.argv):
     import_compiled.use()
 
@@ -15,6 +17,7 @@ import gc
 import math
 import os
 import queue
+import statistics
 import subprocess
 import threading
 import time
@@ -41,6 +44,7 @@ from testing.simulator.runs.leases import run_lease_seed
 from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.minimize import minimize as shrink
 from testing.simulator.runs.options import Options
+from testing.simulator.runs.overload import run_overload_seed
 from testing.simulator.runs.phases import run_seed
 from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.runs.report import Report
@@ -64,9 +68,10 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "spares": run_spare_seed,
     "repair": run_repair_seed,
     "backup": run_backup_seed,
+    "overload": run_overload_seed,
 }
 """Workloads for whole nodes other than keys, by option name."""
-_FAULTS_HELP: Final = f"Kinds: {', '.join(FAULT_KINDS)}."
+_FAULTS_HELP: Final = f"Active kinds of faults, separated by commas, or none. Kinds: {', '.join(FAULT_KINDS)}."
 
 app = Command("simulate")
 
@@ -80,9 +85,7 @@ def main(
     nodes: Annotated[int | None, typer.Option(help="Number of nodes; default: chosen by the seed.")] = None,
     clients: Annotated[int | None, typer.Option(help="Maximum number of clients; default: chosen by the seed.")] = None,
     ticks: Annotated[int, typer.Option(help="Length of the fault phase in tenths of an election timeout.")] = TICKS,
-    faults: Annotated[
-        str, typer.Option(help=f"Active kinds of faults, separated by commas, or none. {_FAULTS_HELP}")
-    ] = "",
+    faults: Annotated[str, typer.Option(help=_FAULTS_HELP)] = "",
     extreme_settings: Annotated[str, typer.Option(help="Names of settings, separated by commas, or none.")] = "",
     core: Annotated[bool, typer.Option(help="Simulate only the raft core, with membership changes.")] = False,
     member_requests: Annotated[bool, typer.Option(help="As --core, with changes that clients request.")] = False,
@@ -96,6 +99,7 @@ def main(
     spares: Annotated[bool, typer.Option(help="Spares replace voters that are cut off.")] = False,
     repair: Annotated[bool, typer.Option(help="Files are damaged, and members repair themselves.")] = False,
     backup: Annotated[bool, typer.Option(help="The leader writes a backup, and every moment is restored.")] = False,
+    overload: Annotated[bool, typer.Option(help="Clients offer 1 to 10 times the capacity.")] = False,
     _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
     minimize: Annotated[bool, typer.Option(help="Reduce the first failing run to a smaller one.")] = False,
     status: Annotated[bool, typer.Option(help="Print one line per event (only with --seed).")] = False,
@@ -122,6 +126,7 @@ def main(
         spares=spares,
         repair=repair,
         backup=backup,
+        overload=overload,
         nodes=nodes,
         clients=clients,
         ticks=ticks,
@@ -137,8 +142,7 @@ def main(
     if seed is not None:
         reports = [_run_one(console, seed, options, print if status else None, record)]
     else:
-        until = math.inf if seconds is None else time.monotonic() + seconds
-        reports = _run_range(console, _parse_range(seeds or ""), options, jobs, until)
+        reports = _run_range(console, _parse_range(seeds or ""), options, jobs, seconds)
     _print_summary(console, reports, time.perf_counter() - began)
     _exit_if_failed(console, reports, options, minimize=minimize)
 
@@ -166,8 +170,8 @@ def _check_seeds(seed: int | None, seeds: str | None, *, is_recorded: bool, can_
 
 
 def _check_mode(options: Options, *, minimize: bool) -> None:
-    if minimize and options.core:
-        raise typer.BadParameter("--minimize does not support --core")
+    if minimize and (options.core or options.overload):
+        raise typer.BadParameter("--minimize supports neither --core nor --overload")
     if sum(getattr(options, mode) for mode in ("core", *MODES)) > 1:
         raise typer.BadParameter(f"--core (or --member-requests), --{', --'.join(MODES)} are modes: use only one")
 
@@ -190,11 +194,12 @@ def _parse_range(text: str) -> range:
     return range(int(first), int(last) + 1)
 
 
-def _run_range(console: Console, seeds: range, options: Options, jobs: int, until: float) -> list[Report]:
+def _run_range(console: Console, seeds: range, options: Options, jobs: int, seconds: float | None) -> list[Report]:
     """Run a range of seeds in several processes with a progress bar. Return the reports in the order of the seeds.
 
-    No seed starts after the monotonic clock has passed `until`.
+    No seed starts after `seconds`.
     """
+    until = math.inf if seconds is None else time.monotonic() + seconds
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     todo: queue.SimpleQueue[int] = queue.SimpleQueue()
     done: queue.SimpleQueue[Report | BaseException | None] = queue.SimpleQueue()
@@ -336,6 +341,36 @@ def _print_summary(console: Console, reports: list[Report], took_s: float) -> No
     injected = {kind: count for kind, count in counts.items() if kind.startswith("fault_")}
     _print_counts(console, f"{sum(injected.values())} faults", injected)
     _print_counts(console, "events", {kind: count for kind, count in counts.items() if kind not in injected})
+    _print_overload(console, reports)
+
+
+def _print_overload(console: Console, reports: list[Report]) -> None:
+    """Print the stages of each workload, with the mean of its seeds or for turns and backlogs the worst."""
+    for workload in sorted({report.workload for report in reports if report.stages}):
+        runs = [report for report in reports if report.workload == workload and report.stages]
+        capacity = statistics.mean(report.capacity_per_s for report in runs)
+        backlogs = list(runs[0].stages[0].backlogs_s)
+        table = Table(box=None, padding=(0, 0, 0, 1))
+        for heading in ("load", "goodput", "refused", "late", "median", "turn", "open", *backlogs):
+            table.add_column(heading, justify="right")
+        for stages in zip(*(report.stages for report in runs), strict=True):
+            rates = zip(*((each.goodput_per_s, each.refused_per_s, each.late_per_s) for each in stages), strict=True)
+            medians_ms = [each.median_ms for each in stages if each.median_ms is not None]
+            table.add_row(
+                f"{stages[0].load}x",
+                *(f"{statistics.mean(per_s) / capacity:.0%}" for per_s in rates),
+                f"{statistics.mean(medians_ms):.0f} ms" if medians_ms else "-",
+                f"{max(each.longest_turn_ms for each in stages) / 1000:.2f} s",
+                f"{max(each.open_calls for each in stages)}",
+                *(f"{max(each.backlogs_s[who] for each in stages):.1f} s" for who in backlogs),
+            )
+        console.print(f"[bold]{workload}[/]: {len(runs)} seeds, capacity of {capacity:.0f} writes/s = 100%")
+        console.print(table)
+        for rule in sorted({rule for report in runs for rule in report.known_failures}):
+            seeds = [report for report in runs if rule in report.known_failures]
+            example = f"seed {seeds[0].seed}: {seeds[0].known_failures[rule]}"
+            text = f"known failure in {len(seeds)} of {len(runs)} seeds: {rule} ({example})"
+            console.print(text, style="yellow", markup=False, soft_wrap=True)
 
 
 def _print_counts(console: Console, title: str, counts: dict[str, int]) -> None:

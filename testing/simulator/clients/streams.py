@@ -105,8 +105,11 @@ class StreamClient(ABC):
     def _run_after(self, delay_us: int, run: Any, *arguments: Any) -> None:
         self._world.at(self._world.now_us + 1 + delay_us, run, *arguments)
 
+    def _choose_node(self) -> SimNode:
+        return self._rng.choice(self._world.nodes)
+
     def _open(self) -> None:
-        node = self._rng.choice(self._world.nodes)
+        node = self._choose_node()
         process = node.processes.get("gateway")
         if process is None or not process.alive:
             self._run_after(self._rng.randrange(20_000, 200_000), self._open)

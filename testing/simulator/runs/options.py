@@ -38,6 +38,9 @@ class Options:
     """Files are damaged, and members repair themselves (`testing.simulator.runs.repair`)."""
     backup: bool = False
     """The leader writes a backup into a bucket with faults (`testing.simulator.runs.backup`)."""
+    overload: bool = False
+    """Clients offer up to ten times the capacity (`testing.simulator.runs.overload`). Of the other options only
+    `nodes`, `faults` and `config` apply then."""
     on_world: Callable[[Any], None] | None = None
     """Gets the world before its nodes start, so that one mode can add to another."""
     nodes: int | None = None

@@ -4,12 +4,31 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from testing.simulator.cluster.settings import describe_config, draw_extreme_settings
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.options import Options
+
+
+class Stage(NamedTuple):
+    """What a cluster has done under one rate of writes. Rates count attempts, by the time of their answer."""
+
+    load: int
+    """The offered writes without their retries, in multiples of the capacity."""
+    goodput_per_s: float
+    """Writes that have succeeded before their deadline."""
+    refused_per_s: float
+    late_per_s: float
+    """Writes that have failed otherwise, or have succeeded too late."""
+    median_ms: float | None
+    """The latency of the goodput, if there is any."""
+    longest_turn_ms: float
+    open_calls: int
+    backlogs_s: dict[str, float]
+    """At the end of the stage: the age of the oldest work that is not done, by who has to do it."""
 
 
 @dataclass
@@ -38,6 +57,12 @@ class Report:
     """Processor time of the run; not part of the digest."""
     failure: SimulationFailed | None = None
     last_events: list[str] = field(default_factory=list)
+    workload: str = ""
+    """With the next three fields: the results of a run under overload."""
+    capacity_per_s: float = 0.0
+    stages: list[Stage] = field(default_factory=list)
+    known_failures: dict[str, str] = field(default_factory=dict)
+    """By rule: violations that the product is known to have, and that do not fail the run."""
 
     def to_json(self) -> str:
         fields = dict(self.__dict__)
@@ -49,6 +74,7 @@ class Report:
         fields = json.loads(line)
         if fields["failure"] is not None:
             fields["failure"] = SimulationFailed(*fields["failure"])
+        fields["stages"] = [Stage(*stage) for stage in fields["stages"]]
         return cls(**fields)
 
 
