@@ -48,7 +48,7 @@ RANDOM_SEEDS_FROM = os.environ.setdefault("ACTD_RANDOM_SEEDS_FROM", str(random.r
 
 def pytest_report_header() -> str:
     """Return the header line with the simulator's random seeds."""
-    return f"simulator: 40 random seeds from {RANDOM_SEEDS_FROM} (set ACTD_RANDOM_SEEDS_FROM to repeat them)"
+    return f"simulator: random seeds from {RANDOM_SEEDS_FROM} (set ACTD_RANDOM_SEEDS_FROM to repeat them)"
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -96,6 +96,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="run slow tests in spite of --quick, and print the slowest")
     parser.addoption("--etcd-rounds", type=int, default=10, help="rounds of random requests to etcd and actd")
     parser.addoption("--etcd-first-round", type=int, default=0, help="the first round, to repeat a failure")
+    parser.addoption("--first-seed", type=int, default=0, help="where the tests of the simulator begin their seeds")
     parser.addoption("--link-sockets", choices=("direct", "pyzmq"), help="links.sockets of the tests' cluster files")
 
 

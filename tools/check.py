@@ -46,12 +46,13 @@ STATIC: Final[tuple[Part, ...]] = (
 KUBERNETES: Final = ("tests/interop/test_kubernetes.py", "tests/interop/test_kubernetes_repair.py")
 INTEGRATIONS: Final = "tests/interop/test_integrations.py"
 UPGRADES: Final = "tests/chaos/test_upgrades.py"
-CHAOS_SEED: Final = random.randrange(1, 1 << 31)
+SEED: Final = random.randrange(1, 1 << 31)
+"""For the parts that try something new in each run."""
 WITH_PROCESSES: Final = "processes and not chaos and not long"
 
 
 def chaos(scenario: str, *options: str) -> list[str]:
-    return ["tools.chaos", f"--scenario={scenario}", f"--seed={CHAOS_SEED}", f"--report=build/{scenario}", *options]
+    return ["tools.chaos", f"--scenario={scenario}", f"--seed={SEED}", f"--report=build/{scenario}", *options]
 
 
 FULL: Final[tuple[Part, ...]] = (
@@ -66,6 +67,7 @@ FULL: Final[tuple[Part, ...]] = (
     ("upgrades", ["pytest", "-m", "long", "-q", UPGRADES]),
     ("integrations", ["pytest", "-m", "long", "-q", INTEGRATIONS]),
     ("kubernetes", ["pytest", "-m", "long", "-q", *KUBERNETES]),
+    ("simulator's tests, other seeds", ["pytest", "-n", "auto", "-q", "tests/simulation", f"--first-seed={SEED}"]),
     ("simulator, 2,000 seeds", ["tools.simulate", "--seeds", "0..2000", "--jobs", "2"]),
     ("memberships, 2,000 seeds", ["tools.simulate", "--core", "--seeds", "0..2000", "--jobs", "2"]),
     ("members by the API, 300 seeds", ["tools.simulate", "--members", "--seeds", "0..300", "--jobs", "2"]),

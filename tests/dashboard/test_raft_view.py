@@ -124,7 +124,8 @@ def test_killed_members_can_be_started_after_a_reload(page: Page, tmp_path: Path
 def choose_recording(page: Page, directory: Path, seed: int) -> Path:
     """Record a run of the simulator, open it in the page, and return its file."""
     file = directory / f"{seed}.trace"
-    subprocess.run([sys.executable, "-m", "tools.simulate", f"--seed={seed}", "--record", file], cwd=ROOT, check=True)
+    options = (f"--seed={seed}", "--nodes=3", "--faults=none", "--extreme-settings=none", f"--record={file}")
+    subprocess.run([sys.executable, "-m", "tools.simulate", *options], cwd=ROOT, check=True)
     chooser = page.call("Runtime.evaluate", expression="document.querySelector('[type=file]')")["result"]["objectId"]
     page.call("DOM.setFileInputFiles", files=[str(file)], objectId=chooser)
     page.wait_for_text(f"Seed {seed}", ".source")

@@ -1,4 +1,4 @@
-"""Plant bugs into the production code, and search for a seed that detects each.
+"""Plant bugs into the production code, each with the runs in which it is searched.
 
 A bug is a subclass or a patch that lasts as long as one test. Invariant: a bug is detected by one of its listed rules,
 and the seed that detects it passes without the bug.
@@ -10,9 +10,11 @@ from typing import NamedTuple, Protocol
 
 import pytest
 
+from testing.simulator.clients.client import SimClient
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS, NetworkFaults
 from testing.simulator.cluster.settings import draw_config
+from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.raft_core.random_schedule import RandomSchedule
 from testing.simulator.raft_core.run import run_core_seed
@@ -35,6 +37,16 @@ class Setting(Protocol):
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report: ...
 
 
+def with_busy_clients(client: type[SimClient] = SimClient) -> Callable[[World], None]:
+    """Return an `on_world` that adds clients with 60 calls in an election timeout, for a bug with a short window."""
+
+    def add(world: World) -> None:
+        world.think_us = world.config.raft.election_timeout_ms * 100
+        world.clients += [client(world, number, world.rng(f"client:{number}")) for number in range(20, 26)]
+
+    return add
+
+
 @dataclass(frozen=True)
 class Nodes:
     """Whole nodes with the given faults, or with `options`."""
@@ -47,6 +59,7 @@ class Nodes:
     """Values of the section `raft` that are not the defaults."""
     size: int = 3
     options: Options | None = None
+    on_world: Callable[[World], None] | None = None
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         options = self.options or self._options()
@@ -59,7 +72,7 @@ class Nodes:
         config = draw_config(0, self.size, frozenset())
         config = config.model_copy(update={"raft": config.raft.model_copy(update=self.raft)})
         fault_plan = replace(FaultPlan(self.network, dict(self.rates)), **self.conditions)  # type: ignore[arg-type]
-        return Options(config=config, fault_plan=fault_plan, ticks=TICKS)
+        return Options(config=config, fault_plan=fault_plan, ticks=TICKS, on_world=self.on_world)
 
 
 @dataclass(frozen=True)
@@ -110,51 +123,17 @@ class PlantedBug(NamedTuple):
     setting: Setting
     rules: frozenset[str]
     """The rules that may detect it."""
-    within: int
-    """The maximum number of seeds until it is detected."""
-    first: int = 1
 
 
 PLANTED_BUGS: list[PlantedBug] = []
 
 
-def planted(bug: str, setting: Setting, rules: str | set[str], within: int, first: int = 1) -> Callable[[Make], Make]:
+def planted(bug: str, setting: Setting, rules: str | set[str]) -> Callable[[Make], Make]:
     """Register the decorated function, which plants a bug."""
 
     def register(make: Make) -> Make:
         named = frozenset({rules} if isinstance(rules, str) else rules)
-        PLANTED_BUGS.append(PlantedBug(bug, make, setting, named, within, first))
+        PLANTED_BUGS.append(PlantedBug(bug, make, setting, named))
         return make
 
     return register
-
-
-class Caught(NamedTuple):
-    """The seed that detected a bug, and the broken rule."""
-
-    seed: int
-    rule: str
-    text: str
-
-
-def search(
-    planted_bug: PlantedBug, actor_factory: type[ProductionActorFactory] | None, within: int | None = None
-) -> Caught | None:
-    """Run seeds until one fails; return None if all pass."""
-    for seed in range(planted_bug.first, planted_bug.first + (within or planted_bug.within)):
-        failure = planted_bug.setting.run(seed, actor_factory).failure
-        if failure is not None:
-            return Caught(seed, failure.rule, failure.text)
-    return None
-
-
-_failures_without_bug: dict[tuple[int, int], str] = {}
-
-
-def failure_without_bug(setting: Setting, seed: int) -> str:
-    """Return the failure of a seed without a planted bug, or an empty string. The result is cached."""
-    key = (id(setting), seed)
-    if key not in _failures_without_bug:
-        failure = setting.run(seed, None).failure
-        _failures_without_bug[key] = "" if failure is None else f"{failure.rule}: {failure.text}"
-    return _failures_without_bug[key]

@@ -56,7 +56,6 @@ class _EarlyAcknowledgingGateway(Gateway):
     "a put acknowledged before it is proposed",
     POWER_CUTS,
     {"acknowledged write is in the log", "responses match the model", "revisions never go back"},
-    4,
 )
 def acknowledges_before_proposal(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The gateway invents the response."""
@@ -73,7 +72,7 @@ class _UnansweringGateway(Gateway):
         return effects
 
 
-@planted("expired calls that are not answered", PARTITIONS, "every call is answered", 14)
+@planted("expired calls that are not answered", PARTITIONS, "every call is answered")
 def leaves_expired_calls_open(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The gateway does not answer calls whose deadline has passed."""
     return _factory_with_gateway(_UnansweringGateway)
@@ -91,7 +90,6 @@ class _GatewayWithoutCatchUp(Gateway):
     "a member that serves reads from its store while it replays its log",
     Nodes(rates={"kill_group": 1.5}),
     "revisions never go back",
-    60,
 )
 def serves_old_state_during_replay(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The gateway has not restarted, but ignores that the store is older than before."""
@@ -103,7 +101,6 @@ def serves_old_state_during_replay(monkeypatch: pytest.MonkeyPatch) -> type[Prod
     "a restarted member that serves reads before it has caught up",
     Nodes("nodes that lose power", rates={"power_cut": 1.0, "cluster_cut": 0.5}),
     "revisions never go back",
-    60,
 )
 def serves_old_state_after_restart(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The whole node restarts, and serves its old state."""
@@ -114,8 +111,6 @@ def serves_old_state_after_restart(_monkeypatch: pytest.MonkeyPatch) -> type[Pro
     "a write with an unknown outcome proposed again with a new number",
     Nodes(rates={"leader_cut": 1.0, "kill_raft": 1.0}, network=NetworkFaults(delay_us_mean=20_000)),
     {"a write happens at most once", "responses match the model", "real-time order"},
-    24,
-    first=4,
 )
 def proposes_again_with_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a change of leader the gateway sends all open batches again, though they may already be in the log."""
@@ -137,8 +132,6 @@ def proposes_again_with_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
         "no actor raises",
         "revisions never go back",
     },
-    40,
-    first=7,
 )
 def replies_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft reports a batch as committed when it is only in its own log."""
@@ -156,7 +149,6 @@ def replies_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     "a read served before the entry of an early reply is applied",
     Nodes("nodes with delayed local messages", conditions={"held_up": 0.3}),
     "revisions never go back",
-    40,
 )
 def reads_before_replied_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """The applier does not know which entry a read must wait for."""
@@ -168,7 +160,6 @@ def reads_before_replied_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     "an early reply to a put that an alarm refuses",
     Nodes("nodes with a NOSPACE alarm", rates={"no_space": 1.0}),
     {"responses match the model", "no actor raises", "revisions never go back"},
-    12,
 )
 def replies_early_despite_alarms(monkeypatch: pytest.MonkeyPatch) -> None:
     """The gateway does not check for alarms."""

@@ -161,7 +161,7 @@ LEASE_WORLD = Leases()
 PROMISES_KEPT = "leases keep their promises"
 
 
-@planted("a lease expired by a former leader", LEASE_WORLD, PROMISES_KEPT, 50, first=7)
+@planted("a lease expired by a former leader", LEASE_WORLD, PROMISES_KEPT)
 def accepts_former_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
     """A store accepts upkeep of an earlier term, although the new leader has answered keep-alives."""
 
@@ -174,9 +174,7 @@ def accepts_former_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MvccStore, "_apply_lease_upkeep", apply_lease_upkeep)
 
 
-@planted(
-    "a new leader that continues with the recorded TTL, without extending it", LEASE_WORLD, PROMISES_KEPT, 30, first=4
-)
+@planted("a new leader that continues with the recorded TTL, without extending it", LEASE_WORLD, PROMISES_KEPT)
 def inherits_without_extension(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep-alives since the last checkpoint are lost."""
     original = Lessor._add_from_store
@@ -188,7 +186,7 @@ def inherits_without_extension(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lessor, "_add_from_store", inherit)
 
 
-@planted("a keep-alive answered while a shorter TTL is recorded", LEASE_WORLD, PROMISES_KEPT, 150, first=4)
+@planted("a keep-alive answered while a shorter TTL is recorded", LEASE_WORLD, PROMISES_KEPT)
 def answers_before_record_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next leader continues with the recorded TTL."""
     original = Lessor.keep_alive
@@ -202,13 +200,13 @@ def answers_before_record_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lessor, "keep_alive", keep_alive)
 
 
-@planted("a lease that does not expire after a change of leader", LEASE_WORLD, PROMISES_KEPT, 8)
+@planted("a lease that does not expire after a change of leader", LEASE_WORLD, PROMISES_KEPT)
 def forgets_inherited_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """The new leader knows only the leases that were granted in its own term."""
     monkeypatch.setattr(Lessor, "_load_leases", lambda lessor, _reader: setattr(lessor, "_cursor", None))
 
 
-@planted("a lease that expires 400 ms early", LEASE_NODES, "no lease expires early", 4)
+@planted("a lease that expires 400 ms early", LEASE_NODES, "no lease expires early")
 def expires_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader's timer is 400 ms too short."""
     original = Lessor._add
@@ -220,17 +218,14 @@ def expires_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @planted(
-    "leases that expire because the leader's applier did not run",
-    SLOW_LEASE_NODES,
-    "stalled leader expires no lease",
-    12,
+    "leases that expire because the leader's applier did not run", SLOW_LEASE_NODES, "stalled leader expires no lease"
 )
 def forgets_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Time counts while an entry is applied and no lease can be kept alive."""
     monkeypatch.setattr(Lessor, "_note_run", lambda lessor, now: setattr(lessor, "_ran_at", now))
 
 
-@planted("a keep-alive answered for a lease that has ended", DEPOSED_LEADER, "ended lease stays ended", 2)
+@planted("a keep-alive answered for a lease that has ended", DEPOSED_LEADER, "ended lease stays ended")
 def keeps_expired_leases_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every keep-alive is answered with a TTL."""
     original = Lessor.keep_alive
@@ -242,7 +237,7 @@ def keeps_expired_leases_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lessor, "keep_alive", keep_alive)
 
 
-@planted("a reported TTL that is shorter than the promised one", LEASE_NODES, "reported TTL is not too short", 10)
+@planted("a reported TTL that is shorter than the promised one", LEASE_NODES, "reported TTL is not too short")
 def reports_short_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     """The response is two seconds too low."""
     original = Lessor.remaining
@@ -254,7 +249,7 @@ def reports_short_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lessor, "remaining", remaining)
 
 
-@planted("keep-alives answered from a confirmation that is too old", DEPOSED_LEADER, "no lease expires early", 6)
+@planted("keep-alives answered from a confirmation that is too old", DEPOSED_LEADER, "no lease expires early")
 def trusts_old_confirmations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft and the lessor take a confirmation as recent for two election timeouts; the next leader adds only one."""
     original = Lessor.keep_alive
@@ -266,7 +261,7 @@ def trusts_old_confirmations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lessor, "keep_alive", keep_alive)
 
 
-@planted("a lease reported as missing by a deposed leader", DEPOSED_LEADER, "reported TTL is not too short", 2)
+@planted("a lease reported as missing by a deposed leader", DEPOSED_LEADER, "reported TTL is not too short")
 def denies_leases_without_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """A recent confirmation is taken as enough for every answer."""
     original = LeaseRequests.on_serve_calls

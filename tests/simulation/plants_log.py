@@ -3,7 +3,7 @@
 from typing import Any, cast
 
 import pytest
-from plants import FLUSHES, FREQUENT_LOG_CUTS, POWER_CUTS, Nodes, planted
+from plants import FLUSHES, FREQUENT_LOG_CUTS, POWER_CUTS, Nodes, planted, with_busy_clients
 
 from actors.applier.actor import ApplierActor
 from actors.runtime.actor import Actor
@@ -67,7 +67,7 @@ class _SyncsNothing(ProductionActorFactory):
         return WalActor(cast("Disk", _UnsyncedDisk(node.faulty_disk)), self._config.storage, identity)
 
 
-@planted("a sync that does nothing", POWER_CUTS, {"persisted is recovered", "no actor halts"}, 6)
+@planted("a sync that does nothing", POWER_CUTS, {"persisted is recovered", "no actor halts"})
 def syncs_nothing(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The log's disk does not sync."""
     return _SyncsNothing
@@ -93,13 +93,13 @@ class _AcknowledgesFirst(ProductionActorFactory):
         return _EarlyConfirmingWal(node.faulty_disk, self._config.storage, identity)
 
 
-@planted("entries acknowledged before their fsync", POWER_CUTS, {"persisted is recovered", "no actor halts"}, 10)
+@planted("entries acknowledged before their fsync", POWER_CUTS, {"persisted is recovered", "no actor halts"})
 def acknowledges_before_fsync(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """A power cut between the acknowledgement and the write loses acknowledged entries."""
     return _AcknowledgesFirst
 
 
-@planted("a follower's acknowledgement that does not wait for its fsync", POWER_CUTS, "committed is on a majority", 10)
+@planted("a follower's acknowledgement that does not wait for its fsync", POWER_CUTS, "committed is on a majority")
 def acknowledges_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages that must follow a write are sent immediately."""
     original = Raft.send
@@ -115,7 +115,6 @@ def acknowledges_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     "a leader that counts its own entries before its fsync",
     Nodes(rates={"partition": 0.3}),
     {"committed is on a majority", "apply what is durable here"},
-    4,
 )
 def counts_itself_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """Appended entries count as durable."""
@@ -147,7 +146,7 @@ class _ForgetsVotes(ProductionActorFactory):
         return _VoteLosingWal(node.faulty_disk, self._config.storage, identity)
 
 
-@planted("a vote that is not recovered", POWER_CUTS, "persisted is recovered", 6)
+@planted("a vote that is not recovered", POWER_CUTS, "persisted is recovered")
 def forgets_votes(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The recovered hard state has no vote."""
     return _ForgetsVotes
@@ -157,8 +156,6 @@ def forgets_votes(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFacto
     "a vote that is not persisted",
     Nodes(rates={"kill_raft": 4.0, "leader_cut": 1.0}, network=NetworkFaults(delay_us_mean=150_000), size=5),
     {"one vote per term", "election safety"},
-    120,
-    first=6,
 )
 def never_persists_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member that restarts during an election votes again."""
@@ -172,10 +169,8 @@ def never_persists_votes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @planted(
     "a torn write that recovery accepts",
-    Nodes(rates={"mid_write_cut": 2.0}),
+    Nodes(rates={"mid_write_cut": 8.0}, size=1, on_world=with_busy_clients()),
     {"persisted is recovered", "no actor halts", "no actor raises", "state machine safety", "log matching"},
-    120,
-    first=20,
 )
 def accepts_torn_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Recovery ignores the checksum of a frame's payload."""
@@ -204,7 +199,7 @@ class _UnflushedEngine(SimEngine):
         """Do nothing."""
 
 
-@planted("a log that is cut although the store was not flushed", FLUSHES, {"no actor halts", "no actor raises"}, 4)
+@planted("a log that is cut although the store was not flushed", FLUSHES, {"no actor halts", "no actor raises"})
 def cuts_without_flush(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """After a power cut the store lacks entries that were cut from the log."""
     return _NeverFlushes
@@ -219,7 +214,7 @@ class _AnyChecksum:
     __hash__ = None  # type: ignore[assignment]
 
 
-@planted("a damaged snapshot chunk that is accepted", SNAPSHOTS, {"no actor halts", "no actor raises"}, 50)
+@planted("a damaged snapshot chunk that is accepted", SNAPSHOTS, {"no actor halts", "no actor raises"})
 def accepts_damaged_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Received files are not compared with their checksums."""
     accept = SnapshotReceiver._accept

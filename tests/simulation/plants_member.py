@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 import pytest
-from plants import planted
+from plants import planted, with_busy_clients
 
 from actors.gateway.core.calls import Call
 from actors.gateway.services.cluster import ClusterService
@@ -14,6 +14,7 @@ from raft.core import Raft
 from raft.membership import MembershipChangeQueue
 from raft.read_index import ReadIndexQueue, ReleasedRead
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.settings import draw_config
 from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.report import Report
@@ -35,10 +36,12 @@ MEMBERS = Members()
 UNRELIABLE_MEMBERS = Members(
     "nodes with membership changes and unreliable links", Options(faults=frozenset({"partition", "loss"}))
 )
+CONFIG = draw_config(0, 1, frozenset())
+SERVING_LEARNERS = CONFIG.model_copy(update={"raft": CONFIG.raft.model_copy(update={"learners_serve_clients": True})})
 SHORT_OF_QUORUM = {"committed is on a majority", "state machine safety", "leader completeness", "election safety"}
 
 
-@planted("a membership change answered before it is committed", MEMBERS, "member lists are fresh", 10)
+@planted("a membership change answered before it is committed", MEMBERS, "member lists are fresh")
 def answers_changes_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader answers when the change is in its own log."""
 
@@ -53,7 +56,7 @@ def answers_changes_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @planted(
-    "a linearizable member list answered from the member's own state", UNRELIABLE_MEMBERS, "member lists are fresh", 8
+    "a linearizable member list answered from the member's own state", UNRELIABLE_MEMBERS, "member lists are fresh"
 )
 def lists_members_from_own_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """The member does not ask the leader."""
@@ -68,10 +71,13 @@ def lists_members_from_own_state(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @planted(
     "linearizable reads at a learner without a read index",
-    UNRELIABLE_MEMBERS,
+    Members(
+        "nodes with learners that serve clients, and lost messages",
+        Options(
+            config=SERVING_LEARNERS, faults=frozenset({"loss", "bulk_cut"}), ticks=60, on_world=with_busy_clients()
+        ),
+    ),
     {"linearizable reads are fresh", "linearizable"},
-    20,
-    first=9,
 )
 def learner_reads_locally(monkeypatch: pytest.MonkeyPatch) -> None:
     """A learner that serves clients answers from what it has applied."""
@@ -88,7 +94,7 @@ def learner_reads_locally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReadIndexQueue, "read", read)
 
 
-@planted("a learner counted in the majority", UNRELIABLE_MEMBERS, SHORT_OF_QUORUM, 20)
+@planted("a learner counted in the majority", UNRELIABLE_MEMBERS, SHORT_OF_QUORUM)
 def counts_learners(monkeypatch: pytest.MonkeyPatch) -> None:
     """A learner counts in place of a voter with a shorter log."""
 
@@ -103,7 +109,7 @@ def counts_learners(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "committed_index", committed)
 
 
-@planted("a joint configuration left with the old majority alone", UNRELIABLE_MEMBERS, SHORT_OF_QUORUM, 20)
+@planted("a joint configuration left with the old majority alone", UNRELIABLE_MEMBERS, SHORT_OF_QUORUM)
 def leaves_joint_with_old_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     """The new majority may lack committed entries."""
 
@@ -115,7 +121,7 @@ def leaves_joint_with_old_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "committed_index", committed)
 
 
-@planted("a learner promoted before it has caught up", MEMBERS, "new voter has caught up", 16)
+@planted("a learner promoted before it has caught up", MEMBERS, "new voter has caught up")
 def promotes_any_learner(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every learner in the configuration is promoted."""
 

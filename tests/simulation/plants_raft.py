@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted
+from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted, with_busy_clients
 
 from actors.raft.lost_data import LostData
 from actors.raft.peers import PeerAdmission
@@ -27,7 +27,9 @@ from testing.simulator.clients.history import Call
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.network import NetworkFaults
+from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.transport import Connection
+from testing.simulator.cluster.world import World
 from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.options import Options
@@ -58,7 +60,6 @@ class _CommitsAlone(ProductionActorFactory):
     "a member that believes it is the whole cluster",
     PARTITIONS,
     {"committed is on a majority", "election safety", "state machine safety"},
-    4,
 )
 def commits_alone(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The member elects itself and commits alone."""
@@ -69,7 +70,6 @@ def commits_alone(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFacto
     "two leaders whose proposals are both acknowledged: a leader commits what is on its own disk",
     PARTITIONS,
     {"committed is on a majority", "state machine safety"},
-    3,
 )
 def commits_without_followers(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader commits entries without its followers, on both sides of a partition."""
@@ -162,7 +162,7 @@ def _settle_without(
     raise AssertionError("the cluster does not settle")
 
 
-@planted("entries of an older term committed by counting", Figure(), COMPLETE, 1)
+@planted("entries of an older term committed by counting", Figure(), COMPLETE)
 def counts_old_terms(monkeypatch: pytest.MonkeyPatch) -> None:
     """Entries of an earlier term may still be replaced, also if a majority has them (thesis, figure 3.7)."""
 
@@ -183,7 +183,7 @@ def counts_old_terms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Replication, "advance_commit", advance_commit)
 
 
-@planted("a vote for a candidate whose log is shorter", CORES, COMPLETE, 300, first=5)
+@planted("a vote for a candidate whose log is shorter", CORES, COMPLETE)
 def votes_for_shorter_logs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The candidate's log is not compared."""
     original = Elections.on_request_vote
@@ -208,8 +208,6 @@ def votes_for_shorter_logs(monkeypatch: pytest.MonkeyPatch) -> None:
         "committed is on a majority",
         "no actor halts",
     },
-    30,
-    first=8,
 )
 def truncates_always(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower truncates its log at the end of every append, although no entry differs."""
@@ -225,20 +223,24 @@ def truncates_always(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Follower, "_append_new_entries", append_and_truncate)
 
 
-@planted("a joint commit by the new majority alone", CORES, MAJORITY, 60, first=4)
+@planted("a joint commit by the new majority alone", CORES, MAJORITY)
 def commits_by_the_new_half(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both majorities of a joint configuration must have an entry (thesis 4.3)."""
     original = quorum.committed_index
     monkeypatch.setattr(leader, "committed_index", lambda voters, _outgoing, durable: original(voters, (), durable))
 
 
-@planted("membership changes that overlap", CORES_WITH_MANY_CHANGES, {COMPLETE, MAJORITY, CORE}, 200, first=55)
+@planted(
+    "membership changes that overlap",
+    CORES_WITH_MANY_CHANGES,
+    {COMPLETE, MAJORITY, CORE, "leader is a voter", "election safety"},
+)
 def overlaps_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Overlapping changes allow two majorities without a common member (thesis 4.1)."""
     monkeypatch.setattr(membership, "change_in_flight", lambda _raft: False)
 
 
-@planted("a snapshot installed without its configuration", CORES, CORE, 20, first=3)
+@planted("a snapshot installed without its configuration", CORES, CORE)
 def installs_without_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Log and store are replaced, but the configuration stays."""
     original = snapshot.install
@@ -263,28 +265,29 @@ class _ReadsLocally(ProductionActorFactory):
 
 
 PAUSES = Nodes(rates={"partition": 1.0, "clock_skew": 1.0})
-STALLS = Nodes(rates={"partition": 1.0, "clock_stall": 1.5, "clock_skew": 1.0})
+STALLS = Nodes(rates={"partition": 1.0, "clock_stall": 1.5, "clock_skew": 1.0}, on_world=with_busy_clients())
 LAGS = Nodes(
     rates={"bulk_cut": 0.8},
     network=replace(BAD_NETWORK, delay_us_mean=60_000, loss=0.0, duplicate=0.5, late=0.4, late_us_max=1_000_000),
+    on_world=with_busy_clients(),
 )
 STALE = {"linearizable reads are fresh", "linearizable"}
 
 
-@planted("local reads in place of linearizable ones", SLOW_PARTITIONS, STALE, 24, first=5)
+@planted("local reads in place of linearizable ones", SLOW_PARTITIONS, STALE)
 def reads_locally(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """A partitioned member serves an old state."""
     return _ReadsLocally
 
 
-@planted("linearizable reads without a quorum", PAUSES, STALE, 100, first=5)
+@planted("linearizable reads without a quorum", PAUSES, STALE)
 def reads_by_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A former leader serves reads until it receives a message of the next one."""
     monkeypatch.setattr(ReadIndexQueue, "_is_confirmed", lambda _reads, _round: True)
     monkeypatch.setattr(check_quorum, "quorum_is_active", lambda _state, _leading: True)
 
 
-@planted("a stale response to a read index request accepted", LAGS, STALE, 80, first=9)
+@planted("a stale response to a read index request accepted", LAGS, STALE)
 def accepts_stale_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     """All requests have the same context, so a late response to an old one counts for the next."""
     original = ReadIndexQueue.ask
@@ -297,7 +300,7 @@ def accepts_stale_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReadIndexQueue, "ask", ask)
 
 
-@planted("a read confirmed by heartbeats that were sent before it", STALLS, STALE, 200, first=102)
+@planted("a read confirmed by heartbeats that were sent before it", STALLS, STALE)
 def confirms_by_old_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every heartbeat response of this term counts (etcd#20418)."""
     original = ReadIndexQueue._is_confirmed
@@ -306,24 +309,31 @@ def confirms_by_old_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 # --- peer admission ---------------------------------------------------------------------------------
 
-EMPTY_DIRECTORIES = Nodes(
-    "nodes that start with an empty data directory",
-    options=Options(nodes=3, ticks=80, faults=frozenset({"impostor", "partition", "leader_cut"})),
-)
+
+def empty_the_only_witness(world: World) -> None:
+    """One follower misses entries. Then the leader goes off, and the other follower starts with an empty disk."""
+
+    def miss_entries() -> None:
+        leader = world.leader()
+        assert leader is not None
+        behind, witness = (node for node in world.nodes if node is not leader)
+        world.network.cut(leader.link, behind.link, bulk=True)
+        world.at(world.now_us + 1_000_000, lose_them, leader, witness)
+
+    def lose_them(leader: SimNode, witness: SimNode) -> None:
+        leader.lose_power("script")
+        witness.lose_power("script")
+        witness.insert_empty_disk()
+        witness.boot()
+
+    world.faults.on_node_down = lambda _node: None  # type: ignore[method-assign, assignment]
+    world.at(2_000_000, miss_entries)
 
 
 @planted(
     "an empty data directory that is accepted under its member's id",
-    EMPTY_DIRECTORIES,
-    {
-        "committed is on a majority",
-        "state machine safety",
-        "election safety",
-        "leader completeness",
-        "serves writes after faults end",
-    },
-    60,
-    first=154,
+    Nodes("a node that starts with an empty data directory", on_world=empty_the_only_witness),
+    COMPLETE,
 )
 def accepts_empty_directories(monkeypatch: pytest.MonkeyPatch) -> None:
     """The member votes and acknowledges although it has lost its earlier votes and entries."""
@@ -337,9 +347,7 @@ LOST_DISKS = Nodes(
 )
 
 
-@planted(
-    "a member with data that lets nodes without data found its cluster", LOST_DISKS, {"no cluster starts empty"}, 20
-)
+@planted("a member with data that lets nodes without data found its cluster", LOST_DISKS, {"no cluster starts empty"})
 def lets_empty_nodes_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """They elect a leader, and serve an empty store."""
     monkeypatch.setattr(bootstrap, "_raise_refusal", lambda *_arguments: None)
@@ -349,7 +357,6 @@ def lets_empty_nodes_start(monkeypatch: pytest.MonkeyPatch) -> None:
     "a pre-vote that is refused for an election timeout, also after the leader is known to be gone",
     Nodes(rates={"kill_leader": 0.01}),
     "a new leader at once",
-    2,
 )
 def clings_to_leader_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     def has_live_leader(self: Elections) -> bool:

@@ -37,12 +37,12 @@ DAMAGED = Damaged()
 FORGETS = {"persisted is recovered", "full tolerance returns"}
 
 
-@planted("a log that has lost its end passes for a torn write", DAMAGED, "persisted is recovered", 30)
+@planted("a log that has lost its end passes for a torn write", DAMAGED, "persisted is recovered")
 def ignores_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Wal, "_check_end", lambda *_arguments: None)
 
 
-@planted("a member whose log is damaged keeps its identity", DAMAGED, FORGETS, 30)
+@planted("a member whose log is damaged keeps its identity", DAMAGED, FORGETS)
 def keeps_identity_without_log(monkeypatch: pytest.MonkeyPatch) -> None:
     def decide(self: Repairs, core: Any, committed: Any, member: Any, request: RepairRequest, **ticket: bool) -> Any:
         return DECIDE(self, core, committed, member, request.model_copy(update={"damage": "store"}), **ticket)
@@ -54,13 +54,12 @@ def keeps_identity_without_log(monkeypatch: pytest.MonkeyPatch) -> None:
     "the leader replaces a member for a node that is not at its address",
     Damaged("nodes with damaged files, and partitions", faults=frozenset({"partition"})),
     {"only damage is repaired", "full tolerance returns"},
-    30,
 )
 def needs_no_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Repairs, "_decide", lambda *arguments, **_ticket: DECIDE(*arguments, has_ticket=True))
 
 
-@planted("two voters are replaced at once", Damaged("five nodes with damaged files", 5), "one repair at a time", 30)
+@planted("two voters are replaced at once", Damaged("five nodes with damaged files", 5), "one repair at a time")
 def does_not_wait_for_the_other_repair(monkeypatch: pytest.MonkeyPatch) -> None:
     def obstacle(*arguments: Any) -> str:
         found = OBSTACLE(*arguments)

@@ -65,7 +65,7 @@ class _UndeletingEngine(SimEngine):
         super().write([change for change in listed if change[1] is not None or not change[0].startswith(b"k")])
 
 
-@planted("a member whose store loses deletes", WITHOUT_FAULTS, DIFFERS, 8)
+@planted("a member whose store loses deletes", WITHOUT_FAULTS, DIFFERS)
 def loses_deletes(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """One of three stores keeps deleted pairs."""
     return _factory_with_engine(_UndeletingEngine, only="n3")
@@ -92,7 +92,7 @@ class _SplitEngine(SimEngine):
         return image
 
 
-@planted("an applied index that is not atomic with its data", FLUSHES, DIFFERS, 50)
+@planted("an applied index that is not atomic with its data", FLUSHES, DIFFERS)
 def splits_the_write(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """After a restart an entry is applied to a store that already has its effects (etcd#13766)."""
     return _factory_with_engine(_SplitEngine)
@@ -117,7 +117,7 @@ class _AppliesTwice(ProductionActorFactory):
         return _RepeatingApplier(identity, disk, lambda path: SimEngine(disk, path), self._config)
 
 
-@planted("entries applied a second time after a restart", FLUSHES, DIFFERS, 6)
+@planted("entries applied a second time after a restart", FLUSHES, DIFFERS)
 def applies_twice(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The store's applied index is too low."""
     return _AppliesTwice
@@ -138,7 +138,7 @@ class _ReusesRevisions(ProductionActorFactory):
         return _RevisionReusingApplier(identity, disk, lambda path: SimEngine(disk, path), self._config)
 
 
-@planted("a revision used again after a restart", FLUSHES, DIFFERS, 4)
+@planted("a revision used again after a restart", FLUSHES, DIFFERS)
 def reuses_revisions(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """The revision is one too low after a restart (etcd#17780)."""
     return _ReusesRevisions
@@ -160,21 +160,21 @@ class ProposesTwice(ProductionActorFactory):
         return _RepeatingGateway(identity, self._config, node.faulty_disk.disk)
 
 
-@planted("repeated batches that are applied", PARTITIONS, DIFFERS, 4)
+@planted("repeated batches that are applied", PARTITIONS, DIFFERS)
 def applies_repeated_batches(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """Batches are proposed twice, and the applier does not detect the repetition."""
     monkeypatch.setattr(dedup.BatchWindow, "admit", lambda _self, _incarnation, _sequence: True)
     return ProposesTwice
 
 
-@planted("applied batch numbers that are lost in a restart", FLUSHES, DIFFERS, 8)
+@planted("applied batch numbers that are lost in a restart", FLUSHES, DIFFERS)
 def forgets_applied_batches(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """A batch that is repeated after the restart counts as new."""
     monkeypatch.setattr(AppliedBatches, "load", lambda _self, _key, _data: None)
     return ProposesTwice
 
 
-@planted("a compaction that removes live pairs", WITHOUT_FAULTS, DIFFERS, 50)
+@planted("a compaction that removes live pairs", WITHOUT_FAULTS, DIFFERS)
 def compacts_live_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every version at or below the compacted revision is removed, also the newest."""
     original = mvcc_store.compaction_slice
@@ -216,7 +216,7 @@ class _LosesTombstones(ProductionActorFactory):
         return _TombstoneLosingApplier(identity, disk, lambda path: SimEngine(disk, path), self._config)
 
 
-@planted("a tombstone lost at compaction", WITHOUT_FAULTS, DIFFERS, 50, first=4)
+@planted("a tombstone lost at compaction", WITHOUT_FAULTS, DIFFERS)
 def loses_tombstones(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """A deletion at the compacted revision must stay for watches that start there (etcd#19179)."""
     return _LosesTombstones
@@ -251,13 +251,7 @@ class _CompactsLate(ProductionActorFactory):
         return _LateCompactingApplier(identity, disk, lambda path: SimEngine(disk, path), self._config)
 
 
-@planted(
-    "a txn's revisions checked against the progress of the member's own compaction",
-    WITHOUT_FAULTS,
-    DIFFERS,
-    60,
-    first=10,
-)
+@planted("a txn's revisions checked against the progress of the member's own compaction", WITHOUT_FAULTS, DIFFERS)
 def checks_txns_by_compaction_progress(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """Members with different compaction progress give different results (etcd#18667)."""
     original = txn._check_ranges
@@ -269,7 +263,7 @@ def checks_txns_by_compaction_progress(monkeypatch: pytest.MonkeyPatch) -> type[
     return _CompactsLate
 
 
-@planted("a read at a future revision answered with the current state", WITHOUT_FAULTS, DIFFERS, 20, first=4)
+@planted("a read at a future revision answered with the current state", WITHOUT_FAULTS, DIFFERS)
 def reads_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
     """A range at a revision that does not exist yet is served (etcd#20221)."""
 
@@ -295,13 +289,13 @@ def _with_other_bytes(parse: Callable[[bytes], tuple[Any, ...] | None]) -> Calla
     return parse_otherwise
 
 
-@planted("a plain put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS, 5)
+@planted("a plain put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS)
 def plain_put_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     """No response shows it, so only a member that has skipped the fast path can."""
     monkeypatch.setattr(apply, "plain_put", _with_other_bytes(plain_put))
 
 
-@planted("a guarded put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS, 5)
+@planted("a guarded put that stores other bytes than the general path", SKIPPED_FAST_PATHS, DIFFERS)
 def guarded_put_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     """No response shows it, so only a member that has skipped the fast path can."""
     monkeypatch.setattr(apply, "guarded_put", _with_other_bytes(guarded_put))

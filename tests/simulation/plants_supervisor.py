@@ -13,7 +13,7 @@ HANGS = Nodes("nodes with hung actors", rates={"hang": 0.5})
 KILLS_ONLY_HUNG = "watchdog kills only hung actors"
 
 
-@planted("a watchdog that kills every actor without a finished turn", LONG_ENTRIES, KILLS_ONLY_HUNG, 12)
+@planted("a watchdog that kills every actor without a finished turn", LONG_ENTRIES, KILLS_ONLY_HUNG)
 def watchdog_kills_busy_actors(monkeypatch: pytest.MonkeyPatch) -> None:
     """The applier starts the same slow entry again, and is killed again."""
 
@@ -24,13 +24,13 @@ def watchdog_kills_busy_actors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Watchdog, "look", look)
 
 
-@planted("a watchdog that ignores endless loops", HANGS, KILLS_ONLY_HUNG, 12)
+@planted("a watchdog that ignores endless loops", HANGS, KILLS_ONLY_HUNG)
 def watchdog_ignores_endless_loops(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hung actor is never killed."""
     monkeypatch.setattr(Watchdog, "look", lambda _watchdog, _elapsed_s: "")
 
 
-@planted("leadership transferred because of a slow entry", LONG_ENTRIES, "leadership transfer has a cause", 12)
+@planted("leadership transferred because of a slow entry", LONG_ENTRIES, "leadership transfer has a cause")
 def transfers_leadership_for_long_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next leader must apply the same entry, and transfers its leadership as well."""
     original = NodeHealth.wake

@@ -35,12 +35,12 @@ SPARES = Mode("nodes with spares", run_spare_seed)
 UNREADABLE = "nobody gets what it cannot read"
 
 
-@planted("a new command proposed before the version is raised", UPGRADES, UNREADABLE, 5)
+@planted("a new command proposed before the version is raised", UPGRADES, UNREADABLE)
 def proposes_new_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Core, "_version_allows", lambda *_: True)
 
 
-@planted("a version raised while a learner is old", UPGRADES, UNREADABLE, 80)
+@planted("a version raised while a learner is old", UPGRADES, UNREADABLE)
 def raises_without_learners(monkeypatch: pytest.MonkeyPatch) -> None:
     def next_version(state: MemberState, leading: LeaderState) -> Version | None:
         voters = {member: each for member, each in leading.progress.items() if state.configuration.is_voter(member)}
@@ -49,7 +49,7 @@ def raises_without_learners(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "next_version", next_version)
 
 
-@planted("a voter taken for dead because a new leader has not heard of it", SPARES, "only the dead are replaced", 20)
+@planted("a voter taken for dead because a new leader has not heard of it", SPARES, "only the dead are replaced")
 def takes_ignorance_for_death(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_dead(state: MemberState, progress: Progress) -> bool:
         return state.now - (progress.last_reply_at or 0) >= state.config.spare_after_ms

@@ -24,7 +24,7 @@ def tighten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "HISTORY_ROWS_MAX", 5)
 
 
-@planted("an event lost on its way to watchers", WATCHERS, RELIABLE | {"watch atomic"}, 4)
+@planted("an event lost on its way to watchers", WATCHERS, RELIABLE | {"watch atomic"})
 def loses_events(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every fifth publication lacks its first event."""
     publications = [0]
@@ -39,14 +39,14 @@ def loses_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchHub, "on_applied", on_applied)
 
 
-@planted("unpublished events that are not read from the log", WATCHERS, RELIABLE, 12)
+@planted("unpublished events that are not read from the log", WATCHERS, RELIABLE)
 def hides_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The hub skips revisions that were not published (etcd#17529)."""
     tighten(monkeypatch)
     monkeypatch.setattr(WatchHub, "_skip", lambda hub, revision: setattr(hub, "live", max(hub.live, revision)) or ())
 
 
-@planted("an event sent twice after a pause", WATCHERS, {"watch unique", "watch ordered", "watch atomic"}, 4, first=2)
+@planted("an event sent twice after a pause", WATCHERS, {"watch unique", "watch ordered", "watch atomic"})
 def tells_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slow watcher reads the log from one revision too early (etcd#15271, etcd#17247)."""
     original = WatchHub._enqueue
@@ -58,7 +58,7 @@ def tells_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchHub, "_enqueue", enqueue)
 
 
-@planted("an event lost when a watch is resumed", WATCHERS, RELIABLE, 4)
+@planted("an event lost when a watch is resumed", WATCHERS, RELIABLE)
 def resumes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch with an old start revision begins one revision too late."""
     original = WatchHub.add
@@ -69,7 +69,7 @@ def resumes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchHub, "add", add)
 
 
-@planted("the events of one revision split over two responses", WATCHERS, "watch atomic", 16)
+@planted("the events of one revision split over two responses", WATCHERS, "watch atomic")
 def splits_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each event is sent in its own response."""
     original = responses.split_events
@@ -80,14 +80,14 @@ def splits_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delivery, "split_events", split_events)
 
 
-@planted("progress reported before the events", WATCHERS, RELIABLE, 60)
+@planted("progress reported before the events", WATCHERS, RELIABLE)
 def reports_progress_before_events(monkeypatch: pytest.MonkeyPatch) -> None:
     """Progress is reported although the log was not read completely (etcd#15220)."""
     tighten(monkeypatch)
     monkeypatch.setattr(WatchHub, "is_up_to_date", lambda _hub, _watcher: True)
 
 
-@planted("previous pairs of another event", WATCHERS, {"watch prev_kv"}, 12)
+@planted("previous pairs of another event", WATCHERS, {"watch prev_kv"})
 def mixes_up_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The previous pairs of a publication are in reverse order."""
     original = EventPublisher._applied

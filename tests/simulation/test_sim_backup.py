@@ -1,10 +1,11 @@
 """The backup in the simulator, and the faults that Gardener's and Litestream's users have met, planted into it."""
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 import pytest
+from seeds import first_failure, run_until
 
 from actors.backup import BackupActor
 from backup import plans
@@ -13,38 +14,29 @@ from backup.bucket import BucketFailed
 from protocol.entries import EntryKind
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.faults.plan import FaultPlan
-from testing.simulator.runs.backup import run_backup_seed
+from testing.simulator.runs.backup import STORIES, run_backup_seed
 from testing.simulator.runs.options import Options
+from testing.simulator.runs.report import Report
 
 write_log, entries, deletions = Archive.write_log, Archive.entries, plans.deletions
 TWO_LEADERS = Options(nodes=3, fault_plan=FaultPlan(NO_NETWORK_FAULTS, {"false_refusal": 1.5}))
 """Leaders are replaced while they still run."""
 
 
-def test_leader_that_was_deposed_before_its_generation_began_continues_that_of_its_successor() -> None:
-    assert run_backup_seed(16, TWO_LEADERS).failure is None
+@pytest.mark.slow
+def test_backups_of_two_leaders_at_once_break_no_rule() -> None:
+    run_until(partial(run_backup_seed, options=TWO_LEADERS), log_backup_started=20)
 
 
-def test_every_restorable_moment_has_the_state_of_the_cluster() -> None:
-    counts: Counter[str] = Counter()
-    for seed in (1, 2, 3, 12):
-        report = run_backup_seed(seed)
-        assert report.failure is None, seed
-        counts.update(report.counts)
-    happened = ("fault_bucket", "backup_merged", "backup_copies_deleted", "log_backup_verified", "lease_expired")
-    assert all(counts[each] for each in happened), counts
-
-
-def test_a_deposed_leader_does_not_take_the_next_ones_files_for_damage() -> None:
-    assert run_backup_seed(143).failure is None
+def without_faults(seed: int, extreme_settings: frozenset[str] | None = None) -> Report:
+    """Run the first story, in which no file is damaged."""
+    return run_backup_seed(seed * len(STORIES), Options(faults=frozenset(), extreme_settings=extreme_settings))
 
 
 def test_a_log_that_is_cut_after_each_entry_leaves_no_gap_without_faults() -> None:
     cuts = frozenset({"raft.snapshot_count", "raft.snapshot_catchup_entries"})
-    report = run_backup_seed(0, Options(faults=frozenset(), extreme_settings=cuts))
-    assert report.failure is None
-    assert report.counts["log_log_cut"] > 10
-    assert "log_backup_log_resumed" not in report.counts
+    counts = run_until(partial(without_faults, extreme_settings=cuts), log_log_cut=10)
+    assert "log_backup_log_resumed" not in counts
 
 
 def test_a_bucket_that_refuses_deletions_is_still_verified(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,9 +45,7 @@ def test_a_bucket_that_refuses_deletions_is_still_verified(monkeypatch: pytest.M
         raise BucketFailed("access denied")
 
     monkeypatch.setattr(Archive, "tidy", refuse)
-    report = run_backup_seed(0, Options(faults=frozenset()))
-    assert report.failure is None
-    assert report.counts["log_backup_verified"]
+    run_until(without_faults, log_backup_verified=1)
 
 
 def name_with_another_revision(patch: pytest.MonkeyPatch) -> None:
@@ -106,19 +96,20 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(BackupActor, "_is_copy_old", lambda *_: False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("plant", "seed", "rule"),
+    ("plant", "rule"),
     [
-        (name_with_another_revision, 0, "what is restorable restores"),
-        (overlap_counts_as_duplicate, 2, "a kept moment loses no part"),
-        (replay_decides_on_leases, 1, "a restore has the cluster's state"),
-        (failed_upload_counts_as_done, 8, "the backup has what it reports"),
-        (clean_up_takes_too_much, 1, "a kept moment loses no part"),
-        (saves_nothing_new, 0, "the backup catches up"),
+        (name_with_another_revision, "what is restorable restores"),
+        (overlap_counts_as_duplicate, "a kept moment loses no part"),
+        (replay_decides_on_leases, "a restore has the cluster's state"),
+        (failed_upload_counts_as_done, "the backup has what it reports"),
+        (clean_up_takes_too_much, "a kept moment loses no part"),
+        (saves_nothing_new, "the backup catches up"),
     ],
 )
-def test_planted_bug_is_found(plant: Callable, seed: int, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_is_found(plant: Callable, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    failure = run_backup_seed(seed, TWO_LEADERS if plant is overlap_counts_as_duplicate else None).failure
-    assert failure is not None
-    assert failure.rule == rule
+    first_failure(
+        partial(run_backup_seed, options=TWO_LEADERS if plant is overlap_counts_as_duplicate else None), {rule}
+    )

@@ -4,6 +4,7 @@ from functools import partial
 from typing import Any
 
 from asker import Asker
+from seeds import seeds
 
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.engine.engine import SLICE_ROWS, SliceBudget
@@ -19,7 +20,7 @@ from testing.simulator.faults.plan import draw_fault_plan
 def lone_member(*faults: str) -> tuple[World, Asker]:
     """Return a member that has 300 keys, and its client."""
     config = plain_config(1)
-    world = World(1, config, draw_fault_plan(1, 1000, faults), ProductionActorFactory(config))
+    world = World(seeds()[0], config, draw_fault_plan(1, 1000, faults), ProductionActorFactory(config))
     world.nodes[0].boot()
     client = Asker(world, 1)
     for first in range(0, 300, 100):

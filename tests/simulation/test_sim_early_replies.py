@@ -4,6 +4,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from seeds import passed, seeds
 
 from actors.applier.actor import ApplierActor
 from actors.gateway.core.writes import Writes
@@ -11,8 +12,6 @@ from actors.runtime.effects import Effect
 from protocol.messages.gateway_raft import BatchCommitted
 from protocol.messages.raft_applier import ApplyEntries
 from testing.simulator.runs.phases import run_seed
-
-SEEDS = range(1, 9)
 
 
 def test_seeds_include_early_replies(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,9 +36,10 @@ def test_seeds_include_early_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Writes, "_answer", count_answer)
     monkeypatch.setattr(Writes, "on_committed", count_early)
     monkeypatch.setattr(ApplierActor, "_on_apply_entries", count_suppressed)
-    for seed in SEEDS:
-        report = run_seed(seed)
-        assert report.failure is None, str(report.failure)
+    for seed in seeds():
+        passed(run_seed(seed))
+        if seen["early"] >= 20 and seen["answers"] >= seen["early"] + 100:
+            break
     assert seen["early"] >= 20
     assert seen["suppressed"] >= seen["early"]
     assert seen["answers"] >= seen["early"] + 100

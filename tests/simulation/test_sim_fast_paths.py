@@ -5,6 +5,7 @@ from typing import Any, Final
 
 import pytest
 from plants import Nodes
+from seeds import passed, seeds
 
 from raft import lazy_followers
 from storage.mvcc import apply, reads
@@ -39,9 +40,8 @@ def _fast_paths_taken(monkeypatch: pytest.MonkeyPatch, chance: float) -> Counter
         for module, name in FAST_PATHS:
             patches.setattr(module, name, counting(name, getattr(module, name)))
         patches.setattr(actor_process, "skip_fast_paths", count_message)
-        for seed, size in enumerate((1, 3, 3), 1):
-            report = Nodes(conditions={"skipped_fast_paths": chance}, size=size).run(seed, None)
-            assert report.failure is None, str(report.failure)
+        for seed, size in zip(seeds(), (1, 1, 3, 3, 3, 3), strict=False):
+            passed(Nodes(conditions={"skipped_fast_paths": chance}, size=size).run(seed, None))
     return taken
 
 

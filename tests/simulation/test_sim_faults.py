@@ -3,8 +3,10 @@
 import random
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import pytest
+from seeds import Run, passed, run_until, seeds
 
 from protocol.entries import Entry, EntryKind, HardState
 from protocol.errors import Corruption
@@ -32,29 +34,18 @@ CUTTING = Options(nodes=3, ticks=60, extreme_settings=frozenset({"raft.snapshot_
 """A short run. Only the number of entries before a log cut is extreme; all other values are defaults."""
 
 
-def _run(seed: int, *kinds: str) -> Report:
-    report = run_seed(
-        seed, Options(nodes=3, ticks=60, extreme_settings=frozenset({"raft.snapshot_count"}), faults=frozenset(kinds))
-    )
-    assert report.failure is None, str(report.failure)
-    return report
+def with_faults(*kinds: str, options: Options = CUTTING) -> Run:
+    return partial(run_seed, options=replace(options, faults=frozenset(kinds)))
 
 
 @pytest.mark.parametrize("kind", [kind for kind in FAULT_KINDS if kind != "chunk_rot"])
-def test_selected_fault_kind_is_injected(kind: str) -> None:
-    """Each fault kind happens within eleven seeds, and no rule is broken."""
-    counts: Counter[str] = Counter()
+def test_selected_fault_kind_is_injected_and_breaks_no_rule(kind: str) -> None:
     kinds = [kind, "power_cut", "cluster_cut"] if kind == "recovery_cut" else [kind]
-    for seed in range(1, 12):
-        counts.update(_run(seed, *kinds).counts)
-        if counts[f"fault_{kind}"]:
-            break
-    assert counts[f"fault_{kind}"], f"{kind} was never injected: {counts}"
+    run_until(with_faults(*kinds), **{f"fault_{kind}": 1})
 
 
 def test_run_without_faults_has_one_leader() -> None:
-    report = run_seed(3, Options(nodes=3, ticks=40, faults=frozenset(), extreme_settings=frozenset()))
-    assert report.failure is None, str(report.failure)
+    report = passed(with_faults()(seeds()[0]))
     assert not [kind for kind in report.counts if kind.startswith("fault_")]
     assert report.counts["leaders"] == 1
 
@@ -84,7 +75,7 @@ def test_seeds_include_every_fault_kind_and_extreme_value() -> None:
     assert "raft.snapshot_count" in describe_config(draw_config(1, 3))
 
 
-# --- clocks ----------------------------------------------------------------------------------------
+# --- clocks and stops ------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -126,6 +117,16 @@ def test_clock_jump_wakes_actor_immediately(world: World) -> None:
     assert world.leader() is node, "the only member started an election immediately"
 
 
+def test_node_whose_actor_is_killed_while_it_stops_goes_down(world: World) -> None:
+    node = world.nodes[0]
+    node.boot()
+    world.run_until(1_000_000)
+    node.stop()
+    assert world.run_until(world.now_us + 1_000_000, lambda: "raft" not in node.processes)
+    node.kill_actor("applier", "test")
+    assert world.run_until(world.now_us + 1_000_000, lambda: not node.powered)
+
+
 # --- disks -----------------------------------------------------------------------------------------
 
 
@@ -158,26 +159,14 @@ def test_flipped_log_bit_is_detected() -> None:
 
 def test_nodes_detect_flipped_bits() -> None:
     """A node whose log or store was damaged while it was off does not start until the disk is repaired."""
-    detected = 0
-    for seed in range(1, 8):
-        detected += _run(seed, "wal_rot", "store_rot").counts.get("bit_rot_noticed", 0)
-    assert detected >= 2
+    run_until(with_faults("wal_rot", "store_rot"), bit_rot_noticed=2)
 
 
+@pytest.mark.slow
 def test_damaged_snapshot_chunk_is_refused() -> None:
-    counts: Counter[str] = Counter()
-    kinds = frozenset({"chunk_rot", "partition", "power_cut", "pause_node", "bulk_cut"})
-    options = replace(
-        CUTTING, ticks=80, extreme_settings=CUTTING.extreme_settings | {"raft.snapshot_catchup_entries"}, faults=kinds
-    )
-    for seed in range(1, 90):
-        report = run_seed(seed, options)
-        assert report.failure is None, str(report.failure)
-        counts.update(report.counts)
-        if counts["fault_chunk_rot"] >= 3 and counts["log_snapshot_installed"]:
-            break
-    assert counts["fault_chunk_rot"] >= 3, f"too few chunks were sent: {counts}"
-    assert counts["log_snapshot_installed"], f"no snapshot was installed: {counts}"
+    options = replace(CUTTING, ticks=80, extreme_settings=CUTTING.extreme_settings | {"raft.snapshot_catchup_entries"})
+    run = with_faults("chunk_rot", "partition", "power_cut", "pause_node", "bulk_cut", options=options)
+    run_until(run, fault_chunk_rot=3, log_snapshot_installed=1)
 
 
 # --- wrong frames ----------------------------------------------------------------------------------
@@ -185,9 +174,10 @@ def test_damaged_snapshot_chunk_is_refused() -> None:
 
 def test_wrong_frames_are_refused_and_counted() -> None:
     """Frames of other clusters, versions and members, and invalid ones, reach no actor and cause no election."""
-    counts: Counter[str] = Counter()
-    for seed in range(1, 6):
-        counts.update(_run(seed, "wrong_frames").counts)
-    assert counts["frame_refusals"] > 3
-    assert counts["frame_faults"] > 3
-    assert counts["leaders"] == 5, "one leader a seed: no node accepted a term of a million"
+
+    def run(seed: int) -> Report:
+        report = with_faults("wrong_frames")(seed)
+        assert report.counts["leaders"] == 1, "a node has accepted a term of a million"
+        return report
+
+    run_until(run, frame_refusals=4, frame_faults=4)

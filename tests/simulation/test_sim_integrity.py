@@ -1,6 +1,7 @@
 """A store with damaged data: the members detect it, and quarantine the right member."""
 
 import pytest
+from seeds import seeds
 
 from actors.applier.actor import ApplierActor
 from actors.runtime.actor import Source
@@ -25,10 +26,10 @@ CONFIG = CONFIG.model_copy(update={"storage": CONFIG.storage.model_copy(update={
 SECOND_US = 1_000_000
 
 
-def world_of(seed: int, max_repairs: int = 0) -> World:
+def world_of(max_repairs: int = 0) -> World:
     """Return a cluster of three members with a few hundred revisions, whose clients have stopped."""
     config = CONFIG.model_copy(update={"raft": CONFIG.raft.model_copy(update={"max_repairs": max_repairs})})
-    world = World(seed, config, FaultPlan(NO_NETWORK_FAULTS, {}), ProductionActorFactory(config), clients_max=3)
+    world = World(seeds()[0], config, FaultPlan(NO_NETWORK_FAULTS, {}), ProductionActorFactory(config), clients_max=3)
     for node in world.nodes:
         node.boot()
     for client in world.clients:
@@ -72,7 +73,7 @@ def corrupt_table(world: World, number: int, table: bytes, end: bytes) -> None:
 
 def test_equal_stores_raise_no_alarm() -> None:
     """Equal stores are compared again and again without an alarm, also with different compaction progress."""
-    world = world_of(1)
+    world = world_of()
     checks = [
         entry
         for entry in world.logs.committed.entries.values()
@@ -89,7 +90,7 @@ def test_equal_stores_raise_no_alarm() -> None:
 )
 def test_member_with_corrupt_store_is_quarantined(table: bytes, end: bytes, number: int) -> None:
     """With repairs off, CORRUPT is raised for this member only. It serves no reads, and no member takes writes."""
-    world = world_of(2)
+    world = world_of()
     corrupt_table(world, number, table, end)
     world.run_until(world.now_us + 10 * SECOND_US)
     corrupt_member = world.nodes[number].member
@@ -101,7 +102,7 @@ def test_member_with_corrupt_store_is_quarantined(table: bytes, end: bytes, numb
 
 @pytest.mark.parametrize(("table", "end", "is_leader"), [(LOG, LOG_END, True), (KV, KV_END, False)])
 def test_member_with_corrupt_store_repairs_itself_without_an_alarm(table: bytes, end: bytes, is_leader: bool) -> None:
-    world = world_of(2, max_repairs=1)
+    world = world_of(max_repairs=1)
     number, node = next(each for each in enumerate(world.nodes) if (each[1] is world.leader()) == is_leader)
     node.self_repair = SelfRepair(world, node, {node.member})
     corrupt_table(world, number, table, end)

@@ -1,11 +1,11 @@
 """Leases in simulated clusters: lease times, fencing tokens, snapshots with leases, and broken rules."""
 
-from collections import Counter
 from typing import Any
 
 import pytest
 from asker import Asker
 from plants_lease import DEPOSED_LEADER
+from seeds import run_until, seeds
 
 from config.cluster import ClusterConfig
 from protocol.protobuf import rpc_pb2 as rpc
@@ -20,38 +20,11 @@ from testing.simulator.cluster.settings import draw_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import NO_FAULTS
 from testing.simulator.runs.failures import SimulationFailed
-from testing.simulator.runs.leases import run_lease_seed
-from testing.simulator.runs.options import Options
 from testing.simulator.storage.store_driver import attached_keys
 
-SHORT = Options(nodes=3)
-SEEDS = range(23, 31)
-"""Few runs have a fenced write; several of these do."""
 
-
-def test_lease_seeds_break_no_rule() -> None:
-    """Leases expire as promised, and writes of former lock owners are refused."""
-    counts: Counter[str] = Counter()
-    for seed in SEEDS:
-        report = run_lease_seed(seed, SHORT)
-        assert report.failure is None, f"{report.failure}\npython -m tools.simulate --leases --nodes 3 --seed {seed}"
-        counts.update(report.counts)
-    assert counts["lease_promises"] > 200
-    assert counts["lease_expired"] > 100
-    assert counts["lease_reported_expired"] >= 3
-    assert counts["lease_fenced"] > 0
-
-
-@pytest.mark.parametrize("seed", range(1, 5))
-def test_deposed_leader_promises_only_what_its_successor_keeps(seed: int) -> None:
-    report = DEPOSED_LEADER.run(seed, None)
-    assert report.failure is None, str(report.failure)
-    assert report.counts["renewed_after_election"] > 0
-    assert report.counts["lease_expired"] == 1
-
-
-def test_same_seed_has_same_digest() -> None:
-    assert run_lease_seed(5, SHORT).digest == run_lease_seed(5, SHORT).digest
+def test_deposed_leader_promises_only_what_its_successor_keeps() -> None:
+    run_until(lambda seed: DEPOSED_LEADER.run(seed, None), renewed_after_election=4, lease_expired=4)
 
 
 def test_decreasing_fencing_token_is_detected() -> None:
@@ -73,7 +46,7 @@ def test_decreasing_fencing_token_is_detected() -> None:
 def _world(**raft: int) -> World:
     drawn = draw_config(1, 3, frozenset())
     config: ClusterConfig = drawn.model_copy(update={"raft": drawn.raft.model_copy(update=raft)})
-    world = World(1, config, NO_FAULTS, ProductionActorFactory(config), clients_max=0)
+    world = World(seeds()[0], config, NO_FAULTS, ProductionActorFactory(config), clients_max=0)
     world.clients = []
     return world
 

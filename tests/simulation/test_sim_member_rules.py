@@ -125,6 +125,17 @@ def test_entry_on_one_half_of_joint_configuration_is_not_committed(cluster: _Clu
         cluster.apply("n1", joint)
 
 
+def test_entry_on_a_majority_of_a_configuration_that_was_replaced_is_committed(cluster: _Cluster) -> None:
+    """The entry is applied only after the leader has appended the next change."""
+    learning = _of(1, 2, 3, learners=(4, 5))
+    cluster.apply("n1", cluster.write(learning, 1, *MEMBERS))
+    joint = _joint(learning, _of(1, 4, 5))
+    cluster.apply("n1", cluster.write(joint, 2, *MEMBERS))
+    left = cluster.write(joint.leave_joint(), 3, "n1", "n4")
+    cluster.write(_joint(joint.leave_joint(), _of(5)), 4, "n1")
+    cluster.apply("n1", left)
+
+
 def test_election_by_one_half_or_by_learners_is_detected(cluster: _Cluster) -> None:
     """The configuration in the candidate's log says whose votes it needs."""
     cluster.write(_of(1, 2, 3, learners=(4, 5)), 1, *MEMBERS)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+from seeds import seeds
 
 from actors.runtime.actor import Actor
 from actors.wal import WalActor
@@ -42,7 +43,7 @@ def test_failing_run_is_minimized() -> None:
     """A lost log needs only one restart, so at most one fault kind, one extreme value and one client are left."""
     options = Options(nodes=3)
     seed, report = next(
-        (seed, report) for seed in range(1, 20) if (report := _run(seed, options)).failure and len(report.kinds) > 3
+        (seed, report) for seed in seeds() if (report := _run(seed, options)).failure and len(report.kinds) > 3
     )
     assert report.failure is not None
     notified: list[str] = []

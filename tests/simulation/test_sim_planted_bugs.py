@@ -14,20 +14,30 @@ import plants_v2  # noqa: F401
 import plants_version  # noqa: F401
 import plants_watch  # noqa: F401
 import pytest
-from plants import PARTITIONS, PLANTED_BUGS, PlantedBug, failure_without_bug, search
+from plants import PARTITIONS, PLANTED_BUGS, PlantedBug
 from plants_store import DIFFERS, ProposesTwice
+from seeds import first_failure, passed, run_until
+
+from testing.simulator.runs.report import Report
 
 TABLE = Path(__file__).parents[2] / "docs" / "planted-bugs.md"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("planted_bug", PLANTED_BUGS, ids=[planted_bug.make.__name__ for planted_bug in PLANTED_BUGS])
-def test_planted_bug_is_detected(monkeypatch: pytest.MonkeyPatch, planted_bug: PlantedBug) -> None:
+def test_planted_bug_is_detected(
+    monkeypatch: pytest.MonkeyPatch, planted_bug: PlantedBug, internal_errors: Path
+) -> None:
+    def run(seed: int) -> Report:
+        report = planted_bug.setting.run(seed, actor_factory)
+        assert not re.search(r"\b(Type|Attribute|Name)Error", str(report.failure)), "the plant does not fit the code"
+        return report
+
     with monkeypatch.context() as patches:
-        caught = search(planted_bug, planted_bug.make(patches))
-    assert caught is not None, f"not detected within {planted_bug.within} seeds"
-    assert caught.rule in planted_bug.rules, f"seed {caught.seed} broke another rule: {caught}"
-    assert not re.search(r"\b(Type|Attribute|Name)Error", caught.text), f"the plant does not fit the code: {caught}"
-    assert not failure_without_bug(planted_bug.setting, caught.seed), f"seed {caught.seed} fails without the bug"
+        actor_factory = planted_bug.make(patches)
+        caught = first_failure(run, planted_bug.rules)
+    internal_errors.write_text("")  # those of the planted bug
+    passed(planted_bug.setting.run(caught.seed, None))
 
 
 def test_planted_bugs_are_unique() -> None:
@@ -44,10 +54,8 @@ def test_documentation_lists_every_planted_bug() -> None:
 
 def row(planted_bug: PlantedBug) -> str:
     rules = "stores and responses" if planted_bug.rules == DIFFERS else ", ".join(sorted(planted_bug.rules))
-    return f"| {planted_bug.bug} | {planted_bug.setting.name} | {rules} | {planted_bug.within} |"
+    return f"| {planted_bug.bug} | {planted_bug.setting.name} | {rules} |"
 
 
 def test_batch_proposed_twice_is_applied_once() -> None:
-    report = PARTITIONS.run(1, ProposesTwice)
-    assert report.failure is None, str(report.failure)
-    assert report.counts["batches_repeated"] > 20
+    run_until(lambda seed: PARTITIONS.run(seed, ProposesTwice), batches_repeated=20)

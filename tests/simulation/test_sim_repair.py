@@ -1,11 +1,11 @@
-"""Repairs in the simulator: a few seeds of the mode, and the cases that random runs do not reach."""
+"""Repairs in the simulator: the cases that random runs do not reach."""
 
 import copy
 import random
-from collections import Counter
 from collections.abc import Callable
 
 import pytest
+from seeds import seeds
 
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
@@ -19,17 +19,16 @@ from testing.simulator.cluster.repairing_node import SelfRepair
 from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import NO_FAULTS
-from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 SECOND_US = 1_000_000
 
 
-def started(seed: int = 1, *, seconds: int = 3, **raft: int) -> World:
+def started(offset: int = 0, *, seconds: int = 3, **raft: int) -> World:
     """Return three members without clients, which repair themselves for any reason."""
     config = plain_config(3)
     config = config.model_copy(update={"raft": config.raft.model_copy(update=raft)})
-    world = World(seed, config, NO_FAULTS, ProductionActorFactory(config))
+    world = World(seeds()[offset], config, NO_FAULTS, ProductionActorFactory(config))
     world.faults_active = False
     world.faults.on_node_down = lambda _node: None  # type: ignore[method-assign]
     members = {node.member for node in world.nodes}
@@ -65,15 +64,6 @@ def copy_directory(node: SimNode) -> Callable[[], None]:
         node.boot()
 
     return restore
-
-
-def test_seeds_pass_and_repair() -> None:
-    counts: Counter[str] = Counter()
-    for seed in range(6):
-        report = run_repair_seed(seed)
-        assert report.failure is None, f"seed {seed}: {report.failure}"
-        counts.update(report.counts)
-    assert counts["repair_new_identity"] >= 3
 
 
 def test_member_that_answers_is_not_replaced_even_with_the_ticket() -> None:
@@ -165,10 +155,10 @@ def test_member_that_was_replaced_before_it_was_bound_returns_with_its_old_direc
     assert (world.counts["repair_for_removed"], world.counts["repair_new_identity"]) == (1, 2)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_restarted_members_wait_an_election_timeout_for_the_missing_one(seed: int) -> None:
+@pytest.mark.parametrize("offset", range(3))
+def test_restarted_members_wait_an_election_timeout_for_the_missing_one(offset: int) -> None:
     """It may be the survivor of `actd recover`, which would tell them that they were removed."""
-    world = started(seed)
+    world = started(offset)
     for node in world.nodes:
         node.lose_power("all")
     elections = world.counts["log_election_started"]

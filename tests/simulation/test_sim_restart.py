@@ -1,6 +1,7 @@
 """After a power cut in an idle cluster a machine's first response shows its latest revision."""
 
 import pytest
+from seeds import seeds
 
 from actors.runtime.actor import Source
 from protocol.protobuf.rpc_pb2 import RangeRequest, RangeResponse
@@ -47,12 +48,12 @@ class RepeatingReader(SimClient):
             self.revision = RangeResponse.FromString(body).header.revision
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("offset", range(3))
 @pytest.mark.parametrize("size", [1, 3], ids=["alone", "follower"])
-def test_first_response_after_power_cut_has_latest_revision(size: int, seed: int) -> None:
+def test_first_response_after_power_cut_has_latest_revision(size: int, offset: int) -> None:
     """An idle leader does not send the commit index, so the follower must request it."""
     config = draw_config(0, size, frozenset())
-    world = World(seed, config, FaultPlan(NO_NETWORK_FAULTS, {}), ProductionActorFactory(config))
+    world = World(seeds()[offset], config, FaultPlan(NO_NETWORK_FAULTS, {}), ProductionActorFactory(config))
     world.faults_active = False
     for node in world.nodes:
         world.at(1, node.boot)

@@ -1,42 +1,62 @@
-"""Runs of whole clusters with 100 fixed and 40 random seeds. `tools.check --full` runs 2,000 seeds."""
+"""Each mode keeps its rules, has what it is for, and repeats a run. `tools.check --full` runs thousands of seeds."""
 
 import os
+from functools import partial
 
 import pytest
+from seeds import Run, passed, run_until, seeds
 
+from testing.simulator.runs.auth import run_auth_seed
+from testing.simulator.runs.backup import run_backup_seed
+from testing.simulator.runs.leases import run_lease_seed
+from testing.simulator.runs.membership import run_member_seed
+from testing.simulator.runs.options import Options
 from testing.simulator.runs.phases import run_seed
+from testing.simulator.runs.repair import run_repair_seed
+from testing.simulator.runs.spares import run_spare_seed
+from testing.simulator.runs.upgrades import run_upgrade_seed
+from testing.simulator.runs.v2 import run_v2_seed
+from testing.simulator.runs.watches import run_watch_seed
 
-SEEDS_PER_TEST = 4
 RANDOM_SEEDS_FROM = int(os.environ["ACTD_RANDOM_SEEDS_FROM"])
 """Drawn by `tests/conftest.py`; it is in the header of the run and in every failure."""
+EVENTS: dict[Run, dict[str, int]] = {
+    run_seed: {"entries_with_time": 100, "log_snapshot_installed": 1},
+    run_auth_seed: {"checked": 30, "denied": 30, "refused_old_revision": 3},
+    run_backup_seed: dict.fromkeys(
+        ("fault_bucket", "backup_merged", "backup_copies_deleted", "log_backup_verified", "lease_expired"), 1
+    ),
+    run_lease_seed: {"lease_promises": 200, "lease_expired": 100, "lease_reported_expired": 3, "lease_fenced": 1},
+    run_member_seed: {"members_member_add": 5, "members_member_remove": 5, "joined": 5},
+    run_repair_seed: {"repair_new_identity": 3},
+    run_spare_seed: {"replaced_under_faults": 1},
+    run_upgrade_seed: {"went_back": 1, "answer_cluster_version_too_old": 1, "new_commands": 1},
+    run_v2_seed: {"v2_events_received": 20, "v2_nodes_expired": 1},
+    run_watch_seed: {"watch_events_checked": 100, "watches_complete": 18, "watches_opened": 30},
+}
+"""The modes, and what the seeds of each must have at least."""
 
 
-def _run_without_failure(first: int) -> None:
-    for seed in range(first, first + SEEDS_PER_TEST):
-        report = run_seed(seed)
-        last_events = "\n".join(report.last_events)
-        assert report.failure is None, (
-            f"{last_events}\n{report.failure}\npython -m tools.simulate --seed {seed} --status"
-        )
-        assert report.acknowledged > 0, f"seed {seed} tested nothing: no call was answered"
+@pytest.mark.slow
+@pytest.mark.parametrize("run", EVENTS)
+def test_mode_has_its_events_and_breaks_no_rule(run: Run) -> None:
+    run_until(run, runs_min=5, **EVENTS[run])
 
 
-@pytest.mark.parametrize("first", range(1, 101, SEEDS_PER_TEST))
-def test_seeds_break_no_rule(first: int) -> None:
-    _run_without_failure(first)
+@pytest.mark.parametrize("run", EVENTS)
+def test_same_seed_has_same_digest(run: Run) -> None:
+    (seed,), short = seeds(1), partial(run, options=Options(nodes=3, ticks=40))
+    assert passed(short(seed)).digest == short(seed).digest
 
 
-@pytest.mark.parametrize("seed", [10209, 15852, 872])
-def test_seeds_that_failed_before_break_no_rule(seed: int) -> None:
-    """10209, 15852: a follower was cut off again before it had the entries after its snapshot (`docs/bugs-found.md`).
-
-    872: the simulated supervisor waited without end for an actor that was killed while its node stopped.
-    """
-    report = run_seed(seed)
-    assert report.failure is None, f"{report.failure}\npython -m tools.simulate --seed {seed} --status"
+@pytest.mark.parametrize("offset", range(10))
+def test_random_seed_breaks_no_rule(offset: int) -> None:
+    """These seeds differ from run to run. `python -m tools.simulate --seed N --status` repeats one."""
+    assert passed(run_seed(RANDOM_SEEDS_FROM + offset)).acknowledged > 0
 
 
-@pytest.mark.parametrize("offset", range(0, 40, SEEDS_PER_TEST))
-def test_random_seeds_break_no_rule(offset: int) -> None:
-    """These seeds differ from run to run."""
-    _run_without_failure(RANDOM_SEEDS_FROM + offset)
+@pytest.mark.slow
+@pytest.mark.parametrize(("run", "count"), [(run_seed, 60), (run_member_seed, 15)])
+def test_more_random_seeds_break_no_rule(run: Run, count: int) -> None:
+    for seed in range(RANDOM_SEEDS_FROM + 10, RANDOM_SEEDS_FROM + 10 + count):
+        assert passed(run(seed)).acknowledged > 0

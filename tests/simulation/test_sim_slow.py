@@ -1,6 +1,7 @@
 """Slow entries, actors with little processor time, and hung actors."""
 
 import pytest
+from seeds import seeds
 
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node import RESTART_GROUP
@@ -22,7 +23,7 @@ ELECTION_TIMEOUT_US = SECOND_US
 def world() -> World:
     """Return a cluster of three running nodes with a leader and one slow entry."""
     config = plain_config(3)
-    world = World(1, config, NO_FAULTS, ProductionActorFactory(config))
+    world = World(seeds()[0], config, NO_FAULTS, ProductionActorFactory(config))
     world.slow_entries[2] = 3 * ELECTION_TIMEOUT_US
     for node in world.nodes:
         node.boot()

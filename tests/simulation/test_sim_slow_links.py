@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 import pytest
+from seeds import seeds
 
 from actors.applier import backlog
 from config.cluster import RaftConfig
@@ -37,7 +38,7 @@ class Cluster:
 
     def __init__(self, raft: RaftConfig) -> None:
         config = plain_config(3).model_copy(update={"raft": raft})
-        self.world = world = World(1, config, NO_FAULTS, ProductionActorFactory(config))
+        self.world = world = World(seeds()[0], config, NO_FAULTS, ProductionActorFactory(config))
         for node in world.nodes:
             node.boot()
         world.run_until(3 * SECOND_US)

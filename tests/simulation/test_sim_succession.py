@@ -3,7 +3,9 @@
 from collections.abc import Callable
 
 import pytest
+from seeds import seeds
 
+from actors.gateway.core.batches import RETRY_MS
 from config.cluster import StorageConfig
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.protobuf.rpc_pb2 import PutRequest
@@ -20,7 +22,7 @@ from testing.simulator.runs.report import new_report
 
 ENDS: dict[str, tuple[Callable[[SimNode], None], int]] = {
     "kill": (lambda node: node.kill_actor("raft", "test"), 40_000),
-    "stop": (SimNode.stop, 10_000),
+    "stop": (SimNode.stop, 10_000 + RETRY_MS * 1000),  # the leader refuses batches during the transfer
     "silence": (lambda node: node.lose_power("test"), 2_100_000),
 }
 """How a leader ends, and the longest time without an answer in microseconds."""
@@ -55,7 +57,7 @@ def stop_clients(world: World) -> None:
 @pytest.mark.parametrize("end", ENDS)
 def test_calls_at_surviving_members_get_their_true_outcome(end: str) -> None:
     repeated = 0
-    for seed, size in enumerate((3, 3, 3, 5, 5)):
+    for seed, size in zip(seeds(), (3, 3, 3, 5, 5), strict=False):
         world, leader = busy_cluster(seed, size)
         end_leader, gap_us_max = ENDS[end]
         end_leader(leader)
@@ -75,7 +77,7 @@ def test_calls_at_surviving_members_get_their_true_outcome(end: str) -> None:
 
 
 def test_last_member_fails_its_writes_after_an_election_timeout() -> None:
-    world, leader = busy_cluster(0, 3)
+    world, leader = busy_cluster(seeds()[0], 3)
     began_us = world.now_us
     world.endpoints[1].lose_power("test")
     leader.kill_actor("raft", "test")

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import pytest
 from asker import Asker
+from seeds import seeds
 
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.watch.service import WATCH
@@ -32,7 +33,7 @@ class SteadyCluster:
     def __init__(self, size: int) -> None:
         config = draw_config(1, size, frozenset())
         faults = replace(NO_FAULTS, network=NetworkFaults(delay_us_min=300, delay_us_mean=0))
-        self.world = world = World(1, config, faults, ProductionActorFactory(config))
+        self.world = world = World(seeds()[0], config, faults, ProductionActorFactory(config))
         for node in world.nodes:
             node.boot()
         self.client = Asker(world, 1)

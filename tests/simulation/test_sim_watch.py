@@ -1,9 +1,11 @@
 """Watch clients in simulated clusters, and the rules that check their responses."""
 
+from functools import partial
 from typing import Any
 
 import pytest
 from plants_watch import tighten
+from seeds import run_until
 
 from protocol.protobuf.mvcc_pb2 import Event, KeyValue
 from protocol.protobuf.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
@@ -14,29 +16,10 @@ from testing.simulator.runs.watches import events_of, run_watch_seed
 SHORT = Options(nodes=3, ticks=60)
 
 
-@pytest.mark.parametrize("seed", [1, 8, 21])
-def test_watch_seeds_break_no_rule(seed: int) -> None:
-    """Members are killed, logs are compacted, streams are interrupted and resumed."""
-    report = run_watch_seed(seed, SHORT)
-
-    assert report.failure is None, f"{report.failure.rule}: {report.failure.text}"
-    assert report.counts["watch_events_checked"] > 20
-    assert report.counts["watches_complete"] == 6
-    assert report.counts["watches_opened"] > 6
-
-
-def test_same_seed_has_same_digest() -> None:
-    assert run_watch_seed(5, SHORT).digest == run_watch_seed(5, SHORT).digest
-
-
-@pytest.mark.parametrize("seed", [2, 9])
-def test_watch_seeds_with_small_limits_break_no_rule(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_watch_seeds_with_small_limits_break_no_rule(monkeypatch: pytest.MonkeyPatch) -> None:
     """With small limits nearly all events are read from the log."""
     tighten(monkeypatch)
-    report = run_watch_seed(seed, SHORT)
-
-    assert report.failure is None, f"{report.failure.rule}: {report.failure.text}"
-    assert report.counts["watch_events_checked"] > 20
+    run_until(partial(run_watch_seed, options=SHORT), runs_min=2, watch_events_checked=40)
 
 
 # --- the rules ---------------------------------------------------------------------------------------

@@ -65,7 +65,6 @@ def test_only_a_process_with_the_flag_imports_small_limits() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("scale", "seeds"), [(Scale.BYTES, "0..12"), (Scale.ALL, "3..6")])
 def test_simulated_bursts_keep_all_rules(scale: Scale, seeds: str) -> None:
-    """These seeds have found oversized events and keys of leases, and puts that were refused but applied."""
     output = python("-m", "tools.simulate", "--bursts", "--small-limits", scale, "--seeds", seeds, "--jobs", "1")
     assert "watch_events_checked" in output
 

@@ -114,10 +114,15 @@ class LogMatching:
             self._check(process, entry, previous)
             previous = entry.term
 
+    def on_recovered(self, process: CheckedProcess, message: LogRecovered) -> None:
+        """Check that entries are read back with the bytes that were written."""
+        for entry in message.entries:
+            self._check(process, entry, -1)
+
     def _check(self, process: CheckedProcess, entry: Entry, previous: int) -> None:
         known = self._entries.setdefault((entry.index, entry.term), (previous, entry.kind, entry.data))
         if known[1:] != (entry.kind, entry.data):
-            raise SimulationFailed("log matching", f"{process!r} writes {_describe_entry(entry)}, others wrote another")
+            raise SimulationFailed("log matching", f"{process!r} has {_describe_entry(entry)}, another one was written")
         if -1 not in (previous, known[0]) and known[0] != previous:
             text = f"{process!r} writes {_describe_entry(entry)} after term {previous}, others after {known[0]}"
             raise SimulationFailed("log matching", text)
@@ -307,7 +312,7 @@ class Checkers:
             EntriesPersisted: (self._follow_persisted,),
             LogCut: (self._follow_persisted,),
             CutLog: (stay.before_cut, self._follow_cut, self.configurations.on_cut),
-            LogRecovered: (self._recovery.on_recovered, self.configurations.on_recovered),
+            LogRecovered: (matching.on_recovered, self._recovery.on_recovered, self.configurations.on_recovered),
             ApplyEntries: (self._applies.on_apply, self._elected.on_apply),
             SnapshotInstalled: (lambda process, message: self._applies.on_store(process, message.index),),
             LeadershipChanged: (

@@ -18,6 +18,7 @@ from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_
 from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.configuration import founding_configuration
+from raft.progress import ProgressState
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
 STORES = {N1: StoreId(101), N2: StoreId(102), N3: StoreId(103)}
@@ -581,6 +582,24 @@ def test_follower_behind_the_log_receives_a_snapshot() -> None:
     assert not driver.sent(raft_applier.BuildSnapshot), "one helper at a time"
     driver.turn(lifecycle.HelperEnded(helper="snapshot_sender", failure=""))
     assert len(driver.sent(raft_applier.BuildSnapshot)) == 1, "tried again"
+
+
+def test_follower_that_has_installed_a_snapshot_gets_the_next_without_a_delay() -> None:
+    """It was cut off again before it had the entries after the first."""
+    driver = snapshot_driver()
+    core = driver.actor.core
+    assert core is not None
+    (build,) = driver.sent(raft_applier.BuildSnapshot)
+    driver.turn(raft_applier.SnapshotBuilt(name=build.name, index=core.applied, term=core.term))
+    driver.turn(raft_applier.SnapshotSendEnded(to=N3, name=build.name, delivered=True))
+    driver.turn(lifecycle.HelperEnded(helper="snapshot_sender", failure=""))
+    progress = core.leading.progress[N3]
+    driver.forget()
+    for state in (ProgressState.SNAPSHOT, ProgressState.PROBE, ProgressState.SNAPSHOT):
+        assert not driver.sent(raft_applier.BuildSnapshot), "it has time to install the first"
+        progress.state = state
+        driver.wait()
+    assert driver.sent(raft_applier.BuildSnapshot)
 
 
 def test_failed_snapshot_is_retried_later() -> None:

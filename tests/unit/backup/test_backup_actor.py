@@ -1,0 +1,82 @@
+"""The backup actor of a leader that has been deposed, with a script in the place of raft."""
+
+import random
+from functools import partial
+
+import pytest
+from archives import GENERATION, Recorder
+
+from actors.backup import SOON_MS, BackupActor, Pace
+from actors.runtime.actor import Source
+from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
+from backup.archive import Archive
+from config.backup import BackupConfig
+from protocol.message import Message
+from protocol.messages.lifecycle import StopActor
+from protocol.messages.raft_backup import BeginGeneration, LogRead, ReadLog
+from protocol.types import Millis, Term
+from testing.simulator.storage.faulty_bucket import MemoryBucket
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+
+
+class Leader:
+    """An actor whose archive has a copy and a log, and a raft that commits nothing more."""
+
+    def __init__(self, generation: int) -> None:
+        disk, archive = SimDisk(random.Random(1)), Archive(MemoryBucket())
+        open_engine = partial(SimEngine, disk)
+        self.store = store = Recorder(archive, disk, open_engine)
+        store.seconds(1)
+        store.copy()
+        store.seconds(1)
+        index = store.point.index
+        self._read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
+        config, pace = BackupConfig(url="s3://scripted", verify_every="1h"), Pace(first_verification_ms=5000)
+        self._actor = BackupActor(GENERATION.cluster, config, archive, disk, open_engine, {"name": "backup-1"}, pace)
+        self._now = Millis(0)
+        self._mailbox: list[Message] = []
+        self._actor.start(self._now)
+
+    def run(self, duration_ms: int, *messages: Message) -> list[Effect]:
+        """Give it the messages, and run turns for so long or until it halts. Return their effects."""
+        actor, effects, end = self._actor, [], self._now + duration_ms
+        self._mailbox += messages
+        while self._now < end and not any(isinstance(effect, Halt) for effect in effects):
+            self._now = Millis(self._now + SOON_MS)
+            received, self._mailbox = self._mailbox, []
+            for message in received:
+                actor.handle(message, Source("raft"), self._now)
+            for effect in actor.wake(self._now) + actor.end_turn(self._now):
+                effects.append(effect)
+                if isinstance(effect, RunInBackground):
+                    self._mailbox.append(effect.job())
+                elif isinstance(effect, Send) and isinstance(effect.message, ReadLog):
+                    self._mailbox.append(self._read)
+        return effects
+
+
+def begins_generation(effects: list[Effect]) -> bool:
+    return any(isinstance(each, Send) and isinstance(each.message, BeginGeneration) for each in effects)
+
+
+def test_deposed_leader_no_longer_proposes_its_generation() -> None:
+    """If it is elected again, it would replace the one that its successor has begun."""
+    leader = Leader(generation=0)
+    assert begins_generation(leader.run(1000))
+    effects = leader.run(5000, StopActor())
+    assert isinstance(effects[-1], Halt)
+    assert not begins_generation(effects)
+
+
+@pytest.mark.parametrize(("term", "is_damage"), [(1, True), (2, False)])
+def test_files_of_a_later_leader_beyond_a_gap_are_no_damage(term: int, *, is_damage: bool) -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.run(2000)
+    store = leader.store
+    store.term = Term(term)
+    store.put(b"not", b"archived")
+    store.archived += 1
+    store.seconds(1)
+    events = [each.event for each in leader.run(5000) if isinstance(each, Log)]
+    assert ("backup_verification_failed" in events) == is_damage
