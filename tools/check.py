@@ -21,7 +21,7 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
@@ -43,9 +43,17 @@ STATIC: Final[tuple[Part, ...]] = (
     ("format", ["ruff", "format", "--check", "."]),
     ("types", ["mypy"]),
 )
-KUBERNETES: Final = ("tests/interop/test_kubernetes.py", "tests/interop/test_kubernetes_repair.py")
-INTEGRATIONS: Final = "tests/interop/test_integrations.py"
-UPGRADES: Final = "tests/chaos/test_upgrades.py"
+LONG_TESTS: Final = {
+    "upgrades": ("tests/chaos/test_upgrades.py",),
+    "integrations": ("tests/interop/test_integrations.py", "tests/interop/test_clients.py"),
+    "kubernetes": ("tests/interop/test_kubernetes.py", "tests/interop/test_kubernetes_repair.py"),
+    "long tests, benchmarks": ("tests/interop/test_benchmarks.py",),
+    "long tests, interop": ("tests/interop",),
+    "long tests, actdctl and dashboard": ("tests/ctl", "tests/dashboard"),
+    "long tests, packages and workshop": ("tests/packages", "tests/workshop"),
+    "long tests, others": ("tests",),
+}
+"""The parts into which the tests with the marker `long` are divided. A test belongs to the first that has its path."""
 SEED: Final = random.randrange(1, 1 << 31)
 """For the parts that try something new in each run."""
 WITH_PROCESSES: Final = "processes and not chaos and not long"
@@ -55,18 +63,19 @@ def chaos(scenario: str, *options: str) -> list[str]:
     return ["tools.chaos", f"--scenario={scenario}", f"--seed={SEED}", f"--report=build/{scenario}", *options]
 
 
+def long_tests() -> Iterator[Part]:
+    ignored: list[str] = []
+    for name, paths in LONG_TESTS.items():
+        yield name, ["pytest", "-m", "long", "-q", *paths, *ignored]
+        ignored += [f"--ignore={path}" for path in paths]
+
+
 FULL: Final[tuple[Part, ...]] = (
     ("tests", ["pytest", "-n", "auto", "-q"]),
     ("newest Python", ["tools.newest_python"]),
     ("pyzmq's sockets", ["pytest", "-n", "auto", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"]),
     ("chaos, every scenario", ["pytest", "-n", "auto", "-q", "-m", "chaos"]),
-    (
-        "long tests",
-        ["pytest", "-m", "long", "-q", *(f"--ignore={each}" for each in (*KUBERNETES, INTEGRATIONS, UPGRADES))],
-    ),
-    ("upgrades", ["pytest", "-m", "long", "-q", UPGRADES]),
-    ("integrations", ["pytest", "-m", "long", "-q", INTEGRATIONS]),
-    ("kubernetes", ["pytest", "-m", "long", "-q", *KUBERNETES]),
+    *long_tests(),
     ("simulator's tests, other seeds", ["pytest", "-n", "auto", "-q", "tests/simulation", f"--first-seed={SEED}"]),
     ("simulator, 2,000 seeds", ["tools.simulate", "--seeds", "0..2000", "--jobs", "2"]),
     ("memberships, 2,000 seeds", ["tools.simulate", "--core", "--seeds", "0..2000", "--jobs", "2"]),
