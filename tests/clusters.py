@@ -82,7 +82,12 @@ class Cluster(ActdCluster):
         **sections: dict[str, object],
     ) -> None:
         """`curve` has the keys for `client`. For the other arguments see `ActdCluster`."""
-        defaults = {"supervision": {"max_restarts": 1000, "max_backoff_ms": 1000}, "links": DEFAULT_LINKS}
+        defaults = {
+            "supervision": {"max_restarts": 1000, "max_backoff_ms": 1000},
+            "storage": {"wal_segment_bytes": 4 << 20},  # a node reads the whole last segment at each start
+            "auth": {"bcrypt_cost": 4},
+            "links": DEFAULT_LINKS,
+        }
         super().__init__(directory, nodes, defaults, sections, node_lines=node_lines)
         self.curve = curve
         self.user = ""

@@ -20,6 +20,9 @@ sys.dont_write_bytecode = False
 # A shell starts a background job with SIGINT ignored. Commands would inherit that, and not end at a test's Ctrl-C.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Collecting the tests creates millions of objects that stay. The actors of a node use this threshold too.
+gc.set_threshold(20_000)
+
 from tools.compile import import_compiled
 
 COMPILED = "ACTD_TESTS_COMPILED" in os.environ
@@ -39,6 +42,7 @@ hypothesis.settings.register_profile("actd", deadline=None)
 hypothesis.settings.load_profile("actd")
 
 SLOWEST_SHOWN = 25
+WAITING_WORKERS_MAX = 6
 UMASK = os.umask(0o022)
 os.umask(UMASK)
 MakeCluster = Callable[..., Cluster]
@@ -53,14 +57,15 @@ def pytest_report_header() -> str:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
-    """Return the number of processes for `-n auto`: three for two cores, because many tests wait for real nodes."""
-    return len(os.sched_getaffinity(0)) * 3 // 2
+    """Return the number of processes for `-n auto`: five for two cores, because many tests wait for real nodes."""
+    cores = len(os.sched_getaffinity(0))
+    return cores + min(cores * 3 // 2, WAITING_WORKERS_MAX)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave slow tests out of a quick run. Skip tests that replace parts of the sources if these are compiled."""
     if is_quick_run(config):
-        slow = {item for item in items if item.get_closest_marker("slow")}
+        slow = {item for item in items if any(map(item.get_closest_marker, ("slow", "processes")))}
         slow = {item for item in slow if PROMISED.isdisjoint(names_of(item.nodeid))}
         config.hook.pytest_deselected(items=list(slow))
         items[:] = [item for item in items if item not in slow]

@@ -12,6 +12,7 @@ from typing import Any
 
 import psutil
 from clusters import START_S, wait_until
+from programs import program
 
 from testing.launcher.machine import free_ports
 from testing.launcher.process import Process
@@ -103,7 +104,7 @@ class FlagNode:
 
 
 def etcdctl(endpoints: str, *arguments: str, timeout: str = "50s") -> str:
-    command = ["etcdctl", f"--endpoints={endpoints}", f"--command-timeout={timeout}", *arguments]
+    command = [program("etcdctl"), f"--endpoints={endpoints}", f"--command-timeout={timeout}", *arguments]
     done = subprocess.run(
         command, capture_output=True, text=True, check=False, env={**os.environ, "ETCDCTL_API": "3"}, timeout=60
     )

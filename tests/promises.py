@@ -16,7 +16,10 @@ PROMISES = {
     "A write is acknowledged when a majority of the nodes has it": (
         "chaos/test_every_scenario.py::test_parallel_runs_of_the_command_find_no_fault",
     ),
-    "repairs itself": ("interop/test_repair.py::test_damaged_member_returns_with_all_data",),
+    "repairs itself": (
+        "interop/test_repair.py::test_damaged_member_returns_with_all_data[wipe-empty]",
+        "interop/test_repair.py::test_damaged_member_returns_with_all_data[flip_in_the_store-store]",
+    ),
     "certificates renew themselves": ("interop/test_secured_cluster.py::test_renewal_and_rotation_fail_no_request",),
     "restores a lost quorum": (
         "interop/test_recover.py::test_newest_of_two_survivors_continues_and_all_others_return",
@@ -49,9 +52,9 @@ PROMISES = {
     "continues at another node if one fails": ("chaos/test_watch_survival.py",),
     "the same methods for asyncio": ("unit/actd/test_surface.py::test_both_clients_have_the_same_methods",),
     "locks, elections and queues": (
-        "interop/test_client_recipes.py::test_lock_has_one_holder_and_increasing_tokens",
-        "interop/test_client_recipes.py::test_observer_gets_all_leaders_and_values_in_order",
-        "interop/test_client_recipes.py::test_queue_gives_each_element_to_one_consumer_in_order",
+        "interop/test_client_recipes.py::test_lock_has_one_holder_and_increasing_tokens[zmq]",
+        "interop/test_client_recipes.py::test_observer_gets_all_leaders_and_values_in_order[zmq]",
+        "interop/test_client_recipes.py::test_queue_gives_each_element_to_one_consumer_in_order[zmq]",
     ),
     "builds two packages": ("packages/test_packages.py::test_installed_client_uses_installed_server",),
     "Its extras are": ("packages/test_packages.py::test_missing_extra_is_named",),

@@ -20,6 +20,9 @@ def test_quick(): pass
 @pytest.mark.slow
 def test_slow(): pass
 
+@pytest.mark.processes
+def test_cluster(): pass
+
 @pytest.mark.slow
 @pytest.mark.long
 def test_long(): pass
@@ -49,8 +52,8 @@ def run_sample(directory: Path, *arguments: str, **variables: str) -> str:
     ("arguments", "passed"),
     [
         ("", "quick"),
-        ("--all", "quick slow"),
-        ("tests/test_sample.py", "quick slow"),
+        ("--all", "quick slow cluster"),
+        ("tests/test_sample.py", "quick slow cluster"),
         ("-k slow", "slow"),
         ("-m long", "long"),
     ],
@@ -70,7 +73,7 @@ def test_missing_program_is_named_with_its_tests_and_fails_on_ci(tmp_path: Path)
         "needs mvn (Debian: apt-get install maven):\n"
         "    tests/test_sample.py::test_optional\n"
     ) in run_sample(tmp_path)
-    assert "1 failed, 1 passed, 1 skipped, 2 deselected, 1 error" in run_sample(tmp_path, CI="true")
+    assert "1 failed, 1 passed, 1 skipped, 3 deselected, 1 error" in run_sample(tmp_path, CI="true")
 
 
 def test_ci_installs_the_programs_that_it_requires() -> None:

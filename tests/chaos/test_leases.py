@@ -41,7 +41,7 @@ def test_lease_survives_death_of_the_leader(make_cluster: MakeCluster) -> None:
 
 def test_lease_is_lost_without_a_cluster(make_cluster: MakeCluster) -> None:
     """The client reports the loss after the TTL, without a response from a server; closing the lease does not block."""
-    cluster = make_cluster()
+    cluster = make_cluster(1)
     cluster.start()
     with cluster.client(timeout_s=5) as client, client.lease(SHORT_TTL_S) as lease:
         began = time.monotonic()

@@ -190,7 +190,7 @@ def test_member_joins_with_the_variables_that_etcdctl_prints(three: FlagCluster,
 
 def test_node_configured_by_variables_notifies_systemd(tmp_path: Path) -> None:
     """There are no flags, as in the unit of etcd's package; a second node with the same directory is refused."""
-    need("etcd", "etcdctl")
+    need("etcdctl")
     client, peer = free_ports(2)
     listening = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -231,7 +231,7 @@ def _listening(client: int, peer: int) -> list[str]:
 
 def test_node_configured_by_file_ignores_flags(tmp_path: Path) -> None:
     """The log is written to the file that the configuration names, also if stderr goes to a full disk."""
-    need("etcd", "etcdctl")
+    need("etcdctl")
     client, peer = free_ports(2)
     file = tmp_path / "etcd.yml"
     file.write_text(

@@ -154,6 +154,7 @@ def test_official_go_client(addresses: ListenerAddresses, access: str) -> None:
     assert done == [*COMMON_STEPS, "election", "stm", *USER_STEPS[access]]
 
 
+@pytest.mark.long  # its build
 @OPEN_OR_TLS
 def test_java_client(addresses: ListenerAddresses, access: str) -> None:
     """Runs jetcd from Maven Central; locks and elections use the services of the server."""
@@ -172,6 +173,7 @@ def test_java_client(addresses: ListenerAddresses, access: str) -> None:
     assert done == [*COMMON_STEPS, "election", *USER_STEPS[access]]
 
 
+@pytest.mark.long  # its build
 @OPEN_OR_TLS
 def test_rust_client(addresses: ListenerAddresses, access: str) -> None:
     """Runs etcd-client from crates.io; locks and elections use the services of the server."""

@@ -37,9 +37,8 @@ def find_h2spec() -> Path:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("options", [[], ["--strict"]], ids=["normal", "strict"])
-def test_every_case_passes(options: list[str], tmp_path: Path) -> None:
-    """All cases of h2spec pass: generic, HTTP/2 and HPACK.
+def test_every_case_passes(tmp_path: Path) -> None:
+    """All cases of h2spec pass: generic, HTTP/2 and HPACK, and the ones that `--strict` adds.
 
     The requests are for a page, which is served after the request is complete. A gRPC method would refuse them after
     their headers, and errors at their end would not be checked.
@@ -62,7 +61,7 @@ def test_every_case_passes(options: list[str], tmp_path: Path) -> None:
                 "5",
                 "-j",
                 report,
-                *options,
+                "--strict",
             ],
             capture_output=True,
             timeout=300,

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 from clusters import START_S, wait_until
 from flag_nodes import ACTD, READY, FlagNode, etcdctl
+from programs import program
 
 from testing.launcher.machine import free_ports
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("etcdctl")]
 BOOTSTRAPPED = "has already been bootstrapped"
 NO_REPAIRS = "--max-repairs=0"
 """So a node ends with its reason. `test_repair.py` has what it does otherwise."""
@@ -186,7 +187,9 @@ def test_snapshot_of_a_killed_member_is_served_only_with_force_new_cluster(runni
     assert contents() == before
     assert "exists; give a new file" in save().stderr
     etcdctl(member.endpoint, "snapshot", "restore", str(file), f"--data-dir={tmp_path / 'checked by etcd'}")
-    etcd = subprocess.run(["etcd", *member.arguments], capture_output=True, text=True, check=False, timeout=START_S)
+    etcd = subprocess.run(
+        [program("etcd"), *member.arguments], capture_output=True, text=True, check=False, timeout=START_S
+    )
     assert "not a directory" in etcd.stderr, "etcd starts no empty store beside the data of actd"
 
     member.lose_disk()

@@ -58,7 +58,6 @@ def started(directory: Path, nodes: int) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.long
 def test_newest_of_two_survivors_continues_and_all_others_return(tmp_path: Path) -> None:
     """The command runs on the survivor that is behind. One lost member returns with an empty directory."""
     with started(tmp_path, 5) as cluster:

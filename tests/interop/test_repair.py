@@ -77,7 +77,7 @@ def await_repair(member: Member, members: list[Member], cause: str) -> None:
     with Client(f"http://{member.endpoint}") as client:
         assert [pair.text for pair in client.get_prefix("k/").pairs] == [VALUE] * KEYS
         assert {f"{each.id:x}" for each in client.members()} == {identity(each) for each in members}
-    assert etcdctl(member.endpoint, "alarm", "list") == ""
+        assert not client.alarms()
 
 
 def newest_segment(member: Member) -> tuple[Path, bytearray, int]:

@@ -144,6 +144,7 @@ class Watches(RuleBasedStateMachine):
 
 
 @pytest.mark.parametrize("tight", [True, False])
+@pytest.mark.slow
 def test_watchers_receive_all_events_once_and_in_order(monkeypatch: pytest.MonkeyPatch, tight: bool) -> None:
     """The test runs with very low limits and with the real ones."""
     if tight:

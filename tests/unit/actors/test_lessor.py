@@ -236,6 +236,7 @@ def test_new_lease_with_a_reused_id_has_its_own_timer(world: LeaseWorld) -> None
     assert world.leases == []
 
 
+@pytest.mark.slow
 def test_mass_expiry_is_split_into_small_entries(world: LeaseWorld) -> None:
     """The rate is 3,000 leases per second, 60 per entry."""
     for lease in range(1, 9001):

@@ -17,6 +17,7 @@ CALLS_MIN = 50_000
 
 
 @pytest.mark.parametrize("kind", EXPENSIVE_REQUESTS, ids=lambda kind: kind.name)
+@pytest.mark.slow
 def test_work_of_request_is_spread_over_turns_and_grows_linearly(
     kind: ExpensiveRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -185,6 +185,7 @@ def hit_next_function(gateway: Gateway, ask: Callable[[Gateway], None], bug: Bug
 
 
 @pytest.mark.filterwarnings("ignore:unclosed resource:ResourceWarning")
+@pytest.mark.slow
 def test_bug_in_each_function_fails_only_its_client(tmp_path: Path) -> None:
     """The client learns of it before its deadline, the bug is counted and logged, and the next client is served."""
     bug = Bug()

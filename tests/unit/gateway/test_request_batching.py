@@ -131,6 +131,7 @@ def test_batcher_that_has_lost_full_batches_sends_again_after_a_second(gateway: 
 
 @pytest.mark.parametrize(("value_bytes", "offered", "capacity"), [(16_000, 1000, 300), (10, 5000, 2500)])
 @pytest.mark.parametrize("turn_ms", [100, 700])
+@pytest.mark.slow
 def test_overloaded_member_answers_what_it_applies(
     gateway: Gateway, value_bytes: int, offered: int, capacity: int, turn_ms: int
 ) -> None:

@@ -44,6 +44,7 @@ def test_token_changes_apply_in_order() -> None:
     assert len(tokens) == 0
 
 
+@pytest.mark.slow
 def test_least_recently_used_token_is_removed_over_the_limit() -> None:
     tokens = SimpleTokens(ttl_ms=1000)
     tokens.on_token_changes([("u", f"t.{number}") for number in range(TOKENS_MAX)], at(0))

@@ -24,6 +24,7 @@ def descriptors_of_a_node() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("descriptors_of_a_node")
+@pytest.mark.slow
 def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> None:
     """With a limit of 256 files, or 16 GB, most reads opened a file and loaded its index."""
     engine = RocksEngine(tmp_path, "store", StorageConfig())

@@ -87,6 +87,7 @@ def test_port_in_use_is_named(capsys: pytest.CaptureFixture[str], tmp_path: Path
         )
 
 
+@pytest.mark.slow
 def test_optimized_python_is_refused() -> None:
     """`python -O` removes assertions that protect the data."""
     done = subprocess.run([sys.executable, "-O", "-m", "tools.actd"], capture_output=True, text=True, check=False)
