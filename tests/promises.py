@@ -65,7 +65,6 @@ PROMISES = {
     "systemd, containers and Kubernetes": ("unit/config/test_deploy.py",),
     "All services of etcd's v3 API": (
         "interop/test_response_fields.py::test_responses_have_the_message_fields_of_etcd",
-        "interop/test_etcdctl_everything.py::test_script_has_the_same_output",
     ),
     "over JSON below": ("interop/test_json_against_etcd.py::test_curl_can_put_and_range",),
     "start `actd` with the same command line": (

@@ -291,6 +291,6 @@ def fill_until(cluster: Cluster, full: Callable[[], bool]) -> int:
         acknowledged += 1
         return full()
 
-    with cluster.client("n1", "n3") as client:
+    with cluster.client("n1", "n3", timeout_s=3) as client:  # a put that is lost with the leader takes this long
         wait_until(put_one, 60, "the disk fills up")
     return acknowledged

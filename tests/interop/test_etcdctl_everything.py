@@ -3,6 +3,7 @@
 import re
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -39,8 +40,10 @@ def test_script_has_the_same_output(runners: tuple[EtcdctlRunner, EtcdctlRunner]
     theirs, ours = runners
     asked = [(line, form) for line in SCRIPTS[name] for form in (FORMATS[:1] if line.once else FORMATS)]
     differing: dict[tuple[str, str], str] = {}
-    for line, form in asked:
-        expected, said = theirs.run_line(line, form), ours.run_line(line, form)
+    with ThreadPoolExecutor(1) as pool:
+        outputs = pool.submit(lambda: [theirs.run_line(*each) for each in asked])
+        own_outputs = [ours.run_line(*each) for each in asked]
+    for (line, form), expected, said in zip(asked, outputs.result(), own_outputs, strict=True):
         if said != expected:
             differing[line.words, form] = f"{line.words} ({form})\n  etcd: {expected}\n  actd: {said}"
     unexplained = [text for at, text in differing.items() if at not in EXPLAINED]

@@ -149,11 +149,13 @@ class LoopHarness:
 
 @pytest.fixture
 def restored_collector() -> Iterator[None]:
-    """Restore the settings of the garbage collector, which an actor's process changes."""
+    """Restore the thresholds of the garbage collector, which an actor's process changes.
+
+    What the actor has frozen stays so: otherwise the next one would collect the whole heap of pytest.
+    """
     before = gc.get_threshold()
     yield
     gc.set_threshold(*before)
-    gc.unfreeze()
 
 
 @pytest.fixture
