@@ -13,6 +13,8 @@ from protocol.messages.gateway_raft import BatchCommitted
 from protocol.messages.raft_applier import ApplyEntries
 from testing.simulator.runs.phases import run_seed
 
+pytestmark = pytest.mark.slow
+
 
 def test_seeds_include_early_replies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Early replies occur beside normal ones, and the applier does not answer these batches again."""

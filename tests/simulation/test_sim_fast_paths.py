@@ -12,6 +12,7 @@ from storage.mvcc import apply, reads
 from testing.simulator.cluster import actor_process
 from testing.simulator.faults.fast_paths import skip_fast_paths
 
+pytestmark = pytest.mark.slow
 FAST_PATHS: Final = (
     (apply, "plain_put"),
     (apply, "guarded_put"),

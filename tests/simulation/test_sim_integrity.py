@@ -21,6 +21,7 @@ from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import FaultPlan
 
+pytestmark = pytest.mark.slow
 CONFIG = plain_config(3)
 CONFIG = CONFIG.model_copy(update={"storage": CONFIG.storage.model_copy(update={"hash_check_interval_ms": 1000})})
 SECOND_US = 1_000_000

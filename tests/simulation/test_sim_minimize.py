@@ -39,6 +39,7 @@ def _run(seed: int, options: Options) -> Report:
     return run_seed(seed, options, actor_factory=_LosesLog(draw_config(seed, 3, options.extreme_settings)))
 
 
+@pytest.mark.slow
 def test_failing_run_is_minimized() -> None:
     """A lost log needs only one restart, so at most one fault kind, one extreme value and one client are left."""
     options = Options(nodes=3)
@@ -84,6 +85,7 @@ def test_minimized_run_breaks_same_rule() -> None:
     assert smaller.options == replace(smaller.options, ticks=1, nodes=1, clients=1)
 
 
+@pytest.mark.slow
 def test_minimize_command_without_failure_prints_no_replay() -> None:
     command = [sys.executable, "-m", "tools.simulate", "--seed", "3", "--ticks", "10", "--minimize"]
     good = subprocess.run(command, capture_output=True, text=True, check=True, timeout=100)

@@ -26,6 +26,7 @@ from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import NO_FAULTS
 
+pytestmark = pytest.mark.slow
 SECOND_US: Final = 1_000_000
 MBIT: Final = 125_000
 """Bytes per second."""
