@@ -71,9 +71,12 @@ def long_tests() -> Iterator[Part]:
 
 
 FULL: Final[tuple[Part, ...]] = (
-    ("tests", ["pytest", "-n", "auto", "-q"]),
+    ("tests", ["pytest", "-n", "auto", "--dist", "worksteal", "-q", "--all"]),
     ("newest Python", ["tools.newest_python"]),
-    ("pyzmq's sockets", ["pytest", "-n", "auto", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"]),
+    (
+        "pyzmq's sockets",
+        ["pytest", "-n", "auto", "--dist", "worksteal", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"],
+    ),
     ("chaos, every scenario", ["pytest", "-n", "auto", "-q", "-m", "chaos"]),
     *long_tests(),
     ("simulator's tests, other seeds", ["pytest", "-n", "auto", "-q", "tests/simulation", f"--first-seed={SEED}"]),
