@@ -126,14 +126,14 @@ def test_entry_on_one_half_of_joint_configuration_is_not_committed(cluster: _Clu
 
 
 def test_entry_on_a_majority_of_a_configuration_that_was_replaced_is_committed(cluster: _Cluster) -> None:
-    """The entry is applied only after the leader has appended the next change."""
+    """Neither the configuration at its index has committed it, nor the newest one, but one between them."""
     learning = _of(1, 2, 3, learners=(4, 5))
     cluster.apply("n1", cluster.write(learning, 1, *MEMBERS))
     joint = _joint(learning, _of(1, 4, 5))
-    cluster.apply("n1", cluster.write(joint, 2, *MEMBERS))
-    left = cluster.write(joint.leave_joint(), 3, "n1", "n4")
+    entry = cluster.write(joint, 2, "n1", "n4")
+    cluster.write(joint.leave_joint(), 3, "n1", "n4")
     cluster.write(_joint(joint.leave_joint(), _of(5)), 4, "n1")
-    cluster.apply("n1", left)
+    cluster.apply("n1", entry)
 
 
 def test_election_by_one_half_or_by_learners_is_detected(cluster: _Cluster) -> None:
