@@ -277,11 +277,12 @@ class Elections:
             self._record_vote(self._state.member, granted=True)
 
     def _record_vote(self, voter: MemberId, *, granted: bool) -> None:
-        """Count a voter's first reply, and change the role if the election is decided."""
+        """Count a voter's reply, and change the role if the election is decided."""
         state = self._state
         if state.role not in (Role.PRE_CANDIDATE, Role.CANDIDATE):
             return
-        self.votes.setdefault(voter, granted)
+        # Repeated pre-votes are for the same term, so a refusal can be the late reply to an earlier one.
+        self.votes[voter] = granted or self.votes.get(voter, False)
         configuration = state.configuration
         result = vote_result(configuration.voters, configuration.outgoing, self.votes)
         if result is VoteResult.WON and state.role is Role.PRE_CANDIDATE:

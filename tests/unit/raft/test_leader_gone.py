@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from protocol.messages.peer import RequestVote
-from protocol.types import MemberId, Millis
+from protocol.messages.peer import RequestVote, RequestVoteReply
+from protocol.types import MemberId, Millis, Term
 from raft.roles import Role
 from testing.simulator.raft_core.cluster import CoreCluster
 
@@ -83,7 +83,6 @@ def test_report_about_a_follower_changes_nothing() -> None:
 
 @pytest.mark.parametrize("informed", [2, 3])
 def test_voter_without_a_report_votes_after_its_timeout(informed: int) -> None:
-    """So does a member of release 0.2."""
     cluster = led_by_1(3)
     cluster.crash(1)
     report(cluster, informed)
@@ -92,6 +91,19 @@ def test_voter_without_a_report_votes_after_its_timeout(informed: int) -> None:
     assert {cluster.core(2).term, cluster.core(3).term} == {1}
     cluster.advance(1001)
     assert cluster.leader.core.term == 2
+
+
+def test_late_refusal_of_an_earlier_pre_vote_does_not_hide_the_grant() -> None:
+    """Both pre-votes are for the same term. The voter has given up its own turn, so nobody else would campaign."""
+    cluster = led_by_1(3)
+    cluster.crash(1)
+    report(cluster, 2, 3)
+    candidate = cluster.core(2)
+    candidate.tick(cluster.now)
+    late = RequestVoteReply(term=Term(1), requested_term=Term(2), granted=False, pre_vote=True)
+    candidate.step(MemberId(3), late, cluster.now)
+    cluster.advance(TURN_MS)
+    assert cluster.leader is cluster[2]
 
 
 def test_voter_that_must_not_lead_grants_the_pre_vote_of_a_later_one() -> None:
