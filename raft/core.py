@@ -269,9 +269,10 @@ class Raft(MemberState):
         if not self.outbox and not pending_writes.behind(self.term, self.voted_for, log):
             return NOTHING_READY
         outbox, self.outbox = self.outbox, []
-        answer_within_ms = (
-            0 if self.leading is not None or self.serving_clients else self.config.lazy_replication_delay_ms
-        )
+        answer_within_ms = 0
+        if self.leading is None and not self.serving_clients:
+            # A write without an answer for an election timeout counts as a stuck disk.
+            answer_within_ms = min(self.config.lazy_replication_delay_ms, self.config.election_timeout_ms // 2)
         return pending_writes.take_ready(
             HardState(self.term, self.voted_for, self.commit), log, outbox, now, answer_within_ms
         )

@@ -191,6 +191,17 @@ def test_follower_without_clients_allows_late_acknowledgement() -> None:
     cluster.settle()
 
 
+def test_late_acknowledgement_is_never_taken_for_a_stuck_disk() -> None:
+    config = RaftConfig(lazy_replication_delay_ms=5000)
+    cluster = CoreCluster(config=config)
+    cluster.elect(1)
+    cluster.propose(1, b"x")
+    while cluster.deliver():
+        pass
+    writes = [write for member in cluster.members.values() for write in member.writes]
+    assert 0 < max(write.answer_within_ms for write in writes) < config.election_timeout_ms
+
+
 def test_reply_of_lazy_follower_can_commit_removal_of_leader() -> None:
     """The reply of a lazy follower can end the leader's term; the leader then chooses no lazy followers."""
     cluster = new_cluster(4)
