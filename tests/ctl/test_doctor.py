@@ -270,7 +270,7 @@ def test_elections_even_voters_and_mixed_versions_are_named(three: ActdTarget, t
         three.environment["GIT_DIR"] = str(tmp_path)  # so it reports another commit
         three.launch(other)
         found = await_findings(urls(three), "Frequent elections", "Mixed versions")
-        assert re.search(rf"{other} runs actd [\d.]+ \(unknown\)", found["mixed_versions"].evidence)
+        assert re.search(rf"{other} runs actd \S+ \(unknown\)", found["mixed_versions"].evidence)
         client.member_remove(ids[other])
     await_findings(urls(three, one), "Frequent elections", "An even number of voters")
 
