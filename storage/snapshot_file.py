@@ -26,7 +26,7 @@ from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.types import Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
-from protocol.versions import NEWEST, ClusterVersion, require_readable
+from protocol.versions import NEWEST, OLDEST, ClusterVersion, require_readable
 from storage.alarms import alarm_key
 from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
@@ -225,7 +225,7 @@ def cluster_version_in(file: BoltFile) -> ClusterVersion:
     saved = file.value(b"cluster", _ACTD_VERSION)
     version = ClusterVersion(NEWEST, is_held=False) if saved is None else unpack_cluster_version(saved)
     require_readable(version.number, NEWEST)
-    return version
+    return version._replace(number=max(version.number, OLDEST))
 
 
 class StoreBuilder:

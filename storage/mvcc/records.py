@@ -400,13 +400,12 @@ def pack_cluster_version(version: ClusterVersion) -> bytes:
 
 
 def unpack_cluster_version(data: bytes | None) -> ClusterVersion:
-    """Return the stored cluster version, but at least `OLDEST`, because this build writes no older format."""
+    """Return the stored cluster version, or `OLDEST` for a store that has applied no configuration yet."""
     if data is None:
         return ClusterVersion(OLDEST, is_held=False)
     if len(data) != _CLUSTER_VERSION.size:
         raise Corruption(f"cluster version of {len(data)} bytes")
-    number, is_held = _CLUSTER_VERSION.unpack(data)
-    return ClusterVersion(max(number, OLDEST), is_held)
+    return ClusterVersion._make(_CLUSTER_VERSION.unpack(data))
 
 
 def pack_state(state: StoreState) -> bytes:

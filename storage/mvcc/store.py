@@ -13,7 +13,7 @@ from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep, time_of
 from protocol.errors import Corruption
 from protocol.types import ClusterId, MemberId, Revision
-from protocol.versions import cluster_version_of
+from protocol.versions import V0_3, cluster_version_of
 from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
 from storage.mvcc.apply import CommandHandlers, Result
@@ -74,6 +74,7 @@ class MvccStore(CommandHandlers):
         self._counts_revision = writer.keys.restore(engine)
         self.listings = Listings()
         self._to_skip = rows_to_skip(engine)
+        writer.writes_stubs = self.version >= V0_3
 
     @property
     def keys(self) -> KeyCount:
@@ -167,6 +168,7 @@ class MvccStore(CommandHandlers):
     def _apply_configuration(self, entry: Entry) -> None:
         version = cluster_version_of(entry.data)
         self.version = version.number
+        self._writer.writes_stubs = self.version >= V0_3
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:

@@ -77,6 +77,8 @@ class KeyWriter:
 
         It is not reset after an entry, because puts would pay for the reset, and an earlier write does no harm.
         """
+        self.writes_stubs = True
+        """Whether the cluster version allows them. A new member applies entries before it can refuse an old one."""
         self.keys = KeyCount()
         self.main = 0
         self.mod = b""
@@ -142,7 +144,7 @@ class KeyWriter:
         record = key_value_frame(key_field, create, self._mod_field, version, value_field) + packed_trailer
         size = len(record)
         row_key = log_key_parts(LOG, main, sub)
-        if size - len(key) >= LARGE_BYTES:  # `is_large`, without parsing
+        if size - len(key) >= LARGE_BYTES and self.writes_stubs:  # `is_large`, without parsing
             record = separate(changes, row_key, record)
         changes[KV + key] = changes[row_key] = record
         if lease:

@@ -9,11 +9,13 @@ import pytest
 from protocol.commands import ReadKind
 from protocol.documents.history import ChangesRequest
 from protocol.documents.rpc import encode
-from protocol.entries import INCONSISTENT_STORE
+from protocol.entries import INCONSISTENT_STORE, EntryKind
 from protocol.errors import Corruption
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index
 from protocol.v2 import V2Read, encode_v2_read
+from protocol.versions import Version
+from raft.configuration import Configuration
 from storage.engine.engine import SLICE_BYTES
 from storage.hash import HashCheck, hash_check_slices
 from storage.mvcc.history import ranges_of, read_history
@@ -186,6 +188,17 @@ def test_large_values_in_their_rows_give_the_same_answers_and_are_compacted(firs
         driver.compact(driver.store.revision)
         driver.finish_compaction()
     assert compared_rows(engine) == compared_rows(new.store.engine)
+
+
+def test_new_member_writes_no_stubs_while_the_log_has_an_older_cluster_version() -> None:
+    """It refuses such a cluster only at the entry that adds it, and release 0.2 may get its directory later."""
+    driver, engine = filled(10)
+    for version, stubs in ((2, 0), (3, 1)):
+        driver.apply(EntryKind.CONFIGURATION, Configuration((), version=Version(version)).encode())
+        driver.put(b"before a restart", bytes(600))
+        driver.store = driver._open()
+        driver.put(b"after it", bytes(600))
+        assert len(list(engine.scan_keys(VALUE, VALUE_END))) == 2 * stubs
 
 
 @pytest.mark.parametrize("row_key", [KV + b"/1", log_key(3, 0), value_key(log_key(3, 0))])
