@@ -81,4 +81,7 @@ def _applied_index(path: Path, config: StorageConfig) -> int:
     if not (path / STORE_DIR / "CURRENT").exists():
         return 0
     with closing(RocksEngine(path, STORE_DIR, config, read_only=True)) as engine:
-        return unpack_state(engine.get(STATE_KEY)).applied
+        try:
+            return unpack_state(engine.get(STATE_KEY)).applied
+        except Exception as error:  # noqa: BLE001 - rocksdict has no class of its own
+            raise engine.classify_error(error) from None

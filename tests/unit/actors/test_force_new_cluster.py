@@ -10,7 +10,7 @@ from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
 from config.cluster import ClusterConfig
 from protocol.entries import Entry, EntryKind, HardState, LogMark
-from protocol.errors import StartRefused, UnsupportedVersion
+from protocol.errors import Corruption, StartRefused, UnsupportedVersion
 from protocol.types import NO_MEMBER, Index, Term
 from protocol.versions import NEWEST
 from raft.configuration import Configuration, founding_configuration
@@ -73,6 +73,19 @@ def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:
     """It has no log yet."""
     config = ClusterConfig.model_validate({"nodes": NODES})
     assert force_new_cluster(tmp_path, config, "n1", config.founding()) == ()
+
+
+def test_store_with_a_damaged_block_is_refused_as_corrupt(tmp_path: Path) -> None:
+    config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
+    mark = LogMark(Index(5), Term(1), founding_configuration(config.founding().initial_members).encode(), "")
+    directory = DataDirectory(tmp_path, config, "n1")
+    write_directory(
+        directory, config.storage, Term(1), mark, lambda db: StoreBuilder(db, Term(1), mark.index).build_with_root()
+    )
+    for file in tmp_path.glob("store/*.sst"):
+        file.write_bytes(b"junk" + file.read_bytes()[4:])
+    with pytest.raises(Corruption):
+        force_new_cluster(tmp_path, config, "n1", config.founding())
 
 
 @pytest.mark.parametrize(("applied", "is_refused"), [(4, True), (5, False), (6, False), (7, True), (90, True)])
