@@ -16,7 +16,7 @@ from testing.chaos.faults.table import CHANGE_MEMBERS
 from testing.chaos.run_phases import run
 from testing.chaos.scenarios import SCENARIOS, Settings
 from testing.chaos.verdict.trends import TOLERANCES
-from testing.chaos.verdict.verdict import RunVerdict
+from testing.chaos.verdict.verdict import TOO_SHORT, RunVerdict
 from testing.chaos.workloads import soak
 from testing.launcher.machine import cluster_slot
 from testing.launcher.process import Process
@@ -110,11 +110,10 @@ def test_every_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path
 
 
 @pytest.mark.chaos
-def test_soak_measures_every_quantity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The run is too short for a trend."""
+def test_short_soak_measures_every_quantity_and_does_not_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "SAMPLE_S", 1.0)
     monkeypatch.setattr(soak, "IDLE_CONNECTIONS", 90)
     verdict = run(Settings(SCENARIOS["soak"], 1, 6.0), tmp_path / "run")
-    assert verdict.ok, shown(verdict)
+    assert (verdict.safety, verdict.liveness) == ([], [TOO_SHORT]), shown(verdict)
     assert verdict.faults
     assert verdict.measurements.keys() == TOLERANCES.keys()

@@ -15,6 +15,7 @@ from testing.chaos.workloads.interface import Workload
 from testing.checker.entry_point import CheckResult
 from testing.checker.revision_feed import Feed
 
+TOO_SHORT: Final = "the run is too short for a trend, and proves nothing; give it --minutes 60"
 OK_CALLS_MIN: Final = 50
 """A run with fewer successful calls fails: it proves nothing."""
 
@@ -83,7 +84,10 @@ def check_history(verdict: RunVerdict, workloads: Sequence[Workload]) -> None:
 
 def check_unrecorded(verdict: RunVerdict) -> None:
     """Add the faults to the verdict that the counted calls and the measurements show."""
-    for name, trend in trends(verdict.measurements).items():
+    found = trends(verdict.measurements)
+    if found and not any(found.values()):
+        verdict.liveness.append(TOO_SHORT)
+    for name, trend in found.items():
         if trend is not None and not trend.flat:
             verdict.safety.append(f"{name} {trend}")
     _check_calls(verdict, verdict.outcomes()["OK"])
