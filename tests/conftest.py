@@ -85,6 +85,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     need(*(name for marker in item.iter_markers("needs") for name in marker.args))
 
 
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """On CI and in a full check, a run that has skipped all its tests has not passed."""
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    stats = reporter.stats if reporter and not hasattr(session.config, "workerinput") else {}
+    if os.environ.get("CI") == "true" and "skipped" in stats and "passed" not in stats and not session.exitstatus:
+        session.exitstatus = pytest.ExitCode.NO_TESTS_COLLECTED
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     """Say which tests did not run, and what they need."""
     if skipped := terminalreporter.stats.get("skipped"):

@@ -37,14 +37,15 @@ def test_optional(): need("mvn")
 
 
 def run_sample(directory: Path, *arguments: str, **variables: str) -> str:
-    """Run `SAMPLE` with the project's settings and without any programs; return the output."""
+    """Run `SAMPLE` with the project's settings and without any programs; return the output and the exit status."""
     (directory / "tests").mkdir(exist_ok=True)
     (directory / "tests" / "test_sample.py").write_text(SAMPLE)
     (directory / "pyproject.toml").write_text((ROOT / "pyproject.toml").read_text())
     command = [sys.executable, "-m", "pytest", "-p", "conftest", "-p", "pytest_timeout", "-v", "--quick", *arguments]
     own = {"PATH": "", "PYTHONPATH": f"{ROOT}:{ROOT}/tests", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "CI": ""}
     environment = os.environ | own | variables
-    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True).stdout
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
+    return f"{done.stdout}exit status {done.returncode}"
 
 
 @pytest.mark.slow
@@ -74,6 +75,12 @@ def test_missing_program_is_named_with_its_tests_and_fails_on_ci(tmp_path: Path)
         "    tests/test_sample.py::test_optional\n"
     ) in run_sample(tmp_path)
     assert "1 failed, 1 passed, 1 skipped, 3 deselected, 1 error" in run_sample(tmp_path, CI="true")
+
+
+@pytest.mark.slow
+def test_run_that_skips_all_its_tests_does_not_pass_on_ci(tmp_path: Path) -> None:
+    assert run_sample(tmp_path, "-k", "optional").endswith("exit status 0")
+    assert run_sample(tmp_path, "-k", "optional", CI="true").endswith("exit status 5")
 
 
 def test_ci_installs_the_programs_that_it_requires() -> None:

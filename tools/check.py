@@ -21,6 +21,7 @@ import subprocess
 import sys
 import time
 import tomllib
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
@@ -193,11 +194,11 @@ def parts_named(names: Sequence[str]) -> list[Part]:
     return [part for part in parts if part[0].startswith(tuple(names))]
 
 
-class Pass(NamedTuple):
-    """The last time that a part has passed."""
+class Row(NamedTuple):
+    """What is known about a part: the commit of its last pass, and the time that it takes at least."""
 
-    commit: str
-    seconds: int
+    seconds: int = 0
+    commit: str | None = None
 
 
 class Record:
@@ -207,34 +208,32 @@ class Record:
         self._checkout = checkout
         self._file = checkout / RECORD_FILE
 
-    def read(self) -> dict[str, Pass]:
-        """Return the last pass of each part that has one. Raise `ActdError` if the file is damaged."""
+    def read(self) -> defaultdict[str, Row]:
+        """Return the row of each part. Raise `ActdError` if the file is damaged."""
         try:
             rows = tomllib.loads(self._file.read_text()) if self._file.exists() else {}
-            return {name: Pass(**row) for name, row in rows.items()}
+            return defaultdict(Row, {name: Row(**row) for name, row in rows.items()})
         except (tomllib.TOMLDecodeError, TypeError) as error:
             raise ActdError(f"{self._file}: {error}; correct that line, or delete it") from None
 
-    def add(self, name: str, passed: Pass) -> None:
-        """Record a pass, and forget the parts that no longer exist."""
-        rows = self.read() | {name: passed}
-        lines = [
-            f'"{part}" = {{ commit = "{rows[part].commit}", seconds = {rows[part].seconds} }}\n'
-            for part, _ in (*STATIC, *FULL)
-            if part in rows
-        ]
-        self._file.write_text(RECORD_HEADER + "".join(lines))
+    def write(self, name: str, row: Row) -> None:
+        """Replace the row of a part, and forget the parts that no longer exist."""
+        rows, lines = self.read() | {name: row}, [RECORD_HEADER]
+        for part in (part for part, _ in (*STATIC, *FULL) if part in rows):
+            commit = f', commit = "{rows[part].commit}"' if rows[part].commit else ""
+            lines.append(f'"{part}" = {{ seconds = {rows[part].seconds}{commit} }}\n')
+        self._file.write_text("".join(lines))
 
     def exact_commit(self) -> str | None:
         """Return the commit that the checkout equals, apart from the record; None if it has changes."""
         changes = _lines(self._checkout, "git", "status", "--porcelain", "--", f":!{RECORD_FILE}")
         return None if changes else _lines(self._checkout, "git", "rev-parse", "--short=12", "HEAD")[0]
 
-    def commits_since(self, passed: Pass | None) -> float:
-        """Return how many commits differ from those of a pass; infinite without one, or if its commit is unknown."""
-        if passed is None:
+    def commits_since(self, commit: str | None) -> float:
+        """Return how many commits differ between that one and the checkout; infinite if it is unknown."""
+        if commit is None:
             return math.inf
-        count = ("git", "rev-list", "--count", f"{passed.commit}...HEAD", "--", f":!{RECORD_FILE}")
+        count = ("git", "rev-list", "--count", f"{commit}...HEAD", "--", f":!{RECORD_FILE}")
         try:
             return int(_lines(self._checkout, *count)[0])
         except subprocess.CalledProcessError:
@@ -255,39 +254,44 @@ def run_module(module: Sequence[str], limit_s: float = math.inf, **variables: st
 
 def run_stalest(parts: Sequence[Part], record: Record, limit_s: float) -> dict[str, str]:
     """Run the parts that fit into the time, the stalest first, and record their passes. Return the result of each."""
-    end, passes, results = time.monotonic() + limit_s, record.read(), {}
-    for name, module in sorted(parts, key=lambda part: -record.commits_since(passes.get(part[0]))):
+    end, rows, results = time.monotonic() + limit_s, record.read(), {}
+    # As on CI, a test fails without a program that it needs. A run that is cut off must not hide an earlier failure.
+    variables = {"CI": "true", "ACTD_BUILD_SLOW_CLIENTS": "1", "PYTEST_ADDOPTS": "-x" if limit_s < math.inf else ""}
+    for name, module in sorted(parts, key=lambda part: -record.commits_since(rows[part[0]].commit)):
         began = time.monotonic()
-        if began + (passes[name].seconds if name in passes else 0) >= end:
+        if began + rows[name].seconds >= end:
             results[name] = "not run"
             continue
         typer.echo(f"== {name}")
-        commit = record.exact_commit()
-        # As on CI, a test fails without a program that it needs: a part that has skipped its tests has not passed.
-        status = run_module(module, end - began, CI="true", ACTD_BUILD_SLOW_CLIENTS="1")
-        if status != 0:
-            results[name] = "out of time" if status is None else f"FAILED ({status})"
+        commit, status = record.exact_commit(), run_module(module, end - began, **variables)
+        seconds = math.ceil(time.monotonic() - began)
+        if status is None:
+            results[name] = "out of time"
+            record.write(name, rows[name]._replace(seconds=seconds))  # or it would take the next run's time too
+        elif status != 0:
+            results[name] = f"FAILED ({status})"
         elif commit is None or commit != record.exact_commit():
             results[name] = "passed, with uncommitted changes"
         else:
             results[name] = "passed"
-            record.add(name, Pass(commit, math.ceil(time.monotonic() - began)))
+            record.write(name, Row(seconds, commit))
     return results
 
 
 def check_parts(parts: Sequence[Part], limit_s: float) -> bool:
-    """Run parts of a full run, and print their record. Return whether none has failed."""
+    """Run parts of a full run, and print their record. Return whether none has failed, and one has passed."""
     began, record = time.monotonic(), Record(ROOT)
     if limit_s and run_module(["tools.compile"], limit_s):
         return False
     results = run_stalest(parts, record, limit_s - (time.monotonic() - began))
-    table, passes = Table("part", "result", "last passed", "commits ago", "seconds", box=None), record.read()
+    table, rows = Table("part", "result", "seconds", "last passed", "commits ago", box=None), record.read()
     for name, result in results.items():
-        last = passes.get(name)
-        since = str(record.commits_since(last)).replace("inf", "?")
-        table.add_row(name, result, *((last.commit[:8], since, str(last.seconds)) if last else ("never",)))
+        seconds, commit = rows[name]
+        passed = (commit[:8], str(record.commits_since(commit)).replace("inf", "?")) if commit else ("never",)
+        table.add_row(name, result, str(seconds or ""), *passed)
     Console().print(table)
-    return not any(result.startswith("FAILED") for result in results.values())
+    kinds = {result[:6] for result in results.values()}
+    return "FAILED" not in kinds and ("passed" in kinds or not limit_s)
 
 
 def check_changes() -> bool:
@@ -317,7 +321,7 @@ def check(
     full: Annotated[bool, typer.Option("--full", help="run everything, the stalest parts first")] = False,
     minutes: Annotated[float | None, typer.Option(min=0, help="time limit of a full run; implies --full")] = None,
 ) -> None:
-    """Check the changes, or everything, or some parts. Exit with status 1 if a part fails."""
+    """Check the changes, or everything, or some parts. Exit with status 1 if a part fails, or none passes."""
     import_module("pytest")  # one line says what is missing, if only a node is installed
     if full or names or minutes is not None:
         passed = check_parts(parts_named(names or [""]), math.inf if minutes is None else 60 * minutes)

@@ -137,9 +137,9 @@ def test_stalest_parts_run_first_and_only_passes_are_recorded(tmp_path: Path, co
     check.run_stalest([part("format")], record, math.inf)
     commit("b")
     check.run_stalest([part("lint")], record, math.inf)
-    record.add("tests", check.Pass("0" * 12, 1))
+    record.write("tests", check.Row(1, "0" * 12))
     commit()
-    assert record.commits_since(record.read()["lint"]) == 0
+    assert record.commits_since(record.read()["lint"].commit) == 0
 
     parts = [part("lint"), part("format", "1 / 0"), part("types"), part("tests")]
     results = list(check.run_stalest(parts, record, math.inf).items())
@@ -162,11 +162,12 @@ def test_pass_is_not_recorded_if_the_checkout_differed_before_or_after(tmp_path:
 def test_time_limit_leaves_out_what_does_not_fit_and_ends_what_overruns(tmp_path: Path, commit: Callable) -> None:
     commit("a")
     record = check.Record(tmp_path)
-    record.add("lint", check.Pass("0" * 12, 3600))
+    record.write("lint", check.Row(3600, "0" * 12))
     endless = f"__import__('subprocess').run(['tail', '-f', '{tmp_path}/a'], start_new_session=True)"
     results = check.run_stalest([part("lint"), part("format", endless), part("types")], record, 2)
     assert results == {"lint": "not run", "format": "out of time", "types": "not run"}
-    assert list(record.read()) == ["lint"]
+    assert record.read()["format"].commit is None
+    assert check.run_stalest([part("format", endless), part("types")], record, 2)["format"] == "not run"
     assert not [each for each in psutil.process_iter(["cmdline"]) if f"{tmp_path}/a" in (each.info["cmdline"] or ())]
 
 
