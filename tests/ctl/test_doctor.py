@@ -209,7 +209,8 @@ def run_commands(finding: Finding, endpoints: str) -> None:
 def test_flooding_client_and_stalled_watcher_are_named(tmp_path: Path) -> None:
     with running(Cluster(tmp_path / "node", 1)) as cluster, cluster.client() as client:
         cluster.start()
-        with Client(urls(cluster)) as deaf, deaf.watch_prefix("large/"):
+        # Over gRPC our client cancels a watch that is not read, so the member would see none.
+        with cluster.client() as deaf, deaf.watch_prefix("large/"):
             for number in range(40):
                 client.put(f"large/{number}", bytes(1 << 20))
             twelve_megabytes = ("large/10", "large/21")

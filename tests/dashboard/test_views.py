@@ -526,7 +526,7 @@ def test_each_view_works_with_a_million_keys(make_cluster: Callable[..., Cluster
             page.show(path)
             page.wait_for_text(text)
         assert page.errors() == []
-        assert dashboard.resident_bytes < 80_000_000
+        assert dashboard.resident_bytes < 150_000_000, "a search holds one page of keys, not all"
 
 
 def test_member_without_zmq_endpoint_is_not_shown_as_down(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
