@@ -80,8 +80,8 @@ app = Command("simulate")
 def main(
     seed: Annotated[int | None, typer.Option(help="Run one seed and print its digest.")] = None,
     seeds: Annotated[str | None, typer.Option(help="Run a range of seeds, FIRST..LAST, inclusive.")] = None,
-    jobs: Annotated[int, typer.Option(help="Number of processes for a range.")] = os.cpu_count() or 1,
-    seconds: Annotated[float | None, typer.Option(help="Start no more seeds of a range after this time.")] = None,
+    jobs: Annotated[int, typer.Option(min=1, help="Processes for a range.")] = os.cpu_count() or 1,
+    seconds: Annotated[float | None, typer.Option(min=1, help="Start no seed of a range after this time.")] = None,
     nodes: Annotated[int | None, typer.Option(help="Number of nodes; default: chosen by the seed.")] = None,
     clients: Annotated[int | None, typer.Option(help="Maximum number of clients; default: chosen by the seed.")] = None,
     ticks: Annotated[int, typer.Option(help="Length of the fault phase in tenths of an election timeout.")] = TICKS,

@@ -65,7 +65,7 @@ def put_and_get(config: ClusterConfig) -> None:
     if shutil.which("etcdctl"):
         command = ["etcdctl", "--endpoints", config.nodes[-1].client, "get", "greeting"]
         print(f"$ {' '.join(command)}", flush=True)
-        subprocess.run(command, env={**os.environ, "ETCDCTL_API": "3"}, check=False)
+        subprocess.run(command, check=False)
 
 
 if __name__ == "__main__":
