@@ -14,7 +14,6 @@ from actors.raft.peers import PeerAddresses
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Send, SpawnHelper
 from protocol.entries import LogMark, LogPosition
-from protocol.errors import PeerFault
 from protocol.messages import lifecycle, peer, raft_applier, raft_wal
 from protocol.types import NO_MEMBER, MemberId, Millis
 from raft import snapshot
@@ -214,12 +213,12 @@ class SnapshotScheduler:
         """Start a receiver if this member needs the leader's snapshot.
 
         Raises:
-            PeerFault: the offer has an invalid configuration or a term above ours.
+            PeerFault: the offer has an invalid configuration.
             UnsupportedVersion: the snapshot is too new or too old for this build.
         """
         configuration = Configuration.received(offer.configuration, core.newest_version)
         if offer.term > core.term:
-            raise PeerFault(f"snapshot {offer.name} is of term {offer.term}, this member is in {core.term}")
+            return  # it has overtaken the leader's first heartbeat, and is repeated
         is_in_log = offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index))
         if is_in_log and not (core.lacks_store and offer.index >= core.log.mark.index):
             # The log needs no snapshot: report our position to the leader and end the transfer.

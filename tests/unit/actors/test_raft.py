@@ -679,6 +679,14 @@ def test_offer_of_a_snapshot_that_is_not_needed_is_refused(driver: RaftDriver) -
     assert not [effect for effect in driver.effects if isinstance(effect, SpawnHelper)]
 
 
+def test_offer_of_a_later_term_is_no_fault_and_waits_for_that_term(driver: RaftDriver) -> None:
+    """A member that has just started can get it before a heartbeat."""
+    driver.follow()
+    driver.turn(offer(50).model_copy(update={"term": Term(2)}), sender=N2)
+    assert not driver.actor.metrics.counters.get("actd_peer_faults_total")
+    assert not [effect for effect in driver.effects if isinstance(effect, SpawnHelper)]
+
+
 def test_receiver_gets_the_names_of_the_files_with_the_offer(driver: RaftDriver) -> None:
     """The arguments of a helper are too small for those of a large store."""
     driver.follow()
