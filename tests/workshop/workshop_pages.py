@@ -32,7 +32,7 @@ VARYING = {
     "rate": r"\b[\d,]+(?= per second)",
     "size": r"\b\d+(?:\.\d+)? [kM]?B\b",
     "role": r"\b(?:true|false|leader|follower)\b",
-    "gap": r" {2,}|-{3,}",
+    "gap": r" {2,}|-{3,}| (?=alarm:)",  # each build of etcdctl has one or two spaces in protobuf's text format
     "lines": r"^\.\.\.\n",
     "text": r"\.\.\.",
 }
