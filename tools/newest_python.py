@@ -47,7 +47,9 @@ def main(arguments: Annotated[list[str] | None, typer.Argument(help="for pytest,
         subprocess.run([python, "--version"], check=True)
         copy = shutil.copytree(ROOT, Path(directory, "actd"), symlinks=True, ignore=shutil.ignore_patterns(*NOT_COPIED))
         command = [str(copy / "bin" / "test"), "--all", *(arguments or ())]
-        raise typer.Exit(subprocess.run(command, env=os.environ | {"PYTHON": str(python)}, check=False).returncode)
+        environment = os.environ | {"PYTHON": str(python)}
+        subprocess.run([copy / "bin" / "compile", "--if-possible"], env=environment, check=True)
+        raise typer.Exit(subprocess.run(command, env=environment, check=False).returncode)
 
 
 if __name__ == "__main__":

@@ -82,12 +82,12 @@ def test_help_shows_arguments_and_docstring_of_shared_methods() -> None:
     """Only the methods for asyncio are coroutine functions."""
     for kind in (Client, AsyncClient):
         shown = pydoc.render_doc(kind, renderer=pydoc.plaintext)
-        assert "leases(self, /, *, timeout_s: float | None = None) -> tuple[int, ...]\n" in shown
+        assert "leases(self, /, *, timeout_s: float | None = None) -> tuple[int, ...]" in shown
         assert "Return the ids of all leases." in shown
         assert "endpoints: client endpoints of the cluster" in shown
     for kind in (Lock, AsyncLock):
         shown = pydoc.render_doc(kind, renderer=pydoc.plaintext)
-        assert "acquire(self, *, timeout_s: float | None = None) -> int\n" in shown
+        assert "acquire(self, *, timeout_s: float | None = None) -> int" in shown
         assert "Wait for the lock and return the fencing token." in shown
         assert inspect.iscoroutinefunction(inspect.unwrap(kind.acquire)) == (kind is AsyncLock)
 
