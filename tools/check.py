@@ -255,15 +255,17 @@ def run_module(module: Sequence[str], limit_s: float = math.inf, **variables: st
 def run_stalest(parts: Sequence[Part], record: Record, limit_s: float) -> dict[str, str]:
     """Run the parts that fit into the time, the stalest first, and record their passes. Return the result of each."""
     end, rows, results = time.monotonic() + limit_s, record.read(), {}
-    # As on CI, a test fails without a program that it needs. A run that is cut off must not hide an earlier failure.
-    variables = {"CI": "true", "ACTD_BUILD_SLOW_CLIENTS": "1", "PYTEST_ADDOPTS": "-x" if limit_s < math.inf else ""}
     for name, module in sorted(parts, key=lambda part: -record.commits_since(rows[part[0]].commit)):
         began = time.monotonic()
         if began + rows[name].seconds >= end:
             results[name] = "not run"
             continue
         typer.echo(f"== {name}")
-        commit, status = record.exact_commit(), run_module(module, end - began, **variables)
+        commit = record.exact_commit()
+        if module[0] == "pytest" and limit_s < math.inf:
+            module = [*module, "--exitfirst"]  # or the end of the time would hide a failure
+        # As on CI, a test fails without a program that it needs.
+        status = run_module(module, end - began, CI="true", ACTD_BUILD_SLOW_CLIENTS="1")
         seconds = math.ceil(time.monotonic() - began)
         if status is None:
             results[name] = "out of time"
