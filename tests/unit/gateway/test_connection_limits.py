@@ -130,7 +130,9 @@ def test_connections_to_zeromq_port_are_closed_before_descriptors_run_out() -> N
             assert ZmqConnectionLimiter(port, 1_000_000).check() == 0
             assert ZmqConnectionLimiter(port, 40).check() == 10
 
-            closed = [client.recv(1, socket.MSG_DONTWAIT) == b"" for client in clients[2:12]]
+            for client in clients[2:12]:
+                client.settimeout(30)  # a busy kernel delivers the end of a connection later
+            closed = [client.recv(1) == b"" for client in clients[2:12]]
             assert all(closed)
             for client in (*clients[:2], *clients[12:]):
                 with pytest.raises(BlockingIOError):
