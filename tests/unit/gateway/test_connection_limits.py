@@ -1,5 +1,6 @@
 """Clients that connect without a request do not block others, and can still make requests later."""
 
+import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -130,11 +131,12 @@ def test_connections_to_zeromq_port_are_closed_before_descriptors_run_out() -> N
             assert ZmqConnectionLimiter(port, 1_000_000).check() == 0
             assert ZmqConnectionLimiter(port, 40).check() == 10
 
-            for client in clients[2:12]:
-                client.settimeout(30)  # a busy kernel delivers the end of a connection later
-            closed = [client.recv(1) == b"" for client in clients[2:12]]
-            assert all(closed)
-            for client in (*clients[:2], *clients[12:]):
+            # The age is that of the inode, whose numbers each core takes from a block of its own.
+            by_age = sorted(range(2, len(clients)), key=lambda at: os.fstat(accepted[at].fileno()).st_ino)
+            for at in by_age[:10]:
+                clients[at].settimeout(30)
+                assert clients[at].recv(1) == b""
+            for client in [clients[at] for at in (0, 1, *by_age[10:])]:
                 with pytest.raises(BlockingIOError):
                     client.recv(1, socket.MSG_DONTWAIT)
 
