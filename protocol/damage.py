@@ -26,9 +26,11 @@ class Damage(StrEnum):
 class Damaged(StartRefused):
     """The node cannot start with its data, but the other members could repair it."""
 
-    def __init__(self, damage: Damage, reason: str) -> None:
+    def __init__(self, damage: Damage, reason: str, unshared_after: int | None = None) -> None:
+        """`unshared_after`: the log's writes after this index may be acknowledged, and the cluster lacks them."""
         super().__init__(reason)
         self.damage = damage
+        self.unshared_after = unshared_after
 
 
 class RepairStory(NamedTuple):

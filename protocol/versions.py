@@ -24,6 +24,7 @@ RELEASE: Final = "0.4.0.dev0"
 Version = NewType("Version", int)
 """A cluster version: 100 times the first number of the release that has introduced it, plus the second."""
 V0_3: Final = Version(3)
+V0_4: Final = Version(4)
 
 ADDED: Final[dict[Version, dict[str, str]]] = {
     V0_3: {
@@ -46,6 +47,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
             "configuration/3"
         ),
     },
+    V0_4: {},
 }
 """The names of what each version has added, by category. The first also has those of all versions before it."""
 OLDEST: Final = min(ADDED)
