@@ -205,7 +205,9 @@ class BackupActor:
     # --- the log ---------------------------------------------------------------------------------
 
     def _archive_log(self) -> Task[None]:
-        while (catalog := (yield from self._attempt("log", _call(self._list_before_writing)))) is None:
+        while (catalog := (yield from self._attempt("log", self._list_before_writing()))) is None:
+            if self._stop_at is not None:
+                return
             yield self._pace.log_ms
         yield from self._choose_generation(catalog)
         self._tasks["upkeep"], self._wake_at["upkeep"] = self._upkeep(), self._now
@@ -236,8 +238,11 @@ class BackupActor:
     def _list(self) -> Catalog:
         return self._archive.catalog(self._generation.cluster)
 
-    def _list_before_writing(self) -> Catalog:
-        catalog = self._list()
+    def _list_before_writing(self) -> Task[Catalog]:
+        catalog: Catalog = yield self._list
+        read = yield from self._read(NOWHERE)
+        if read.is_fork and catalog.histories and all(each.began_ms != read.generation for each in catalog.histories):
+            raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
         copied = [history for history in catalog.histories.values() if history.copies]
         if copied and copied[-1].recipients and not self._archive.recipients:
             raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")

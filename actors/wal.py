@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
+from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers, UpdateTimeline
 from config.cluster import StorageConfig
 from protocol.damage import Damage
 from protocol.entries import Entry, HardState
@@ -58,6 +58,7 @@ class WalActor:
         self._handlers.add(raft_wal.CutLog, self._on_cut)
         self._handlers.add(raft_wal.RecoverLog, lambda _message, _now: self._send_recovered())
         self._handlers.add(raft_wal.PeersChanged, lambda message, _now: [UpdatePeers(dict(message.peers))])
+        self._handlers.add(raft_wal.TimelineChanged, lambda message, _now: [UpdateTimeline(message.timeline)])
         self._handlers.add(raft_wal.PeerReached, lambda message, _now: [DialPeer(message.member)])
         self._handlers.add(lifecycle.ActorStarted, lambda _message, _now: [])
         self._handlers.add(lifecycle.StopActor, self._on_stop)

@@ -3,7 +3,9 @@
 from enum import StrEnum
 from typing import NamedTuple
 
+from protocol.entries import validated_by_position
 from protocol.errors import StartRefused
+from protocol.timeline import TimelineId
 
 
 class Damage(StrEnum):
@@ -21,6 +23,16 @@ class Damage(StrEnum):
     """The store's hash is not that of the majority."""
     REMOVED = "removed"
     """The cluster has gone on without this identity, and lets the machine return."""
+
+
+@validated_by_position
+class Departure(NamedTuple):
+    """Where a member goes that gives up its timeline, and what only it has."""
+
+    timeline: TimelineId
+    peer_urls: tuple[str, ...]
+    unshared_after: int | None
+    """As in `Damaged`."""
 
 
 class Damaged(StartRefused):

@@ -4,6 +4,8 @@ import hashlib
 from typing import Final, NamedTuple
 
 from protocol.damage import RepairStory
+from protocol.entries import validated_by_position
+from protocol.timeline import NO_TIMELINE, TimelineId
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import NEWEST, Version
 
@@ -41,6 +43,21 @@ class InitialCluster(NamedTuple):
         return next(initial_member.member for initial_member in self.initial_members if initial_member.name == name)
 
 
+@validated_by_position
+class Memory(NamedTuple):
+    """What a data directory says about its history beside the log, which can be damaged or behind."""
+
+    timeline: TimelineId = NO_TIMELINE
+    met: tuple[TimelineId, ...] = ()
+    """Timelines that had removed this member when it met them, while it had a leader."""
+    kept: tuple[TimelineId, ...] = ()
+    """Timelines against which an operator has kept this one."""
+    withdrawn_for: TimelineId = NO_TIMELINE
+    """The older timeline because of which this member serves nothing."""
+    is_copy: bool = False
+    """The directory was copied, and has had no leader since."""
+
+
 class NodeIdentity(NamedTuple):
     """Every actor of a node gets this when it is created."""
 
@@ -60,6 +77,7 @@ class NodeIdentity(NamedTuple):
     """The newest cluster version that this node can read. Only the simulator has nodes of several builds."""
     repair: RepairStory | None = None
     """The last repair of this node."""
+    memory: Memory = Memory()
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

@@ -8,7 +8,8 @@ import struct
 from typing import Final, NamedTuple
 
 from protocol.errors import PeerFault
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
+from protocol.timeline import NO_TIMELINE, TimelineId
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, StoreId
 
 PEER_WIRE_VERSION: Final = 5
 """It no longer changes, because `protocol.versions` says what members can send each other."""
@@ -19,14 +20,15 @@ PEER_HEADER_BYTES: Final = _HEADER.size
 
 
 class PeerHeader(NamedTuple):
-    """Header of every peer packet: cluster, sender with its data directory, and receiver."""
+    """Header of every peer packet: cluster, sender with its data directory and its timeline, and receiver."""
 
     version: int
     cluster: ClusterId
     sender: MemberId
     receiver: MemberId
     store: StoreId
-    incarnation: Incarnation
+    timeline: TimelineId
+    """Release 0.3 sends a number below 2**32 here, and does not read it."""
     actor: str
     """The receiving actor: "raft", "snapshot_sender" or "snapshot_receiver"."""
 
@@ -39,7 +41,7 @@ class PeerHeader(NamedTuple):
             self.sender,
             self.receiver,
             self.store,
-            self.incarnation,
+            self.timeline,
             self.actor.encode(),
         )
 
@@ -51,13 +53,19 @@ class PeerHeader(NamedTuple):
             PeerFault: `data` is not a peer header.
         """
         try:
-            magic, version, cluster, sender, receiver, store, incarnation, actor = _HEADER.unpack(data)
+            magic, version, cluster, sender, receiver, store, timeline, actor = _HEADER.unpack(data)
             name = actor.rstrip(b"\0").decode("ascii")
         except (struct.error, UnicodeDecodeError) as error:
             raise PeerFault("not a peer header") from error
         if magic != _MAGIC:
             raise PeerFault("not a peer header")
-        return cls(version, cluster, sender, receiver, store, incarnation, name)
+        return cls(version, cluster, sender, receiver, store, timeline, name)
+
+
+ANONYMOUS_HEADER: Final = PeerHeader(
+    PEER_WIRE_VERSION, ClusterId(0), NO_MEMBER, NO_MEMBER, NO_STORE, NO_TIMELINE, "raft"
+).pack()
+"""The header of packets for whoever is at an address."""
 
 
 def is_from_joining_node(header: PeerHeader) -> bool:

@@ -14,12 +14,13 @@ from typing import NamedTuple
 
 import msgpack
 
-from protocol.entries import Entry, EntryKind, LogMark
+from protocol.entries import Entry, EntryKind, LogMark, LogPosition
 from protocol.errors import Corruption, PeerFault
 from protocol.messages.membership import MemberView
 from protocol.node import InitialMember
+from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, branched, lineage_of
 from protocol.types import Index, MemberId, StoreId
-from protocol.versions import NEWEST, Version, cluster_version_of, require_readable, require_supported
+from protocol.versions import NEWEST, V0_4, Version, cluster_version_of, require_readable, require_supported
 
 CONFIGURATION_FORMAT_VERSION = 3
 FIELDS_ENCODED_MIN = 7
@@ -68,6 +69,13 @@ class Configuration:
     the old identity learn of its end: another member has its place, and its name."""
     generation: int = 0
     """The folder of this history in the backup; 0: it has none yet."""
+    timelines: Lineage = ()
+    """Empty before cluster version 0.4, and until the first leader of a new cluster names its timeline."""
+
+    @property
+    def lineage(self) -> Lineage:
+        """The ancestors of the cluster's timeline, and then that timeline."""
+        return self.timelines or EMPTY_LINEAGE
 
     @property
     def joint(self) -> bool:
@@ -114,6 +122,8 @@ class Configuration:
                 records = {member: MemberRecord(*record) for member, *record in members}
                 if rest:
                     rest[0] = {member: MemberRecord(*record) for member, *record in rest[0]}
+                if rest[2:]:
+                    rest[2] = lineage_of(rest[2])
                 return cls(
                     voters, outgoing, learners, learners_next, auto_leave, records, removed, version, is_held, *rest
                 )
@@ -231,6 +241,12 @@ class Configuration:
             removed=self.removed_without((member,)),
             generation=0,  # the others may have committed more, so the history forks here
         )
+
+    def branched(self, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int) -> "Configuration":
+        """Return a copy with a new timeline, if the cluster version has timelines. See `protocol.timeline.branched`."""
+        if self.version < V0_4:
+            return self
+        return replace(self, timelines=branched(self.lineage, origin, last, commit, bits, unix_ms))
 
     def views(self) -> tuple[MemberView, ...]:
         """Return the members as `MemberList` shows them, sorted by id; one with `auto_promote` appears as a voter."""

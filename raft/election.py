@@ -62,6 +62,8 @@ class Elections:
         """
         self.abstains = False
         """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
+        self.is_barred = False
+        """As `abstains`, because its history may not be the cluster's."""
         self._skipped_one = False
         self._contends_until = Millis(0)
         """After the leader is gone: until then this member grants pre-votes only to better candidates than itself."""
@@ -142,7 +144,7 @@ class Elections:
                 self.on_request_vote(candidate, request)
 
     def _is_unfit(self) -> bool:
-        return self._state.disk_stuck or self._state.lacks_store or self.abstains
+        return self._state.disk_stuck or self._state.lacks_store or self.abstains or self.is_barred
 
     def _lose_leader(self, *, is_gone: bool = False) -> None:
         state = self._state
@@ -298,7 +300,7 @@ class Elections:
         """Vote, once a term, for a candidate whose log is at least as up to date as ours."""
         state = self._state
         # The candidate need not be in our configuration: it may know a newer one (thesis, section 4.2.2).
-        if self.abstains or (not message.transfer and self._has_live_leader()):
+        if self.abstains or self.is_barred or (not message.transfer and self._has_live_leader()):
             if message.pre_vote:
                 self._ignored[sender] = (state.now, message)
             return

@@ -22,8 +22,9 @@ from protocol.entries import EntryKind
 from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ForwardMemberChange, ForwardMemberChangeReply
+from protocol.timeline import Origin
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId
-from protocol.versions import too_new, version_text
+from protocol.versions import V0_4, too_new, version_text
 from raft.check_quorum import quorum_is_active
 from raft.configuration import Configuration, MemberRecord
 from raft.forwarding import Request, RequestTable
@@ -84,6 +85,12 @@ def can_change(state: MemberState) -> bool:
 def _propose(state: MemberState, configuration: Configuration) -> None:
     assert can_change(state), "only a leader that knows the commit index changes the configuration, once at a time"
     configuration.check()
+    if configuration.version >= V0_4 and state.name_timeline is not None and not configuration.lineage[-1].is_named:
+        # This is the first configuration of a new cluster, which binds its leader, or the one that raises the version.
+        timeline = configuration.lineage[-1]
+        if state.configuration.version < V0_4:
+            timeline = timeline._replace(origin=int(Origin.UPGRADE))
+        configuration = replace(configuration, timelines=(*configuration.lineage[:-1], state.name_timeline(timeline)))
     entry = state.append(EntryKind.CONFIGURATION, configuration.encode())
     state.configurations.appended((entry,))
     sync_followers(state)

@@ -58,8 +58,10 @@ def moved_urls(record: MemberRecord, own_urls: tuple[str, ...]) -> tuple[str, ..
     return record.peer_urls if is_default else own_urls
 
 
-def make_plan(asker: MemberId, states: dict[MemberId, LogState]) -> Move | Restart:
+def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: bool = False) -> Move | Restart:
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
+
+    An asker that `is_copy` is no part of a quorum while a voter is silent: its original may be one with that voter.
 
     Raises:
         RecoveryRefused: nothing needs to be done, or not from this member.
@@ -69,7 +71,8 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState]) -> Move | Resta
     members = configuration.members
     if not set(members) <= set(configuration_of(states[asker]).members):
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
-    votes = dict.fromkeys(states, True)
+    is_doubted = is_copy and not states.keys() >= set(configuration.all_voters())
+    votes = {member: True for member in states if not (is_doubted and member == asker)}
     if vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON:
         urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
         moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from protocol.entries import Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.message import Message
 from protocol.messages.peer import PeerMessage
+from protocol.timeline import Timeline
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import OLDEST, Version, too_new
 from raft.configuration import Configuration, LoggedConfigurations
@@ -144,6 +145,8 @@ class MemberState:
         """Until this time clients of this member notice a late commit index."""
         self.wall_clock: Callable[[Millis], int | None] = lambda _now: None
         """Returns the time for a new entry, in milliseconds since 1970, if the owner knows it."""
+        self.name_timeline: Callable[[Timeline], Timeline] | None = None
+        """Returns an unnamed timeline with its name. The owner sets it, because that needs a clock."""
         self.outbox: list[OutboundMessage] = []
         self.log_event: Callable[[str, dict[str, object]], None] = lambda _event, _fields: None
 

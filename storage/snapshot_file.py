@@ -19,12 +19,14 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from protocol.caller import FIRST_AUTH_REVISION, ROOT
+from protocol.entries import LogPosition
 from protocol.errors import Corruption
 from protocol.protobuf.auth_pb2 import Role, User, UserAddOptions
 from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.protobuf.rpc_pb2 import AlarmMember
-from protocol.types import Index, LeaseId, MemberId, Revision, Term
+from protocol.timeline import History, unpack_lineage
+from protocol.types import COUNT_MAX, Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
 from protocol.versions import NEWEST, OLDEST, ClusterVersion, require_readable
 from storage.alarms import alarm_key
@@ -39,6 +41,7 @@ from storage.mvcc.records import (
     KV,
     LEASE,
     LEASE_END,
+    LINEAGE_KEY,
     LOG,
     LOG_END,
     PUT,
@@ -78,6 +81,7 @@ from storage.mvcc.writer import LOG_KEY_BYTES
 from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_bytes, unpack_directory, unpack_event
 
 V2_BUCKET: Final = b"v2"
+_ACTD_LINEAGE: Final = b"actdTimelines"
 _ACTD_VERSION: Final = b"actdVersion"
 _TABLES: Final = DIRECTORY + EVENT + EXPIRY
 _KEY_WITH_NUMBER_BYTES: Final = 9
@@ -141,8 +145,8 @@ def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
     yield b"auth", iter(((b"authEnabled", bytes((enabled,))), (b"authRevision", _U64.pack(revision))))
     yield b"authRoles", ((key[1:], data) for key, data in engine.scan(ROLE, ROLE_END))
     yield b"authUsers", ((key[1:], data) for key, data in engine.scan(USER, USER_END))
-    version = engine.get(VERSION_KEY)
-    own = [] if version is None else [(_ACTD_VERSION, version)]
+    rows = ((_ACTD_LINEAGE, engine.get(LINEAGE_KEY)), (_ACTD_VERSION, engine.get(VERSION_KEY)))
+    own = [(key, value) for key, value in rows if value is not None]
     yield b"cluster", iter([*own, (b"clusterVersion", _STORAGE_VERSION)])
     yield b"key", _revisions(engine, state)
     yield b"lease", _leases(engine)
@@ -212,6 +216,13 @@ class RestoredStore(NamedTuple):
     keys: int
     leases: int
     users: int
+
+
+def history_in(file: BoltFile) -> History:
+    """Return the lineage of a snapshot, which is empty if etcd or release 0.3 has saved it, and its last entry."""
+    term, index = (int.from_bytes(file.value(b"meta", key) or b"", "big") for key in (b"term", b"consistent_index"))
+    last = LogPosition(Term(min(term, COUNT_MAX)), Index(min(index, COUNT_MAX)))
+    return History(unpack_lineage(file.value(b"cluster", _ACTD_LINEAGE)), last)
 
 
 def cluster_version_in(file: BoltFile) -> ClusterVersion:

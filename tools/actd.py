@@ -70,6 +70,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "restore": "tools.restore",
         "skip-entry": "tools.skip_entry",
         "snapshot": "tools.snapshot",
+        "timeline": "tools.timeline",
         "takeover": "tools.takeover.__main__",
     }
 )
@@ -210,11 +211,14 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper |
     for event, fields in settings.warnings:
         log.warning(event, **fields)
     preload()
-    if node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists():
+    fork = settings.boolean("fork")
+    if fork or (node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists()):
         try:
-            force_new_cluster(node.data_dir, node.config, node.node.name, node.founding)
+            if not has_identity(node.data_dir):
+                raise ConfigError(f"{node.data_dir}: has no member's data; copy a member's directory there")
+            force_new_cluster(node.data_dir, node.config, node.node.name, node.founding, fork=fork)
         except ActdError as error:
-            log.error("node_failed", reason=f"--force-new-cluster: {error}")
+            log.error("node_failed", reason=f"{'--fork' if fork else '--force-new-cluster'}: {error}")
             return EXIT_REFUSED
     ready_notifier = ReadyNotifier(node.node, systemd)
     roles = dict(PRODUCTION_ROLES)

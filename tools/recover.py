@@ -5,72 +5,25 @@ and applies it after a confirmation ([operations.md](../operations.md#most-membe
 """
 
 import sys
-import time
-from collections.abc import Callable
-from contextlib import closing
+import textwrap
 from functools import partial
-from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from actors.supervisor import control
-from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR
-from actors.supervisor.link import SupervisorGone, SupervisorLink
 from config.flags.translation import parse_initial_cluster
+from protocol.damage import Damage
 from protocol.errors import ActdError, ConfigError
-from protocol.messages.peer import LogState
-from protocol.messages.recovery import MoveMember, RecoverCluster, SurveyMembers
+from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, MemberId
-from raft.configuration import Configuration
 from raft.recovery import Move, RecoveryRefused, Restart, configuration_of, make_plan, newest
 from tools.command import Command
-from tools.pki.directory import NodeDirectory, default_directory
+from tools.local_node import DataDir, Node, States, connected, table_of
 
-ASK_INTERVAL_S: Final = 0.2
 APPLY_TIMEOUT_S: Final = 60.0
 CHANGED: Final = "the cluster has changed since the plan was made, and nothing was done; run the command again"
-States = dict[MemberId, LogState]
-"""The answers by member; the first is that of the node on this machine."""
 
 app = Command("recover", __doc__)
-
-
-class Node:
-    """The running node on this machine, which asks the other members for the command."""
-
-    def __init__(self, link: SupervisorLink, peer_urls: dict[str, tuple[str, ...]]) -> None:
-        self.link = link
-        self._peer_urls = peer_urls
-        self.number = time.time_ns()
-
-    def poll(self, wait_s: float, is_enough: Callable[[States], bool]) -> tuple[States, bool]:
-        """Ask the members until their latest answers are enough, or for `wait_s`. Return them, and which it was."""
-        self.number += 1
-        states: States = {}
-        until = time.monotonic() + wait_s
-        while time.monotonic() < until:
-            self.link.send(SurveyMembers(number=self.number, peer_urls=self._peer_urls))
-            time.sleep(ASK_INTERVAL_S)
-            try:
-                answers = [each for each in self.link.receive() if isinstance(each, LogState)]
-            except SupervisorGone:
-                raise ActdError("the node has stopped, or another `actd recover` has begun; see its log") from None
-            states |= {each.member: each for each in answers if each.number == self.number}
-            if states and is_enough(states):
-                return states, True
-        return states, False
-
-    def survey(self, wait_s: float) -> States:
-        """Return the answers of all members, or of those that answer within `wait_s`."""
-        states, _ = self.poll(wait_s, lambda states: set(table_of(states).members) <= set(states))
-        if not states:
-            raise ActdError("the node does not answer: it reads its log, or waits for a repair; see its log")
-        return states
-
-
-def table_of(states: States) -> Configuration:
-    return configuration_of(newest(states.values()))
 
 
 def print_plan(plan: Move | Restart, states: States) -> None:
@@ -102,6 +55,51 @@ def print_plan(plan: Move | Restart, states: States) -> None:
     )
 
 
+def plan_for(node: Node, states: States) -> Move | Restart:
+    if node.circumstances.is_withdrawn:
+        raise RecoveryRefused("this member has stopped for an older timeline; `actd timeline show` has the choice")
+    known = node.circumstances
+    return make_plan(next(iter(states)), states, is_copy=known.is_copy and known.is_elsewhere)
+
+
+def print_doubts(known: Circumstances, states: States) -> None:
+    """Print what suggests that this is not the directory to go on with.
+
+    Raises:
+        RecoveryRefused: it is a copy beside a cluster that runs.
+    """
+    members, causes = table_of(states).members, dict(known.repairs)
+    names = {member: record.name or f"{member:x}" for member, record in members.items()}
+    running = [each for each in known.listening if each in names and each not in states and each not in causes]
+    replaced = [each for each, cause in causes.items() if each in names and cause == Damage.REMOVED]
+    doubts = []
+    if known.is_copy:
+        doubts.append("This directory is a copy. The original may have later writes, and may still run.")
+    if known.is_replaced:
+        doubts.append("This directory was replaced: another log has a newer one for this member.")
+    if replaced:
+        doubts.append(
+            f"The directories of {_listed(replaced, names)} were replaced by newer ones, and this one may be too. If "
+            "the members have run on other directories, such as below a mount point, the latest writes are there."
+        )
+    if running:
+        doubts.append(
+            f"Nodes run at the addresses of {_listed(running, names)}, but do not answer this one. They answer to "
+            "another node with this member's identity, or cannot reach this one."
+        )
+    for doubt in doubts:
+        typer.echo(f"\nWARNING: {textwrap.fill(doubt, 110)}")
+    if running and (known.is_copy or known.is_elsewhere):
+        raise RecoveryRefused(
+            "nothing was changed, because the cluster runs without this node. To make a cluster of its own of this "
+            "directory, stop the node and start it with --fork"
+        )
+
+
+def _listed(members: list[MemberId], names: dict[MemberId, str]) -> str:
+    return ", ".join(sorted(names[member] for member in members))
+
+
 def has_moved(node: Node, plan: Move, states: States) -> bool:
     """Return whether the new addresses are committed; request those that are missing."""
     members = table_of(states).members
@@ -127,12 +125,7 @@ def has_restarted(node: Node, plan: Restart, states: States) -> bool:
 
 @app.command()
 def recover(
-    data_dir: Annotated[
-        Path | None,
-        typer.Argument(
-            envvar="ACTD_DIR", help="data directory of the member on this machine; by default that of `actd init`"
-        ),
-    ] = None,
+    data_dir: DataDir = None,
     peer_urls: Annotated[str, typer.Option(help="new addresses of the other members: NAME=URL,NAME=URL")] = "",
     wait_s: Annotated[float, typer.Option(min=0.5, help="how long to wait for the answers of members")] = 5.0,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="apply the plan without a question")] = False,
@@ -142,29 +135,22 @@ def recover(
     Exit status: 0 applied, 1 not confirmed, 2 refused or failed.
     """
     addresses = dict(parse_initial_cluster(peer_urls, "--peer-urls")) if peer_urls else {}
-    data_dir = data_dir or default_directory()
-    places = [
-        place
-        for place in (data_dir, NodeDirectory(data_dir).data, data_dir / NESTED_DIR)
-        if (place / IDENTITY_FILE).exists()
-    ]
-    if not places:
-        raise ConfigError(f"{data_dir}: has no member's data; run this on a member that has, with its data directory")
-    with closing(control.connect(places[0])) as link:
-        node = Node(link, addresses)
+    with connected(data_dir, addresses) as node:
         typer.echo("Asking the members...", err=True)
         states = node.survey(wait_s)
         if unknown := addresses.keys() - {record.name for record in table_of(states).members.values()}:
             raise ConfigError(f"--peer-urls: the cluster has no member {min(unknown)!r}")
-        plan = make_plan(next(iter(states)), states)
+        plan = plan_for(node, states)
         print_plan(plan, states)
+        print_doubts(node.circumstances, states)
         if not yes and not (sys.stdin.isatty() and typer.confirm("Apply this plan?")):
             typer.echo("Nothing was changed." + ("" if sys.stdin.isatty() else " To apply the plan, add --yes."))
             raise typer.Exit(1)
         if not yes:
             states = node.survey(wait_s)
-            if make_plan(next(iter(states)), states) != plan:
+            if plan_for(node, states) != plan:
                 raise RecoveryRefused(CHANGED)
+        node.confirmed = UseAddresses(peer_urls=tuple((each, state.peer_urls) for each, state in states.items()))
         is_done = partial(has_moved, node, plan) if isinstance(plan, Move) else partial(has_restarted, node, plan)
         if not node.poll(APPLY_TIMEOUT_S, is_done)[1]:
             raise ActdError("the members do not confirm the plan, so its outcome is unknown; see `actdctl status`")

@@ -10,8 +10,10 @@ import fcntl
 import hashlib
 import mmap
 import os
+import secrets
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -26,18 +28,20 @@ from config.cluster import ClusterConfig, StorageConfig
 from config.flags.sources import read_settings
 from config.flags.translation import parse_initial_cluster, plan
 from config.loader import load_config
-from protocol.entries import HardState, LogMark
+from protocol.entries import HardState, LogMark, LogPosition
 from protocol.errors import ConfigError, Corruption, StartRefused
 from protocol.node import InitialCluster
+from protocol.timeline import LINEAGE_MAX, Origin, Timeline, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
+from protocol.versions import V0_4
 from raft.configuration import founding_configuration
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
-from storage.mvcc.records import STATE_KEY, VERSION_KEY, unpack_cluster_version, unpack_state
+from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, unpack_cluster_version, unpack_state
 from storage.snapshot_dirs import STORE_DIR
-from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file
+from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file, history_in
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 from tools.backup import Chosen, Identities, Source, To
@@ -186,11 +190,16 @@ def restore_from_backup(source: Source, node: NewNode, bump: int | None = None) 
         restored = source.restore(work, bump)
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
+            parent = unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
         lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
         del lost[directory.member]
         alone = first.alone(directory.member, first.members[directory.member])
         configuration = alone.with_returning(replace(first, members=first.members | lost), lost)
+        last, unix_ms = LogPosition(state.term, state.applied), time.time_ns() // 1_000_000
+        configuration = configuration.branched(Origin.RESTORE, last, last.index, secrets.randbits(64), unix_ms)
+        if configuration.timelines:
+            configuration = replace(configuration, timelines=(*parent, configuration.timelines[-1])[-LINEAGE_MAX:])
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(node.data_dir / STORE_DIR)
@@ -228,6 +237,11 @@ def write_restored(
     term, index = FIRST_POSITION
     version = cluster_version_in(file)
     configuration = founding_configuration(directory.founding.initial_members, version.number)
+    if version.number >= V0_4:
+        parent, last = history_in(file)
+        source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump}".encode()
+        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, last.index, index)
+        configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
     mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
 
     def fill(engine: RocksEngine) -> Restored:

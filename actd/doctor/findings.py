@@ -40,7 +40,27 @@ ROOT_ONLY_KINDS: Final = frozenset({"flood", "stalled_watcher"})
 """The findings that name clients and keys."""
 _COMPACT: Final = "etcdctl compaction --physical $(actdctl status --json | grep -o '\"revision\": [0-9]*' | cut -c13-)"
 _DEFRAG: Final = "etcdctl defrag --cluster"
-_TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or see docs/operations.md: Two clusters."
+_TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or see docs/timelines.md."
+_OWN_STATES: Final = {
+    "withdrawn": (
+        "has stopped for an older timeline",
+        "Its cluster was founded empty minutes ago, has writes, and has met a member with the same id and older data.",
+        "Choose the timeline on its machine:",
+        ("actd timeline show", "actd timeline keep TIMELINE"),
+    ),
+    "copy": (
+        "is a copy at another address",
+        "Its directory was copied, and the original may still run, so it takes no part.",
+        "For a drill, start it with --fork. If the member has moved here:",
+        ("etcdctl member update ID --peer-urls URL",),
+    ),
+    "replaced": (
+        "serves from a directory that was replaced",
+        "It has a leader, but a member with a later log says that a repair has given its place to another directory.",
+        "Look for volumes that were rolled back or mounted late, and start these members on their latest directories.",
+        (),
+    ),
+}
 
 
 class Finding(NamedTuple):
@@ -61,14 +81,19 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         remedy = "Check the endpoints and the network, and start the members that do not run."
         return [Finding("unreachable", "bad", "No member answers", "; ".join(reasons), remedy)]
     earlier = {finding.title for finding in _passing(before)} if before is not now else set()
-    found = [*_absent(now), *_awaited(now), *(finding for finding in _passing(now) if finding.title in earlier)]
+    found = [
+        *_absent(now),
+        *_awaited(now),
+        *_timelines(now),
+        *(finding for finding in _passing(now) if finding.title in earlier),
+    ]
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
         found += _slow_disk(member, old)
         if old is not None:
-            found += [*_behind(member, before, now), *_stalled_watchers(member, old), *_twin(member, old)]
+            found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
     return sorted(found, key=lambda finding: finding.severity != "bad")
 
 
@@ -114,7 +139,11 @@ def _absent(reading: Reading) -> Iterator[Finding]:
     if not has_majority:
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
         remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
-        yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, ("actd recover",))
+        first_steps: tuple[str, ...] = ("actd recover",)
+        if replaced := [each for each in lost if waiting.get(each.id, {}).get("cause") == "removed"]:
+            evidence += f" {_names(replaced)} run on directories that a repair has replaced by newer ones."
+            remedy, first_steps = "Start all members on their latest directories, which can be below a mount point.", ()
+        yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, first_steps)
     for each in absent:
         if repair := waiting.get(each.id):
             evidence = f"Cause: {repair['cause']}. It waits for {repair['waits_for']}."
@@ -149,11 +178,33 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
             yield Finding("two_clusters", "bad", title, evidence, _TWO_CLUSTERS)
 
 
-def _twin(member: MemberReading, old: MemberReading) -> Iterator[Finding]:
-    metric = "actd_peer_two_clusters_total"
-    if (member.value(metric) or 0) > (old.value(metric) or 0):
-        evidence = "It gets messages from members that have the same ids and other data."
-        yield Finding("two_clusters", "bad", f"{member.name} hears another cluster", evidence, _TWO_CLUSTERS)
+def _timelines(reading: Reading) -> Iterator[Finding]:
+    heard: dict[tuple[str, str], list[tuple[MemberReading, dict[str, str]]]] = {}
+    for member in [*reading.answering, *reading.strangers]:
+        for own in member.labels("actd_timeline_info"):
+            if own["state"] in _OWN_STATES:
+                title, evidence, remedy, steps = _OWN_STATES[own["state"]]
+                yield Finding("timeline", "bad", f"{member.name} {title}", evidence, remedy, steps)
+            for other in member.labels("actd_timeline_other_info"):
+                heard.setdefault((own["timeline"], other["timeline"]), []).append((member, other))
+    for (own_id, other_id), views in heard.items():
+        if (other_id, own_id) in heard and other_id < own_id:
+            continue  # both sides have answered
+        here, other = _names(member for member, _ in views), max(views, key=lambda each: each[0].applied)[1]
+        parted = (
+            f"They parted after entry {other['parted_at']}. Since then" if other["parted_at"] else "They are unrelated;"
+        )
+        evidence = (
+            f"Timeline {own_id} is that of {here}, and {other_id} ({other['origin']}) that of {other['member']} at "
+            f"{other['peer_urls']}. {parted} the first has {other['own_writes']} writes, and the second "
+            f"{other['their_writes']}."
+        )
+        remedy = (
+            "Stop the other one if it is a drill. Or choose one, on a member of the side that is to give up its data:"
+        )
+        steps = ("actd timeline keep TIMELINE",)
+        is_split = other["state"] == "serving" and other["address"] == "member"
+        yield Finding("two_timelines", "bad" if is_split else "warn", "Two timelines", evidence, remedy, steps)
 
 
 def _leadership(reading: Reading) -> Iterator[Finding]:

@@ -5,6 +5,7 @@ The listener checks the headers of packets, and limits unknown senders.
 Invariant: packets that cannot be sent immediately are dropped and counted.
 """
 
+import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -19,8 +20,16 @@ from actors.runtime.actor import ActorMetrics
 from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import PeerFault, StartRefused
 from protocol.node import NodeIdentity
-from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
-from protocol.types import MemberId, StoreId
+from protocol.peer_header import (
+    ANONYMOUS_HEADER,
+    PEER_HEADER_BYTES,
+    PEER_WIRE_VERSION,
+    PeerHeader,
+    is_from_joining_node,
+    refusal,
+)
+from protocol.timeline import TimelineId
+from protocol.types import NO_MEMBER, MemberId, StoreId
 
 PEER_QUEUE_MESSAGES_MAX: Final = 256
 """Packets queued on a control link: few, because raft repeats lost messages and old ones are useless."""
@@ -34,6 +43,9 @@ FORMER_MEMBERS_MAX: Final = 16
 """Limit of removed members whose addresses are kept."""
 PEER_RETRY_MS: Final = (75, 3000)
 """First and longest pause between attempts to connect to a member. A message from the member ends the pause."""
+URL_LINK_UNUSED_S: Final = 10.0
+"""After this time without a packet, a link that belongs to no member is closed."""
+URL_LINKS_MAX: Final = 128
 Addresses = dict[MemberId, tuple[str, ...]]
 """The addresses to try for each member; at least one."""
 
@@ -85,6 +97,9 @@ class PeerLinks:
         self._dial = dial
         self._metrics = metrics
         self._links: dict[tuple[MemberId, bool], PushSocket] = {}
+        self._url_links: dict[str, tuple[PushSocket, float]] = {}
+        """By peer URL, each with the time of its last packet."""
+        self._timeline = identity.memory.timeline
         self._staged: dict[tuple[MemberId, bool, str], list[bytes]] = {}
         self._heads: dict[tuple[MemberId, str], tuple[bytes, str, str]] = {}
         """For each receiver: the packet header, and the names of the counters of sent bytes and of failures."""
@@ -122,10 +137,36 @@ class PeerLinks:
                     self._metrics.count(failed_key)
                     self.unreachable.add(to)
 
+    def update_timeline(self, timeline: TimelineId) -> None:
+        self.flush()
+        self._timeline = timeline
+        self._heads.clear()
+
+    def send_to_url(self, url: str, to: MemberId, body: bytes) -> None:
+        """Send `body` on a link of its own. Without a member `to`, the packet names neither sender nor receiver."""
+        if url in self._url_links:
+            link = self._url_links[url][0]
+        elif len(self._url_links) < URL_LINKS_MAX:
+            link = PushSocket(
+                self._sockets, self._dial(url), PEER_QUEUE_MESSAGES_MAX, PEER_RETRY_MS, None, self._connect_to
+            )
+        else:
+            return
+        self._url_links[url] = (link, time.monotonic())
+        if not link.send(packet_parts(ANONYMOUS_HEADER if to == NO_MEMBER else self._head(to, "raft")[0], [body])):
+            link.dial_now()
+
+    def close_unused(self) -> None:
+        """Close the links of `send_to_url` that are no longer used."""
+        for url, (link, used_at) in list(self._url_links.items()):
+            if time.monotonic() - used_at > URL_LINK_UNUSED_S:
+                del self._url_links[url]
+                link.close(drain=False)
+
     def _head(self, to: MemberId, actor: str) -> tuple[bytes, str, str]:
         identity = self._identity
         header = PeerHeader(
-            PEER_WIRE_VERSION, identity.cluster, identity.member, to, identity.store, identity.incarnation, actor
+            PEER_WIRE_VERSION, identity.cluster, identity.member, to, identity.store, self._timeline, actor
         )
         made = self._heads[to, actor] = (
             header.pack(),
@@ -206,9 +247,9 @@ class PeerLinks:
                         self._open(member, bulk=bulk)
 
     def close(self) -> None:
-        for link in self._links.values():
+        for link in [*self._links.values(), *[link for link, _ in self._url_links.values()]]:
             link.close(drain=False)
-        self._links = {}
+        self._links, self._url_links = {}, {}
 
 
 def listen_to_peers(pull_socket: PullSocket, address: str) -> None:

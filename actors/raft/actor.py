@@ -18,13 +18,14 @@ from typing import Final
 from actors.raft import metrics
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
-from actors.raft.lost_data import LostData
+from actors.raft.lost_data import halt_for_loss
 from actors.raft.members import MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
 from actors.raft.probes import PeerProbes
 from actors.raft.recovery import Recovery, RecoveryMessage
 from actors.raft.repairs import Repairs
 from actors.raft.snapshots import SnapshotScheduler
+from actors.raft.timelines import Timelines
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
@@ -166,21 +167,19 @@ class RaftActor(ActorEffects):
     ) -> None:
         """Create the actor; it calls `started` when all entries that the log had at the start are applied."""
         super().__init__(identity)
-        self.is_connected: Callable[[MemberId], bool] = lambda _member: False
-        """Returns whether there is a connection to a member, for the metrics only; set by the process."""
         self.config = config
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.members = MembershipRequests(self)
         self.addresses = PeerAddresses(self)
-        self.removal = OwnRemoval(self)
+        self.probes = PeerProbes(self)
+        self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
+        self.removal = OwnRemoval(self, self.timelines.on_replaced)
         self.snapshots = SnapshotScheduler(self, self.addresses)
         self.backup = BackupFeed(self)
         self.health = NodeHealth(self)
-        self.probes = PeerProbes(self)
-        self.lost_data = LostData(self)
         self.repairs = Repairs(self)
-        self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
-        self.recovery = Recovery(self, self.addresses)
+        self.admission = PeerAdmission(self, self.addresses, self.removal)
+        self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs)
         self._trace = RaftTrace(identity)
         self._is_traced = False
         """Whether a client watches Raft at this member."""
@@ -220,6 +219,7 @@ class RaftActor(ActorEffects):
         self.snapshots.add_handlers(handlers)
         self.backup.add_handlers(handlers)
         self.recovery.add_handlers(handlers)
+        self.timelines.add_handlers(handlers)
 
     # --- the actor interface ------------------------------------------------------------------------
 
@@ -237,6 +237,8 @@ class RaftActor(ActorEffects):
             due = self.addresses.announce_at
         if self.probes.due < due:
             due = self.probes.due
+        if self.timelines.is_urgent and self.timelines.due < due:
+            due = self.timelines.due
         if self.members.publish_at is not None:
             due = min(due, self.members.publish_at)
         if core.elections.abstains:
@@ -280,6 +282,8 @@ class RaftActor(ActorEffects):
         self.snapshots.wake(now)
         if now >= self.probes.due:
             self.probes.wake(core, now)
+        if now >= self.timelines.due:
+            self.timelines.wake(core, now)
         if self._stopping_until is not None and now >= self._stopping_until:
             self.halt(Halt("stopped"))
         return self._take_effects()
@@ -324,6 +328,7 @@ class RaftActor(ActorEffects):
             metrics.measure(self.core, self.metrics, self.is_connected)
             self.repairs.measure(self.core)
             self.backup.measure(self.core)
+            self.timelines.measure(self.core)
 
     def check_invariants(self) -> None:
         if self.core is not None:
@@ -384,6 +389,7 @@ class RaftActor(ActorEffects):
         core.elections.avoids_leadership = self.health.avoids_leadership
         self.core = core
         self.removal.on_start(core, now)
+        self.timelines.on_start(core, now)
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
 
     def _time_for_entry(self, now: Millis) -> int | None:
@@ -399,17 +405,24 @@ class RaftActor(ActorEffects):
         core = self.core
         if core is None:
             return
+        if source.timeline != self.timelines.accepted and not self.timelines.admits(core, message, source, now):
+            return
         if type(message) is peer.Ping or type(message) is peer.PingReply:
             # Not through the admission, whose refusals have consequences.
             if self.is_known_member(source.member, source.store):
                 self.probes.on_probe(source.member, message, now)
             return
-        if type(message) is peer.ClusterDescription and message.store not in (NO_STORE, self.identity.store):
+        is_empty = core.log.last.index == 0
+        if (
+            is_empty
+            and type(message) is peer.ClusterDescription
+            and message.store not in (NO_STORE, self.identity.store)
+        ):
             # Before the admission: the only member with the data may have been added later, and be unknown here.
-            self.lost_data.on_known_with_other_directory(core, source.member, now)
+            self.halt(halt_for_loss(core))
         if type(message) is peer.PeerRefused and message.may_return and message.store == self.identity.store:
             # Likewise. Only a member knows the id of this data directory, so one is enough.
-            self.removal.return_as_new_member(core)
+            self.timelines.on_replaced(core, now)
             return
         record = core.configuration.members.get(source.member)
         # This cheap check is for the hot path: a member that sends from the data directory it is bound to.
@@ -435,6 +448,9 @@ class RaftActor(ActorEffects):
                 self.addresses.on_described(core, source.member, message)
             elif isinstance(message, peer.PeerRefused):
                 self.admission.on_refused(core, source.member, message, now)
+            elif isinstance(message, peer.TimelineChosen):
+                if known and source.timeline == self.timelines.own:
+                    self.timelines.on_chosen(core, message.timeline, now)
             elif isinstance(message, RecoveryMessage):
                 if known:
                     self.recovery.on_message(core, source.member, message, now)
@@ -443,7 +459,7 @@ class RaftActor(ActorEffects):
         except PeerFault as error:
             self.admission.on_fault(source.member, error, now)
         except EntriesLost as lost:
-            self.lost_data.on_entries_lost(core, lost)
+            self.halt(halt_for_loss(core, lost))
 
     def is_known_member(self, member: MemberId, store: StoreId) -> bool:
         """Whether `member` belongs to the cluster and uses the data directory `store`."""
@@ -633,6 +649,7 @@ class RaftActor(ActorEffects):
         )
         self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)
+        self.timelines.on_committed(core)
         if core.member in configuration.removed:
             self.removal.stop_after_removal(core, core.now, "its own log has the removal")
 

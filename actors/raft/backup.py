@@ -24,6 +24,7 @@ from protocol.messages.raft_backup import (
     PointApplied,
     ReadLog,
 )
+from protocol.timeline import Origin
 from protocol.types import Index, Millis, Term
 from raft import membership
 from raft.core import Raft
@@ -114,10 +115,12 @@ class BackupFeed:
             entries = log.slice(Index(after + 1), end[0] - after, READ_BYTES_MAX)
             found = {"entries": entries, "end": end if entries[-1].index == end[0] else None}
         core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after
+        committed = membership.committed_configuration(core)
         read = LogRead(
+            is_fork=any(each.origin == Origin.FORK for each in committed.timelines),
             applied=self.points[-1][0],
             commit=core.commit,
-            generation=membership.committed_configuration(core).generation,
+            generation=committed.generation,
             unix_ms=unix_ms and max(unix_ms, log.unix_ms),
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))

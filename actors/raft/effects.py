@@ -1,5 +1,7 @@
 """The effects of the raft actor, and what else all its parts use."""
 
+from collections.abc import Callable
+
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.effects import Effect, Halt, Log, SendPeer
 from protocol import codec
@@ -16,8 +18,12 @@ class ActorEffects:
         self.identity = identity
         self.core: Raft | None = None
         self.metrics = ActorMetrics()
+        self.is_connected: Callable[[MemberId], bool] = lambda _member: False
+        """Returns whether there is a connection to a member, for metrics and operators; set by the process."""
         self._effects: list[Effect] = []
         self._halted = False
+        self.is_mute = False
+        """This is a copy at another address. The original may run, so it is silent until it is spoken to."""
 
     def emit(self, effect: Effect) -> None:
         self._effects.append(effect)
@@ -38,4 +44,4 @@ class ActorEffects:
 
     def _take_effects(self) -> list[Effect]:
         effects, self._effects = self._effects, []
-        return effects
+        return [effect for effect in effects if not isinstance(effect, SendPeer)] if self.is_mute else effects

@@ -8,6 +8,7 @@ removed only if its own log has the removal, or if its leader or a majority of t
 A member that restarts votes only after the other voters have had the time to tell it of its removal.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from actors.links.peers import PEER_WARNING_INTERVAL_MS
@@ -15,7 +16,6 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import empty_directory
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Halt, Log, Send
-from protocol.damage import Damage
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
@@ -145,8 +145,10 @@ class MembershipRequests:
 class OwnRemoval:
     """What this member knows about its removal."""
 
-    def __init__(self, actor: ActorEffects) -> None:
+    def __init__(self, actor: ActorEffects, on_replaced: Callable[[Raft, Millis], None]) -> None:
+        """`on_replaced` takes over if the member may return under a new id."""
         self._actor = actor
+        self._on_replaced = on_replaced
         self.stop_at: Millis | None = None
         """When this node stops because it was removed."""
         self._removal_reason = ""
@@ -175,10 +177,6 @@ class OwnRemoval:
         if not self._unheard or (isinstance(message, peer.Heartbeat) and message.term >= core.term):
             core.elections.abstains = False
 
-    def return_as_new_member(self, core: Raft) -> None:
-        reason = f"member {core.member:x} was removed by a repair or by `actd recover`, and can return under a new id"
-        self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED))
-
     def on_confirmed(self, core: Raft, sender: MemberId, now: Millis) -> None:
         """Note that `sender` refuses this member as removed; stop if that is enough, otherwise ask the others."""
         new = sender not in self._removal_confirmed
@@ -199,7 +197,7 @@ class OwnRemoval:
         It waits an election timeout if a client may wait here for the response to the removal.
         """
         if core.member in core.configuration.returning:
-            self.return_as_new_member(core)
+            self._on_replaced(core, now)
         elif self.stop_at is None:
             self._actor.log("removed_from_cluster", {"member": f"{core.member:x}", "reason": reason})
             changes = core.changes

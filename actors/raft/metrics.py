@@ -12,6 +12,8 @@ from raft.membership import committed_configuration
 
 SAVED: Final = "etcd_snap_db_save_total_duration_seconds"
 
+LABEL_CHARS_MAX = 300
+
 
 def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId], bool]) -> None:
     """Update the gauges of raft and its peers; `is_connected` returns whether there is a connection to a member."""
@@ -99,3 +101,10 @@ class SnapshotTransferMetrics:
 
     def _key(self, what: str) -> str:
         return f"etcd_network_snapshot_{self._direction.verb}_{what}{self._labels}"
+
+
+def labels_text(**labels: str) -> str:
+    """Return labels in Prometheus' text format."""
+    clean = {name: " ".join(text[:LABEL_CHARS_MAX].split()) for name, text in labels.items()}
+    escaped = {name: text.replace("\\", "\\\\").replace('"', '\\"') for name, text in clean.items()}
+    return "{" + ",".join(f'{name}="{text}"' for name, text in escaped.items()) + "}"

@@ -31,7 +31,7 @@ from typing import Final
 
 from actors.links.peers import PEER_WARNING_INTERVAL_MS, Addresses
 from actors.raft.effects import ActorEffects
-from actors.raft.lost_data import LostData
+from actors.raft.lost_data import halt_for_loss
 from actors.raft.members import OwnRemoval
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
@@ -263,9 +263,8 @@ def _is_local(url: str) -> bool:
 class PeerAdmission:
     """The senders that this member accepts or has refused."""
 
-    def __init__(self, actor: ActorEffects, addresses: PeerAddresses, removal: OwnRemoval, lost_data: LostData) -> None:
+    def __init__(self, actor: ActorEffects, addresses: PeerAddresses, removal: OwnRemoval) -> None:
         self._actor = actor
-        self._lost_data = lost_data
         self._addresses = addresses
         self._removal = removal
         self._introduced: set[MemberId] = set()
@@ -299,8 +298,6 @@ class PeerAdmission:
         if record.store == source.store:
             return True
         self._refuse_store(member, source.store, now)
-        if isinstance(message, peer.Heartbeat) or (isinstance(message, peer.RequestVote) and message.last.index > 0):
-            self._lost_data.report_two_clusters(member, now)
         return False
 
     def _admits_unbound(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
@@ -384,8 +381,8 @@ class PeerAdmission:
         if self._may_report("refused", sender, now):
             fields: dict[str, object] = {"peer": f"{sender:x}", "reason": refused.reason[:REASON_CHARS_MAX]}
             self._actor.emit(Log("error", "refused_by_peer", fields))
-        if refused.store != NO_STORE:
-            self._lost_data.on_known_with_other_directory(core, sender, now)
+        if refused.store != NO_STORE and core.log.last.index == 0:
+            self._actor.halt(halt_for_loss(core))
         if refused.removed:
             self._removal.on_confirmed(core, sender, now)
 

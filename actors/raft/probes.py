@@ -45,14 +45,14 @@ class PeerProbes:
 
     def __init__(self, actor: ActorEffects) -> None:
         self._actor = actor
-        self._unix_ms: Callable[[], int] = lambda: 0
+        self.unix_ms: Callable[[], int] = lambda: 0
         self._links: dict[MemberId, _Link] = {}
         self.due = FAR_FUTURE
         self._is_started = False
 
     def start(self, unix_ms: Callable[[], int]) -> None:
         """Begin to send pings. The process calls this, because an actor has no wall clock."""
-        self._unix_ms = unix_ms
+        self.unix_ms = unix_ms
         self.due = Millis(0)
         self._is_started = True
 
@@ -60,7 +60,7 @@ class PeerProbes:
         """Return milliseconds since 1970, or None while the clocks of a majority are not known."""
         if not self._is_started:
             return None
-        own, voters = self._unix_ms(), core.configuration.voters
+        own, voters = self.unix_ms(), core.configuration.voters
         clocks = [now + max(link.origins) for member, link in self._links.items() if link.origins and member in voters]
         clocks.append(own)
         if 2 * len(clocks) <= len(voters):
@@ -101,8 +101,8 @@ class PeerProbes:
         if link is not None:
             link.heard_at = now
         if isinstance(message, peer.Ping):
-            self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self._unix_ms()))
+            self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self.unix_ms()))
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
             link.origins.append(message.unix_ms - now)
             round_trip_ms = now - message.sent_at
-            link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self._unix_ms()))
+            link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))

@@ -1,16 +1,23 @@
 """The raft actor's part in `actd recover`: it asks the other members, and does what the operator has confirmed.
 
 It keeps no state: the command repeats its requests until it sees their effect. `raft.recovery` makes the plan.
+
+Invariant: until the operator has confirmed a plan, no member uses another address for raft.
 """
 
 from actors.raft.effects import ActorEffects
-from actors.raft.peers import PeerAddresses
+from actors.raft.peers import ANNOUNCED_URLS_MAX, PeerAddresses
+from actors.raft.repairs import Repairs
+from actors.raft.timelines import Timelines
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Log, SendOperator
+from actors.runtime.effects import Log, SendOperator, SendToUrl
+from protocol import codec
 from protocol.messages import peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.urls import connect_urls, parse_peer_urls
 from raft.core import Raft
+from raft.membership import committed_configuration
 from raft.recovery import moved_urls
 
 RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
@@ -19,22 +26,51 @@ RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
 class Recovery:
     """Handles the requests of the command at its own node, and at the members that it asks."""
 
-    def __init__(self, actor: ActorEffects, addresses: PeerAddresses) -> None:
+    def __init__(self, actor: ActorEffects, addresses: PeerAddresses, timelines: Timelines, repairs: Repairs) -> None:
         self._actor = actor
         self._addresses = addresses
+        self._timelines = timelines
+        self._repairs = repairs
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
+        handlers.add(recovery.UseAddresses, self._on_use_addresses)
         handlers.add(recovery.RecoverCluster, self._on_recover)
         handlers.add(recovery.MoveMember, self._on_move)
 
     def _on_survey(self, survey: recovery.SurveyMembers, core: Raft, now: Millis) -> None:
-        members = core.configuration.members
-        urls = [(member, survey.peer_urls.get(record.name, ())) for member, record in members.items()]
-        urls.append((core.member, self._actor.identity.peer_urls))
-        request = peer.RequestLogState(number=survey.number, peer_urls=tuple(urls))
-        for member in sorted({*members, core.member}, key=lambda member: member != core.member):
-            self._send(core, member, request, now)
+        timelines, members = self._timelines, core.configuration.members
+        circumstances = recovery.Circumstances(
+            is_copy=timelines.memory.is_copy,
+            is_elsewhere=timelines.is_elsewhere(core),
+            is_replaced=timelines.is_replaced,
+            is_withdrawn=bool(timelines.memory.withdrawn_for),
+            listening=tuple([member for member in members if self._actor.is_connected(member)]),
+            repairs=self._repairs.causes(),
+            lineage=committed_configuration(core).lineage,
+            rivals=timelines.views(),
+        )
+        self._actor.emit(SendOperator(circumstances))
+        own = ((core.member, self._actor.identity.peer_urls),)
+        request = peer.RequestLogState(number=survey.number, peer_urls=own)
+        self.on_message(core, core.member, request, now)
+        addresses = self._addresses.addresses(core)
+        for member, record in members.items():
+            if member != core.member:
+                self._send_to_urls(
+                    member, (*addresses.get(member, ()), *survey.peer_urls.get(record.name, ())), request
+                )
+
+    def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
+        request = peer.RequestLogState(number=0, peer_urls=message.peer_urls)
+        self.on_message(core, core.member, request, now)
+        for member, urls in message.peer_urls:
+            if member != core.member:
+                self._send_to_urls(member, urls, request)
+
+    def _send_to_urls(self, to: MemberId, peer_urls: tuple[str, ...], message: RecoveryMessage) -> None:
+        for url in dict.fromkeys(connect_urls(peer_urls[:ANNOUNCED_URLS_MAX])):
+            self._actor.emit(SendToUrl(url, codec.encode(message), to))
 
     def _on_recover(self, request: recovery.RecoverCluster, core: Raft, now: Millis) -> None:
         self._send(core, request.survivor, peer.ContinueAlone(number=request.number, last=request.last), now)
@@ -56,9 +92,11 @@ class Recovery:
             return
         if core.lacks_store:
             return  # its log alone is no state to continue with
+        members = core.configuration.members
         if isinstance(message, peer.RequestLogState):
-            for member, urls in message.peer_urls:
-                if urls and member != core.member and member in core.configuration.members:
+            for member, urls in message.peer_urls if len(message.peer_urls) > 1 else ():
+                self._timelines.speak(core)
+                if urls and member != core.member and member in members:
                     self._addresses.on_announced(core, member, urls)
         elif core.leader == NO_MEMBER and core.log.last == message.last and core.member in core.configuration.members:
             self._continue_alone(core, sender, now)
@@ -72,7 +110,13 @@ class Recovery:
             commit=core.commit,
             configuration=core.configuration.encode(),
         )
-        self._send(core, sender, state, now)
+        if sender == core.member or not isinstance(message, peer.RequestLogState) or sender not in members:
+            self._send(core, sender, state, now)
+            return
+        # If a node runs at the member's address, that one gets the answer: the sender may be a copy of it.
+        claimed = moved_urls(members[sender], parse_peer_urls(dict(message.peer_urls).get(sender, ())) or ())
+        known = self._addresses.addresses(core).get(sender, ())
+        self._send_to_urls(sender, known if self._actor.is_connected(sender) else (*known, *claimed), state)
 
     def _continue_alone(self, core: Raft, asker: MemberId, now: Millis) -> None:
         old = core.configuration
@@ -83,4 +127,6 @@ class Recovery:
         self._actor.emit(Log("warning", "continuing_alone", fields))
         # A change that is half done counts: whom an operator was removing stays out, and a spare has swapped roles.
         final = old.leave_joint() if old.joint else old
-        core.continue_alone(alone.with_returning(final, [each for each in others if each in final.members]), now)
+        alone = alone.with_returning(final, [each for each in others if each in final.members])
+        self._timelines.speak(core)
+        core.continue_alone(self._timelines.branch(core, alone), now)

@@ -15,6 +15,7 @@ import hashlib
 from typing import Final, NamedTuple
 
 from actors.raft.effects import ActorEffects
+from actors.raft.metrics import labels_text
 from actors.raft.peers import is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
@@ -35,7 +36,6 @@ ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers about one member: anyone can send requests."""
 WAITING_SHOWN_MS: Final = 3000
 """For so long after its last request a node appears in the metrics."""
-LABEL_CHARS_MAX: Final = 300
 
 
 class Waiting(NamedTuple):
@@ -55,6 +55,10 @@ class Repairs:
         self._replaced: list[tuple[Millis, tuple[str, ...]]] = []
         """When this member has replaced a member at these URLs. An emptied directory cannot count its own repairs."""
         self._is_catching_up = False
+
+    def causes(self) -> tuple[tuple[MemberId, str], ...]:
+        """Return the members whose nodes ask for a repair, each with its `Damage`."""
+        return tuple([(member, waiting.damage) for member, waiting in self._waiting.items()])
 
     def on_request(self, request: RepairRequest, core: Raft, now: Millis) -> None:
         committed = membership.committed_configuration(core)
@@ -123,10 +127,12 @@ class Repairs:
         self._waiting = {key: each for key, each in self._waiting.items() if core.now - each[0] < WAITING_SHOWN_MS}
         for member, waiting in self._waiting.items():
             if waiting.waits_for:
-                labels = _labels(member=f"{member:x}", cause=waiting.damage, waits_for=waiting.waits_for)
+                labels = labels_text(member=f"{member:x}", cause=waiting.damage, waits_for=waiting.waits_for)
                 gauges[f"actd_repair_waiting_info{labels}"] = 1
         for member, record in membership.committed_configuration(core).awaited().items():
-            gauges[f"actd_repair_awaited_info{_labels(member=f'{member:x}', name=record.name or f'{member:x}')}"] = 1
+            gauges[
+                f"actd_repair_awaited_info{labels_text(member=f'{member:x}', name=record.name or f'{member:x}')}"
+            ] = 1
         story = self._actor.identity.repair
         if story is None:
             return
@@ -136,7 +142,7 @@ class Repairs:
             self._actor.log("repair_finished", {"member": f"{core.member:x}", "kept": story.kept})
         self._is_catching_up = is_catching_up
         state, replaced = "catching_up" if is_catching_up else "done", f"{story.replaced:x}" if story.replaced else ""
-        labels = _labels(cause=story.damage, state=state, replaced=replaced, reason=story.reason, kept=story.kept)
+        labels = labels_text(cause=story.damage, state=state, replaced=replaced, reason=story.reason, kept=story.kept)
         gauges[f"actd_repair_info{labels}"] = story.unix_s
 
 
@@ -166,10 +172,3 @@ def _obstacle(core: Raft, member: MemberId) -> str:
             if record.auto_promote and record.store != NO_STORE:
                 return f"member {other:x}, which is catching up"
     return ""
-
-
-def _labels(**labels: str) -> str:
-    """Return labels in Prometheus' text format."""
-    clean = {name: " ".join(text[:LABEL_CHARS_MAX].split()) for name, text in labels.items()}
-    escaped = {name: text.replace("\\", "\\\\").replace('"', '\\"') for name, text in clean.items()}
-    return "{" + ",".join(f'{name}="{text}"' for name, text in escaped.items()) + "}"

@@ -97,15 +97,16 @@ class Actor(Protocol):
 class Source:
     """The sender of a message: an actor of this node (`member` is 0) or of another member.
 
-    `store` identifies the data directory of the other member.
+    `store` identifies the data directory of the other member, and `timeline` its history.
     """
 
-    __slots__ = ("actor", "member", "store")
+    __slots__ = ("actor", "member", "store", "timeline")
 
-    def __init__(self, actor: str, member: MemberId = NO_MEMBER, store: StoreId = NO_STORE) -> None:
+    def __init__(self, actor: str, member: MemberId = NO_MEMBER, store: StoreId = NO_STORE, timeline: int = 0) -> None:
         self.actor = actor
         self.member = member
         self.store = store
+        self.timeline = timeline
 
     def __repr__(self) -> str:
         return f"Source({self.actor!r}, {self.member:x})" if self.member else f"Source({self.actor!r})"

@@ -4,7 +4,9 @@ An initial member asks the others whether their cluster has started (`inquire`).
 tell a first start from a lost disk, and a majority of such nodes would elect a leader with an empty store. But a new
 cluster must start without the members that are late, so the node waits for each member only as long as something seems
 to be at its address (`Reach`). Nodes that ask at the same time need no answer from each other, because the question
-shows that its sender has no data. `actors.raft.lost_data` handles a member that is met later.
+shows that its sender has no data. The flags of a cluster's first member name nobody else, so a node also listens
+until a cluster that has a member at its address has had the time to call. `actors.raft.lost_data` and
+`actors.raft.timelines` handle a member that is met later.
 
 A node that was added at runtime cannot compute its member id from its configuration. It asks for this id, the cluster
 id and the member list (`ask_members`).
@@ -16,7 +18,7 @@ in a forked process, so that the supervisor has no threads.
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from enum import IntEnum
 from functools import partial
 from typing import Final
@@ -32,16 +34,15 @@ from protocol import codec
 from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.damage import Damage, Damaged
 from protocol.errors import PeerFault, StartRefused
+from protocol.message import Message
 from protocol.messages import peer
 from protocol.messages.membership import MemberView
 from protocol.node import InitialCluster, InitialMember
-from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
-from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, MemberId
+from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
+from protocol.timeline import NO_TIMELINE, TimelineId, is_timeline
+from protocol.types import NO_STORE, ClusterId, MemberId
 from protocol.urls import Address, parse_url
 
-ANONYMOUS_HEADER: Final = PeerHeader(
-    PEER_WIRE_VERSION, ClusterId(0), NO_MEMBER, NO_MEMBER, NO_STORE, Incarnation(0), "raft"
-).pack()
 JOIN_RETRY_INTERVAL_MS: Final = 300
 JOIN_POLL_MS: Final = 50
 """Longest pause until a request is sent on a new connection."""
@@ -49,16 +50,19 @@ JOIN_TIMEOUT_S: Final = 30.0
 """Time after which a joining node gives up."""
 
 ASK_INTERVAL_MS: Final = 25
+LISTEN_MS: Final = PEER_RETRY_MS[1] + 500
+"""Within this time, running members connect to a node that has begun to listen at the address of one of them."""
 URL_CHARS_MAX: Final = 200
 RETRY_MS: Final = (75, 300)
 """First and longest pause between attempts to connect."""
 
 
 class JoinedCluster:
-    """The answer to a join request: this node's member id, the cluster id and the members."""
+    """The answer to a join request: this node's member id, the cluster id, the members and the timeline."""
 
-    def __init__(self, founding: InitialCluster, member: MemberId) -> None:
+    def __init__(self, founding: InitialCluster, member: MemberId, timeline: TimelineId = NO_TIMELINE) -> None:
         self.founding = founding
+        self.timeline = timeline if is_timeline(timeline) else NO_TIMELINE
         self.member = member
 
     @classmethod
@@ -75,19 +79,19 @@ class JoinedCluster:
             )
             for view in members
         )
-        return cls(InitialCluster(header.cluster, initial_members), header.receiver)
+        return cls(InitialCluster(header.cluster, initial_members), header.receiver, header.timeline)
 
     def pack(self) -> bytes:
-        return json.dumps([self.founding.cluster, self.member, self.founding.initial_members]).encode()
+        return json.dumps([self.founding.cluster, self.member, self.timeline, self.founding.initial_members]).encode()
 
     @classmethod
     def unpack(cls, data: bytes) -> "JoinedCluster":
-        cluster, member, initial_members = json.loads(data)
+        cluster, member, timeline, initial_members = json.loads(data)
         members = tuple(
             InitialMember(MemberId(each), name, tuple(peers), tuple(clients), is_learner, auto_promote)
             for each, name, peers, clients, is_learner, auto_promote in initial_members
         )
-        return cls(InitialCluster(ClusterId(cluster), members), MemberId(member))
+        return cls(InitialCluster(ClusterId(cluster), members), MemberId(member), TimelineId(timeline))
 
 
 @contextmanager
@@ -170,6 +174,13 @@ class ClusterStarted(StartRefused):
     """A member has answered that its cluster has started."""
 
 
+class OnlyInBackup(Damaged):
+    """No member runs, but the backup has a history of the cluster."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(Damage.EMPTY, reason)
+
+
 def _raise_refusal(answer: peer.ClusterDescription) -> None:
     if answer.refusal:
         raise Damaged(Damage.EMPTY, answer.refusal) if answer.store != NO_STORE else ClusterStarted(answer.refusal)
@@ -191,12 +202,25 @@ class Reach(IntEnum):
 class Inquiry:
     """The question of one node and the answers so far. No IO."""
 
-    def __init__(self, founding: InitialCluster, member: MemberId, earlier_refusal: str | None = None) -> None:
-        """After an `earlier_refusal` all members must answer, because the one with the data may be down now."""
+    def __init__(
+        self, founding: InitialCluster, member: MemberId, *, listens: bool = False, has_met: str = "", backup: str = ""
+    ) -> None:
+        """Create the question of the initial member `member`.
+
+        Args:
+            founding: the initial cluster.
+            member: this node.
+            listens: whether other machines can reach the node, so that it waits for their calls.
+            has_met: why the node must not start, if it has met its cluster before. All members must answer then,
+                because the one with the data may be down now.
+            backup: why the node must not found its cluster, if the backup has that. It can still be a late member.
+        """
         own = next(each for each in founding.initial_members if each.member == member)
         self.request = codec.encode(peer.JoinRequest(peer_urls=own.peer_urls, founds=founding.cluster))
         self.unanswered = [each for each in founding.initial_members if each is not own]
-        self._earlier_refusal = earlier_refusal
+        self._cluster, self._peer_urls = founding.cluster, own.peer_urls
+        self._listens_ms = LISTEN_MS if listens else 0
+        self._has_met, self._backup = has_met, backup
 
     def receive(self, packet: bytes) -> None:
         """Note the answer or the question in a packet; ignore other packets.
@@ -207,22 +231,34 @@ class Inquiry:
         """
         try:
             header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
-            if header.version != PEER_WIRE_VERSION:
-                return
-            for body in unpack_packet(packet, PEER_HEADER_BYTES):
-                message = codec.decode(body, ("JoinRequest", "RepairRequest", "ClusterDescription"))
-                if isinstance(message, peer.RepairRequest) and message.damage != Damage.EMPTY.value:
-                    # It may have the only copy of the data, however damaged.
-                    where = ", ".join(message.peer_urls)[:URL_CHARS_MAX]
-                    raise Damaged(Damage.EMPTY, f"this node has no data, and the member at {where} has run before")
-                if isinstance(message, peer.JoinRequest):
-                    self._answered(header.sender, message.peer_urls)
-                elif isinstance(message, peer.ClusterDescription) and header.actor == peer.JOINER:
-                    _raise_refusal(message)
-                    urls = [url for view in message.members if view.member == header.sender for url in view.peer_urls]
-                    self._answered(header.sender, urls)
+            for body in unpack_packet(packet, PEER_HEADER_BYTES) if header.version == PEER_WIRE_VERSION else ():
+                with suppress(PeerFault):
+                    self._on_message(header, codec.decode(body, {"ClusterDescription", *peer.JOINING_NODE_KINDS}))
         except (PeerFault, ValueError):
             return
+
+    def _on_message(self, header: PeerHeader, message: Message) -> None:
+        if isinstance(message, peer.RepairRequest) and message.damage != Damage.EMPTY.value:
+            # It may have the only copy of the data, however damaged.
+            where = ", ".join(message.peer_urls)[:URL_CHARS_MAX]
+            raise Damaged(Damage.EMPTY, f"this node has no data, and the member at {where} has run before")
+        if isinstance(message, peer.JoinRequest) or (isinstance(message, peer.RepairRequest) and self._backup):
+            self._answered(header.sender, message.peer_urls)
+        elif isinstance(message, peer.ClusterDescription) and header.actor == peer.JOINER:
+            _raise_refusal(message)
+            urls = [url for view in message.members if view.member == header.sender for url in view.peer_urls]
+            self._answered(header.sender, urls)
+            if is_timeline(header.timeline):  # the cluster runs, and waits for this member
+                self._listens_ms, self._backup = 0, ""
+        elif self._knows_this_node(header, message):
+            raise Damaged(Damage.EMPTY, f"this node has no data, and cluster {self._cluster:x} has had a member here")
+
+    def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
+        """Whether a member that was not asked shows that this cluster has had a data directory at this address."""
+        if isinstance(message, peer.TimelineReport):
+            is_listed = not set(self._peer_urls).isdisjoint(message.addresses)
+            return message.cluster == self._cluster and is_listed
+        return isinstance(message, peer.ClusterDescription) and header.cluster == self._cluster and bool(message.store)
 
     def _answered(self, member: MemberId, peer_urls: Sequence[str]) -> None:
         """The URLs count too: a node that asks sends no id, and a member can have taken the address of another."""
@@ -235,12 +271,16 @@ class Inquiry:
 
         Raises:
             StartRefused: a member whose answer is needed has not answered in time.
+            OnlyInBackup: only the backup has the cluster.
         """
         furthest = {each: max(reach[url] for url in each.peer_urls) for each in self.unanswered}
-        needed = [each for each in furthest if furthest[each] is Reach.NODE or self._earlier_refusal is not None]
+        needed = [each for each in furthest if furthest[each] is Reach.NODE or self._has_met]
         if needed and elapsed_ms >= Reach.NODE:
-            raise StartRefused(self._earlier_refusal or _silence(needed[0]))
-        return not needed and elapsed_ms >= max(furthest.values(), default=0)
+            raise StartRefused(self._has_met or _silence(needed[0]))
+        has_waited = not needed and elapsed_ms >= max((self._listens_ms, *furthest.values()))
+        if has_waited and self._backup:
+            raise OnlyInBackup(self._backup)
+        return has_waited
 
 
 def _silence(member: InitialMember) -> str:

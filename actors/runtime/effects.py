@@ -3,9 +3,10 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from protocol.damage import Damage
+from protocol.damage import Damage, Departure
 from protocol.message import Message
-from protocol.types import MemberId
+from protocol.timeline import TimelineId
+from protocol.types import NO_MEMBER, MemberId
 
 
 class Send:
@@ -76,6 +77,25 @@ class UpdatePeers:
 
 
 @dataclass(frozen=True, slots=True)
+class UpdateTimeline:
+    """Put this timeline into the packets to other members from now on."""
+
+    timeline: TimelineId
+
+
+@dataclass(frozen=True, slots=True)
+class SendToUrl:
+    """Send `body` to the raft actor at a peer URL: that of member `to`, or whichever is there.
+
+    It changes no member's address. The first messages to a URL are lost, while the connection is made.
+    """
+
+    url: str
+    body: bytes
+    to: MemberId = NO_MEMBER
+
+
+@dataclass(frozen=True, slots=True)
 class DialPeer:
     """Connect to this member now instead of after the retry pause: a message from it has arrived."""
 
@@ -122,13 +142,16 @@ class Halt:
     """End this actor.
 
     If it `failed`, the loop logs `reason` and the recent events, and the supervisor restarts the actor. A `fatal`
-    failure (corruption, full disk) stops the node, because a restart does not help. With `damage` a repair can.
+    failure (corruption, full disk) stops the node, because a restart does not help. With `damage` a repair can, by
+    the cluster that `departure` names if there is one.
     """
 
     reason: str
     failed: bool = False
     fatal: bool = False
     damage: Damage | None = None
+    departure: Departure | None = None
 
 
-Effect = Send | SendPeer | Mute | UpdatePeers | DialPeer | RunInBackground | SpawnHelper | SendOperator | Log | Halt
+PeerEffect = SendPeer | SendToUrl | UpdatePeers | UpdateTimeline | DialPeer
+Effect = Send | PeerEffect | Mute | RunInBackground | SpawnHelper | SendOperator | Log | Halt

@@ -30,8 +30,10 @@ from actors.runtime.effects import (
     Send,
     SendOperator,
     SendPeer,
+    SendToUrl,
     SpawnHelper,
     UpdatePeers,
+    UpdateTimeline,
 )
 from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.tuning import MemoryTrimmer, tune_garbage_collection
@@ -176,6 +178,7 @@ class BaseActorLoop:
                     fatal=halt.fatal,
                     recent_events=tuple(recent_events),
                     damage=halt.damage,
+                    departure=halt.departure,
                 )
             )
         if self._links is not None:
@@ -321,7 +324,7 @@ class ActorLoop(BaseActorLoop):
     def _remember_source(self, header: PeerHeader) -> Source:
         if len(self._peer_sources) >= HEADERS_CACHED_MAX:
             self._peer_sources.clear()
-        source = self._peer_sources[header] = Source(header.actor, header.sender, header.store)
+        source = self._peer_sources[header] = Source(header.actor, header.sender, header.store, header.timeline)
         return source
 
     def _dial_senders(
@@ -392,6 +395,10 @@ class ActorLoop(BaseActorLoop):
             peers.stage(effect.to, effect.body, bulk=effect.bulk, actor=effect.actor)
         elif isinstance(effect, UpdatePeers):
             peers.update_peers(effect.peers)
+        elif isinstance(effect, UpdateTimeline):
+            peers.update_timeline(effect.timeline)
+        elif isinstance(effect, SendToUrl):
+            peers.send_to_url(effect.url, effect.to, effect.body)
         elif isinstance(effect, DialPeer):
             peers.dial_now(effect.member)
         elif isinstance(effect, SendOperator) and self._supervisor_link is not None:
@@ -422,6 +429,8 @@ class ActorLoop(BaseActorLoop):
         self._metrics_due = Millis(now + METRICS_INTERVAL_MS)
         self._report_progress()
         self._measure()
+        if self._peers is not None:
+            self._peers.close_unused()
         metrics = self._actor.metrics
         state = (dict(metrics.counters), dict(metrics.gauges))
         if state == self._reported and not request:

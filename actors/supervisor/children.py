@@ -142,6 +142,7 @@ class ActorProcesses:
             self._node.client_urls,
             self._node.served_peer_urls,
             repair=self._directory.last_repair,
+            memory=self._directory.memory,
         )
         directory = self._directory
         return ProcessContext(

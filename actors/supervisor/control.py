@@ -11,14 +11,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from actors.supervisor.data_dir import LOCK_FILE
+from actors.supervisor.data_dir import LOCK_FILE, known_loss
 from actors.supervisor.link import Progress, SupervisorGone, SupervisorLink
 from actors.supervisor.ports import is_locked
 from protocol.errors import ActdError, PeerFault
 from protocol.message import Message
 from protocol.messages import recovery
 
-REQUESTS: Final = (recovery.SurveyMembers, recovery.RecoverCluster, recovery.MoveMember)
+REQUESTS: Final = (
+    recovery.SurveyMembers,
+    recovery.UseAddresses,
+    recovery.ChooseTimeline,
+    recovery.RecoverCluster,
+    recovery.MoveMember,
+)
 _CREDENTIALS: Final = struct.Struct("iII")
 
 
@@ -44,6 +50,8 @@ def connect(data_dir: Path) -> SupervisorLink:
         if _is_owner(connection, data_dir):
             return SupervisorLink(connection, Progress())
     connection.close()
+    if (loss := known_loss(data_dir)) is not None:
+        raise ActdError(f"{data_dir}: is not the directory that its cluster has last used, or lacks data: {loss}")
     if is_locked(data_dir):
         raise ActdError(
             f"{data_dir}: its node waits for a repair, or runs in another container; run this beside a member with "

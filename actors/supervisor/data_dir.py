@@ -8,8 +8,8 @@ Two files prevent a start with an empty store (docs/decisions/0035):
 - `DATA_DIR/member`, where tools for etcd look for its data, is a note. Because that is a file, `member/snap` gives the
   error "not a directory" instead of "not found". The tools then stop, where they would otherwise take the directory for
   empty or damaged, and replace it.
-- A node remembers that it has lost data. Only other members can tell it so, and a node that is restarted again and
-  again would otherwise succeed as soon as they are down.
+- `timeline` names the history that the directory belongs to, also when all else is damaged. An empty directory gets it
+  when it meets its cluster: a node that is restarted again and again would otherwise found one as soon as that is down.
 
 Invariants: one node at a time uses the directory; the lock is free when the last process of the node has ended; an
 incarnation number is on disk before it is used; only the user who runs the node can read the files.
@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import structlog
+from pydantic import TypeAdapter
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
@@ -36,7 +37,8 @@ from actors.supervisor.repair import KEPT_DIR, STORIES_FILE, Repair, move_aside,
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
-from protocol.node import InitialCluster, InitialMember
+from protocol.node import InitialCluster, InitialMember, Memory
+from protocol.timeline import NO_TIMELINE, TimelineId, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import OLDEST
 from raft.configuration import LoggedConfigurations, founding_configuration
@@ -55,7 +57,8 @@ To reset the member: stop it, and remove all files of this directory.
 This file makes tools for etcd's directories stop before they do harm. Keep it.
 """
 
-REFUSAL_FILE: Final = "refused"
+TIMELINE_FILE: Final = "timeline"
+LOSS_FILE_OF_0_3: Final = "refused"
 RESTORING_DIR: Final = "restoring"
 """Where `actd restore` builds the store. No node starts while it exists."""
 
@@ -64,10 +67,11 @@ LOCK_FILE = "lock"
 NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset(
     (IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR)
-) | {REFUSAL_FILE, RESTORING_DIR, END_FILE, STORIES_FILE, "fixtures", "lost+found"}
+) | {TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, "fixtures", "lost+found"}
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
+_REMEMBERED: Final = ("met", "kept", "withdrawn_for")
 PRIVATE_UMASK: Final = 0o077
 INCARNATION_EPOCH_S: Final = 1_767_225_600
 """The year 2026. The seconds since then fit an incarnation until 2060."""
@@ -132,25 +136,46 @@ def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
     return MemberPath.NOTE
 
 
-def remember_refusal(data_dir: Path, store: StoreId, refused: StartRefused) -> None:
-    """Store why the node with the data directory `store` must not start. NO_STORE: it has no identity yet."""
-    damage = refused.damage if isinstance(refused, Damaged) else Damage.EMPTY
-    with (data_dir / REFUSAL_FILE).open("w") as file:
-        file.write(f"{store:x} {damage}\n{refused}\n")
-        file.flush()
-        os.fsync(file.fileno())
-    PosixDisk(data_dir).sync_dir(".")
+def write_timeline(data_dir: Path, timeline: TimelineId) -> None:
+    """Store the timeline of a directory; NO_TIMELINE if it has met its cluster, and has nothing of it.
+
+    Raises:
+        StartRefused: it cannot be written.
+    """
+    _replace_file(data_dir, TIMELINE_FILE, f"{timeline_text(timeline)}\n")
 
 
-def earlier_refusal(data_dir: Path, store: StoreId) -> Damaged | None:
-    """Return the stored reason with a way out. None if there is none, or if other data was copied here since."""
-    file = data_dir / REFUSAL_FILE
-    refused, _, reason = file.read_text(errors="replace").partition("\n") if file.exists() else ("", "", "")
-    refused, _, name = refused.partition(" ")
-    if refused != f"{store:x}":
-        return None
-    damage = Damage(name) if name in list(Damage) else Damage.OUTDATED
-    return Damaged(damage, f"{reason.strip()}. (So said an earlier start. If that no longer holds, remove {file})")
+def read_timeline(data_dir: Path) -> TimelineId:
+    """Return what `write_timeline` has stored; NO_TIMELINE if that is missing or unreadable."""
+    with suppress(OSError, ValueError):
+        text, _, rest = (data_dir / TIMELINE_FILE).read_text().partition("\n")
+        return TimelineId(int.from_bytes(bytes.fromhex(text), "big") if len(text) == 16 and not rest else 0)
+    return NO_TIMELINE
+
+
+def _replace_file(directory: Path, name: str, text: str) -> None:
+    fresh = directory / NEW_IDENTITY_FILE
+    try:
+        with fresh.open("w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        fresh.rename(directory / name)
+        PosixDisk(directory).sync_dir(".")
+    except (OSError, DiskFailed) as error:
+        raise StartRefused(f"{directory}: cannot be written: {getattr(error, 'strerror', error)}") from error
+
+
+def known_loss(data_dir: Path) -> Damaged | None:
+    """Return what members of its timeline have shown a directory to lack. It never runs again before a repair."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        known = json.loads((data_dir / IDENTITY_FILE).read_bytes())
+        if known.get("lost"):
+            return Damaged(Damage(known["lost"][0]), str(known["lost"][1]))
+        store, _, damage = (data_dir / LOSS_FILE_OF_0_3).read_text().partition("\n")[0].partition(" ")
+        if store == known["store"]:
+            return Damaged(Damage(damage), "an earlier start has found that this directory lacks data")
+    return None
 
 
 def sockets_directory(data_dir: Path) -> Path:
@@ -237,8 +262,14 @@ class DataDirectory:
         self.last_repair: RepairStory | None = None
         self.peers: tuple[str, ...] = ()
         """The peer URLs of the other members, as last known. The initial members may all be gone."""
+        self.memory = Memory()
+        self.is_fork = False
+        """`--fork` has made it a cluster of its own, so the members in its flags are those of another one."""
+        self._loss: Damaged | None = None
+        self._place: list[int] = []
+        """The inodes that the directory had when it was made, or last had a leader. A copy has others."""
         self._was_replaced = False
-        """A repair has given the node its identity, so the configuration has another one."""
+        """A repair or a fork has given the node its identity, so the configuration has another one."""
         self._is_version_checked = False
         """The last start was of a release with the same oldest cluster version. Each start writes the file anew."""
         self._incarnation = 0
@@ -263,6 +294,7 @@ class DataDirectory:
             self._take_lock()
         self._restrict_permissions()
         identity = self.path / IDENTITY_FILE
+        self.memory = Memory(read_timeline(self.path))
         if identity.exists():
             self._read(identity)
             self._check_complete()
@@ -271,15 +303,16 @@ class DataDirectory:
             self._check_log_place()
         else:
             self._check_empty()
+            self.memory = Memory()
             if self._join is None:
                 self._inquire()
             else:
                 joined = self._join()
-                self.founding, self.member = joined.founding, joined.member
+                self.founding, self.member, self.memory = joined.founding, joined.member, Memory(joined.timeline)
             self.store = new_store_id()
             self._link_log()
+            write_timeline(self.path, self.memory.timeline)
             self._write()
-        (self.path / REFUSAL_FILE).unlink(missing_ok=True)
         if not (self.path / WAL_DIR).exists():
             self._create_log()
         self.last_repair = next(reversed(read_stories(PosixDisk(self.path))), None)
@@ -310,8 +343,9 @@ class DataDirectory:
 
     def _check_complete(self) -> None:
         """Refuse a directory with an identity if the member has lost its log, or other members have said so."""
-        if (refusal := earlier_refusal(self.path, self.store)) is not None:
-            raise refusal
+        self._loss = known_loss(self.path)
+        if self._loss is not None:
+            raise self._loss
         if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
             log = (self.path / WAL_DIR).resolve()
             raise Damaged(Damage.LOG, f"{log} is missing, so this member has lost its votes and entries")
@@ -350,8 +384,10 @@ class DataDirectory:
                 if story.kept and (self.path / IDENTITY_FILE).exists():
                     shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
                 self.founding, self.member, self.store = repair.joined.founding, repair.joined.member, repair.store
-                self._incarnation, self._was_replaced = 0, True
+                self._incarnation, self._was_replaced, self._loss = 0, True, None
+                self.memory = Memory(repair.joined.timeline)
                 self._link_log()
+                write_timeline(self.path, self.memory.timeline)
                 self._write()
         except (OSError, DiskFailed) as error:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
@@ -418,6 +454,11 @@ class DataDirectory:
             self._incarnation = int(known["incarnation"])
             self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
             self.peers = tuple(map(str, known.get("peers", ())))
+            self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
+            met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
+            is_copy = self._place not in ([], self._inodes())
+            remembered = (self.memory.timeline, met, kept, sum(withdrawn), is_copy)
+            self.memory = TypeAdapter(Memory).validate_python(remembered)
             self._is_version_checked = known.get("oldest_version") == OLDEST
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
         except OSError as error:
@@ -462,7 +503,36 @@ class DataDirectory:
             with suppress(StartRefused):
                 self._write()
 
+    def remember(self, memory: Memory) -> None:
+        """Store `memory`. If the disk is full, the actors of this start still get it."""
+        before, self.memory = self.memory, memory
+        with suppress(StartRefused):
+            if memory.timeline != before.timeline:
+                write_timeline(self.path, memory.timeline)
+            if memory[1:] != before[1:]:
+                self._write()
+
+    def remember_loss(self, loss: Damaged) -> None:
+        """Store what other members have shown this directory to lack. Raises as `write_timeline`."""
+        self._loss = loss
+        self._write()
+
+    def become_alone(self, own: InitialMember, timeline: TimelineId) -> None:
+        """Forget all other members and their timelines, after `--fork`. Raises as `write_timeline`."""
+        self.founding, self.peers = InitialCluster(self.founding.cluster, (own,)), ()
+        self.memory, self.is_fork, self._was_replaced = Memory(timeline), True, True
+        write_timeline(self.path, timeline)
+        self._write()
+
+    def _inodes(self) -> list[int]:
+        # Not the device, whose number can change with each mount.
+        return [path.stat().st_ino for path in (self.path, self.path / LOCK_FILE)]
+
     def _write(self) -> None:
+        memory = self.memory
+        if not memory.is_copy:
+            self._place = self._inodes()
+        remembered = (memory.met, memory.kept, filter(None, [memory.withdrawn_for]))
         text = json.dumps(
             {
                 "cluster": f"{self.founding.cluster:x}",
@@ -475,6 +545,10 @@ class DataDirectory:
                 "was_replaced": self._was_replaced,
                 "oldest_version": OLDEST,
                 "peers": self.peers,
+                "place": self._place,
+                "is_fork": self.is_fork,
+                "lost": self._loss and (self._loss.damage, str(self._loss)),
+                **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},
                 "founders": [
                     {
                         "member": f"{initial_member.member:x}",
@@ -489,18 +563,7 @@ class DataDirectory:
             },
             indent=2,
         )
-        fresh = self.path / NEW_IDENTITY_FILE
-        try:
-            with fresh.open("w") as file:
-                file.write(text)
-                file.flush()
-                os.fsync(file.fileno())
-            fresh.rename(self.path / IDENTITY_FILE)
-            directory = os.open(self.path, os.O_RDONLY)
-            os.fsync(directory)
-            os.close(directory)
-        except OSError as error:
-            raise StartRefused(f"{self.path}: cannot be written: {error.strerror}") from error
+        _replace_file(self.path, IDENTITY_FILE, text)
 
     def clear_socket(self, actor: str, incarnation: Incarnation) -> None:
         (self.path / self.sockets / f"{actor}.{incarnation}").unlink(missing_ok=True)

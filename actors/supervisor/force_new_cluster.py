@@ -1,17 +1,23 @@
-"""Makes a stopped member the only one of its cluster, as etcd does with --force-new-cluster."""
+"""Makes a stopped member the only one of its cluster, as etcd does with --force-new-cluster, or a fork."""
 
+import secrets
+import time
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import structlog
 
 from actors.supervisor.data_dir import DataDirectory
 from config.cluster import ClusterConfig, StorageConfig
-from protocol.entries import Entry, EntryKind, HardState
+from protocol.entries import Entry, EntryKind, HardState, LogPosition
 from protocol.errors import StartRefused
-from protocol.node import InitialCluster
+from protocol.node import InitialCluster, InitialMember, Memory
+from protocol.timeline import Origin, timeline_text
 from protocol.types import Index, MemberId, Term
+from protocol.versions import V0_4
 from raft.configuration import LoggedConfigurations, founding_configuration
+from raft.recovery import moved_urls
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import STATE_KEY, unpack_state
@@ -19,11 +25,15 @@ from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.wal.writer import Wal, WalOwner
 
 
-def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: InitialCluster) -> tuple[MemberId, ...]:
+def force_new_cluster(
+    path: Path, config: ClusterConfig, name: str, founding: InitialCluster, *, fork: bool = False
+) -> tuple[MemberId, ...]:
     """Remove all other members in the log of the member at `path`. Return the removed members.
 
     A configuration is in force as soon as it is in the log (Raft thesis, section 4.1), so this member then elects
     itself. It keeps all its entries: those without a known commit can have been acknowledged to a client.
+    It begins a timeline, unless an earlier start with the same flag has begun the present one. A `fork` also takes the
+    node's own addresses, and forgets all others.
 
     Raises:
         StartRefused: the data directory is in use, belongs to another node, or has an unsupported version; or its
@@ -40,14 +50,36 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
         _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
         # `first` describes the member if it was removed.
         alone = latest.alone(directory.member, (first.members | latest.members)[directory.member])
-        if wal.last_index == 0:
-            alone = latest  # it has no data, and would serve an empty store
+        origin = Origin.FORK if fork else Origin.FORCE
+        # With the flag left on, a fork can have got members of its own.
+        is_repeated = latest.lineage[-1].origin == origin and (fork or len(latest.members) == 1)
+        if fork and (wal.last_index == 0 or latest.version < V0_4):
+            raise StartRefused(f"{path}: has no timeline yet; copy a member of a cluster that has version 0.4 or later")
+        own_urls, record = config.node(name).peer_urls, alone.members[directory.member]
+        if fork and not (is_repeated or directory.memory.is_copy or moved_urls(record, own_urls) != record.peer_urls):
+            raise StartRefused(f"{path}: seems to be the member itself, at its own address; fork a copy of it")
+        if wal.last_index == 0 or (is_repeated and not directory.memory.is_copy):
+            alone = latest  # without data it would serve an empty store
+        else:
+            if fork:
+                record = record._replace(peer_urls=own_urls, client_urls=config.node(name).client_urls)
+                alone = replace(alone, members={directory.member: record}, returning={})
+            last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
+            commit = Index(max(wal.hard_state.commit, wal.mark.index))
+            alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000)
         if alone != latest:
             term = Term(wal.hard_state.term + 1)
             entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
             # Committed at once, for the reason in `raft.core.Raft.continue_alone`.
             wal.append(HardState(term, directory.member, entry.index), (entry,))
+        if fork and (alone != latest or not directory.is_fork):
+            own = alone.members[directory.member]
+            directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), alone.lineage[-1].id)
+        directory.remember(Memory(alone.lineage[-1].id) if alone != latest else directory.memory)
     removed = tuple(member for member in latest.all_members() if member not in alone.members)
+    if fork:
+        structlog.get_logger().info("forked", timeline=timeline_text(alone.lineage[-1].id), is_new=alone != latest)
+        return removed
     structlog.get_logger().warning(
         "this member is now the only one of its cluster; remove the flag before you add members",
         flag="--force-new-cluster",

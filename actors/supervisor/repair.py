@@ -19,18 +19,18 @@ from typing import Final
 
 from pydantic import TypeAdapter
 
-from actors.links.peers import PEER_RETRY_MS
 from actors.links.poller import SocketPoller
 from actors.links.push import PushSocket
 from actors.links.zmtp import pack_packet, unpack_packet
-from actors.runtime.bootstrap import ANONYMOUS_HEADER, JOIN_POLL_MS, RETRY_MS, JoinedCluster, open_peer_port
+from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCluster, open_peer_port
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.damage import Damaged, RepairStory
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
-from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
-from protocol.types import NO_MEMBER, NO_STORE, MemberId, StoreId
+from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
+from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
 from storage.engine.disk import Disk
@@ -45,6 +45,8 @@ DATA: Final = (WAL_DIR, END_FILE, STORE_DIR, STAGE_DIR)
 """What a node gives up with its identity. The log is first, because without it the rest never starts again."""
 ASK_INTERVAL_MS: Final = 200
 REPORT_INTERVAL_S: Final = 30.0
+SUCCESSOR_REPORTS: Final = 3
+"""So many reports of a later timeline, without a sign of the node's own between them, let the node ask that one."""
 CONTACTS_MAX: Final = 64
 BY_HAND: Final = "docs/repair.md says what to do by hand"
 
@@ -59,19 +61,34 @@ class Repair:
         store: StoreId,
         peer_urls: tuple[str, ...],
         contacts: Iterable[str],
+        history: tuple[ClusterId, TimelineId],
     ) -> None:
-        """`old` is the node's identity, zeros if it has none; `store` is a new id for its data directory."""
+        """Create the question of a node.
+
+        Args:
+            damaged: why it asks.
+            old: its identity; zeros if it has none.
+            store: a new id for its data directory.
+            peer_urls: its own.
+            contacts: those of the members that its flags and its directory name.
+            history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
+        """
         self.damaged = damaged
         self.store = store
         self.contacts: list[str] = []
         """The peer URLs to send `request` to; answers add to them."""
         self.waits_for = "an answer of the other members"
         self.is_granted = False
+        self.has_met_members = False
         self.joined: JoinedCluster | None = None
         """The new identity; None if the node keeps the old one."""
         self._member, self._old_store = old
         self._peer_urls = peer_urls
         self._ticket = b""
+        self._cluster, self._timeline = history
+        self._reports = 0
+        self._successors: dict[int, int] = {}
+        """Later timelines that may repair the node, each with the last entry that they surely have of its log."""
         self._add_contacts(contacts)
 
     def check_allowed(self, disk: Disk, config: RaftConfig, unix_s: int) -> None:
@@ -105,16 +122,46 @@ class Repair:
         """
         with suppress(PeerFault, ValueError):
             header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
+            is_own = may_be_same(header.timeline, self._timeline)
             for body in unpack_packet(packet, PEER_HEADER_BYTES) if header.version == PEER_WIRE_VERSION else ():
                 with suppress(PeerFault):
-                    message = codec.decode(body, ("RepairReply", "ClusterDescription"))
-                    if isinstance(message, peer.RepairReply) and message.store == self.store and not self.is_granted:
+                    message = codec.decode(body, ("RepairReply", "ClusterDescription", "TimelineReport"))
+                    if isinstance(message, peer.TimelineReport):
+                        self.has_met_members |= message.cluster == self._cluster
+                        self._on_report(message)
+                    elif self.is_granted or not (is_own or header.timeline in self._successors):
+                        continue
+                    elif isinstance(message, peer.RepairReply) and message.store == self.store:
                         self._on_reply(header, message)
-                    elif isinstance(message, peer.ClusterDescription) and message.store == self._old_store != NO_STORE:
+                    elif isinstance(message, peer.ClusterDescription) and self._is_meant(header, message.store):
                         # The node's flags can be from a time when it was alone, or had other peers.
                         self._add_contacts(url for view in message.members for url in view.peer_urls)
 
+    def _is_meant(self, header: PeerHeader, store: StoreId) -> bool:
+        """Whether a member that was not asked has this node's directory in its log, or the one that it has lost."""
+        return store != NO_STORE and self._old_store in (store, NO_STORE) and header.cluster == self._cluster
+
+    def _on_report(self, report: peer.TimelineReport) -> None:
+        """Turn to a timeline that has succeeded the node's own, if that one shows no leader.
+
+        A node with data asks only at the addresses that it knows, where a recovered copy is not.
+        """
+        is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(report.addresses)
+        if not report.has_leader or not is_listed or self.is_granted or report.timeline == self._timeline:
+            return
+        later = [each for at, each in enumerate(report.lineage[1:]) if report.lineage[at].id == self._timeline]
+        self._reports += self._timeline == NO_TIMELINE or bool(later)
+        if self._reports < SUCCESSOR_REPORTS:
+            return
+        if self._timeline == NO_TIMELINE:
+            self._add_contacts(report.peer_urls)
+        elif later and len(self._successors) < CONTACTS_MAX:
+            self._successors[report.timeline] = later[0].commit
+
     def _on_reply(self, header: PeerHeader, reply: peer.RepairReply) -> None:
+        shared_until = self._successors.get(header.timeline)
+        if shared_until is None and (reply.ticket or not reply.reason):  # the node's own timeline has a leader
+            self._reports, self._successors = 0, {}
         if reply.verdict == "refused":
             raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
         self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
@@ -123,6 +170,8 @@ class Repair:
         self.is_granted = reply.verdict != "wait"
         if reply.verdict == "replaced":
             self.joined = JoinedCluster.from_reply(header, reply.members)
+            if self.damaged.unshared_after is None:
+                self.damaged.unshared_after = shared_until
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
         others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))
@@ -178,9 +227,7 @@ def move_aside(disk: Disk, names: Sequence[str]) -> str:
     return kept
 
 
-def ask_for_repair(
-    repair: Repair, listeners: Sequence[Address], tls: PeerTls, config: RaftConfig, report: Callable[[str], None]
-) -> None:
+def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:
     """Ask until the repair is granted, however long that takes. `report` is told what the node waits for.
 
     Raises:
@@ -189,11 +236,10 @@ def ask_for_repair(
     with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as port:
         links: dict[str, PushSocket] = {}
         ask_at, reported_at = time.monotonic(), dict[str, float]()
-        # Members that the node does not know connect to it and describe the cluster within this time.
-        alone_at = ask_at + (PEER_RETRY_MS[1] + 2 * config.election_timeout_ms) / 1000
+        began = ask_at
         while not repair.is_granted:
             now = time.monotonic()
-            if not repair.contacts and now >= alone_at:
+            if not repair.contacts and not repair.has_met_members and now - began >= 2 * LISTEN_MS / 1000:
                 raise StartRefused(f"{repair.damaged}. No other member is known that could repair it; {BY_HAND}")
             if now >= reported_at.get(repair.waits_for, now - REPORT_INTERVAL_S) + REPORT_INTERVAL_S:
                 reported_at[repair.waits_for] = now

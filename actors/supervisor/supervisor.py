@@ -8,6 +8,7 @@ fatal failure, or too many restarts in a row, ends the node, unless it is damage
 (`actors/supervisor/watchdog.py`), not because it works or waits for a long time.
 """
 
+import json
 import os
 import select
 import signal
@@ -20,9 +21,10 @@ import structlog
 from setproctitle import setproctitle
 
 from actors.runtime.actor import ActorMetrics
-from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, ask_members, inquire
+from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, OnlyInBackup, ask_members, inquire
 from actors.runtime.main import Role
 from actors.runtime.tuning import raise_open_files_limit
+from actors.supervisor.backup_check import reason_not_to_found
 from actors.supervisor.children import (
     HELPER_REQUESTERS,
     HELPERS,
@@ -32,7 +34,7 @@ from actors.supervisor.children import (
     RestartPolicy,
 )
 from actors.supervisor.control import ControlSocket
-from actors.supervisor.data_dir import DataDirectory, earlier_refusal, new_store_id, remember_refusal
+from actors.supervisor.data_dir import TIMELINE_FILE, DataDirectory, new_store_id, write_timeline
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.process import EXIT_FAILED, run_in_child_process
 from actors.supervisor.repair import Repair, ask_for_repair
@@ -41,11 +43,12 @@ from actors.tls.certificates import is_self_signed, make_peer_certificate
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
-from protocol.damage import Damage, Damaged
+from protocol.damage import Damage, Damaged, Departure
 from protocol.errors import DiskFailed, PeerFault, StartRefused
 from protocol.message import Message
-from protocol.messages import gateway_raft, lifecycle, peer
+from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
+from protocol.timeline import NO_TIMELINE
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation
 from protocol.urls import connect_urls
 from storage.engine.disk import PosixDisk
@@ -101,6 +104,7 @@ class Supervisor:
         self._stopping = False
         self._damaged: Damaged | None = None
         """Why the actors are being stopped for a repair."""
+        self._departure: Departure | None = None
         self.was_removed = False
         """Whether the node has ended because an operator has removed its member."""
         self._failure = ""
@@ -155,19 +159,23 @@ class Supervisor:
         """Wait until the cluster grants a repair, and prepare the directory for the next start."""
         node, directory, config = self._node, self._directory, self._config.raft
         initial = [each.peer_urls for each in directory.founding.initial_members if each.name != node.name]
-        contacts = [url for urls in (directory.peers, *self._other_peer_urls, *initial) for url in urls]
+        flags = [] if directory.is_fork else self._other_peer_urls
+        departure, self._departure = self._departure or Departure(directory.memory.timeline, (), None), None
+        contacts = [url for urls in (departure.peer_urls, directory.peers, *flags, *initial) for url in urls]
         member = directory.member if directory.store != NO_STORE else NO_MEMBER
-        repair = Repair(damaged, (member, directory.store), new_store_id(), node.peer_urls, contacts)
+        history = (directory.founding.cluster, departure.timeline)
+        repair = Repair(damaged, (member, directory.store), new_store_id(), node.peer_urls, contacts, history)
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
         tls = self._peer_tls()
 
         def ask() -> bytes:
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
-            ask_for_repair(repair, node.peer_listeners, tls, config, report)
-            return repair.joined.pack() if repair.joined is not None else b""
+            ask_for_repair(repair, node.peer_listeners, tls, report)
+            joined = repair.joined.pack().decode() if repair.joined is not None else ""
+            return json.dumps([joined, damaged.unshared_after]).encode()
 
-        joined = run_in_child_process(ask, lambda: self._stopping)
+        joined, damaged.unshared_after = json.loads(run_in_child_process(ask, lambda: self._stopping))
         repair.is_granted, repair.joined = True, JoinedCluster.unpack(joined) if joined else None
         story = directory.repair(repair)
         replaced = f"{story.replaced:x}" if story.replaced else ""
@@ -185,22 +193,29 @@ class Supervisor:
         return JoinedCluster.unpack(answer)
 
     def _inquire(self) -> None:
-        """Ask the other initial members whether this node can start without data; remember a refusal."""
-        node, directory = self._node, self._directory
-        refusal = earlier_refusal(directory.path, NO_STORE)
-        earlier = str(refusal) if refusal is not None else None
-        inquiry = Inquiry(directory.founding, directory.member, earlier)
-        if not inquiry.unanswered:
+        """Find out whether this node can start without data; remember that it has met its cluster."""
+        node, directory, backup = self._node, self._directory, self._config.backup
+        note = directory.path / TIMELINE_FILE
+        has_met = f"this node has no data, and has met its cluster before. If that is gone for good, remove {note}"
+        listens = not all(address.is_local for address in node.peer_listeners)
+        names = [each.name for each in directory.founding.initial_members if each.member != directory.member]
+        if note.exists() and not names:
+            raise Damaged(Damage.EMPTY, has_met)
+        if not names and not listens and backup is None:
             return
-        names = [each.name for each in inquiry.unanswered]
-        self._log.info("asking_whether_cluster_has_started", members=names, earlier_refusal=earlier)
+        self._log.info("asking_whether_cluster_has_started", members=names, has_met_it=note.exists())
         tls = self._peer_tls()
 
         def ask() -> bytes:
+            in_backup = reason_not_to_found(backup, directory.founding.cluster) if backup is not None else ""
+            inquiry = Inquiry(
+                directory.founding, directory.member, listens=listens, has_met=has_met * note.exists(), backup=in_backup
+            )
             try:
                 inquire(inquiry, node.peer_listeners, tls)
             except (ClusterStarted, Damaged) as refused:
-                remember_refusal(directory.path, NO_STORE, refused)
+                if not isinstance(refused, OnlyInBackup):
+                    write_timeline(directory.path, NO_TIMELINE)
                 raise
             self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
             return b""
@@ -328,7 +343,9 @@ class Supervisor:
                 self._send_to_launcher(message)
             elif isinstance(message, lifecycle.MembersChanged):
                 self._directory.remember_peers(message.peer_urls)
-            elif isinstance(message, peer.LogState):
+            elif isinstance(message, lifecycle.Remember):
+                self._directory.remember(message.memory)
+            elif isinstance(message, peer.LogState | recovery.Circumstances):
                 self._control.send(message)
 
     def _read_launcher(self) -> None:
@@ -432,9 +449,11 @@ class Supervisor:
             self.was_removed = not halted.failed
             self._give_up(reason)
         elif self._damaged is None:
-            self._damaged = Damaged(halted.damage, reason)
-            if halted.damage not in (Damage.LOG, Damage.STORE):  # each start finds these itself
-                remember_refusal(self._directory.path, self._directory.store, self._damaged)
+            departure = self._departure = halted.departure
+            self._damaged = Damaged(halted.damage, reason, departure and departure.unshared_after)
+            # Each start finds the others itself, and decides anew whether to leave its timeline.
+            if halted.damage not in (Damage.LOG, Damage.STORE) and departure is None:
+                self._directory.remember_loss(self._damaged)
 
     def _give_up(self, reason: str) -> None:
         if not self._failure:

@@ -1,7 +1,8 @@
 """Messages between the supervisor and the actors of its node: start, health, metrics and end."""
 
-from protocol.damage import Damage
+from protocol.damage import Damage, Departure
 from protocol.message import LocalMessage
+from protocol.node import Memory
 from protocol.types import Incarnation, MemberId
 
 
@@ -72,12 +73,19 @@ class ActorHalted(LocalMessage):
     fatal: bool
     recent_events: tuple[str, ...]
     damage: Damage | None = None
+    departure: Departure | None = None
 
 
 class MembersChanged(LocalMessage):
     """Raft tells its supervisor the peer URLs of the other members, which a repair will have to ask."""
 
     peer_urls: tuple[str, ...]
+
+
+class Remember(LocalMessage):
+    """Raft gives its supervisor what the next raft actor of this data directory is to start with."""
+
+    memory: Memory
 
 
 class NodeStopped(LocalMessage):

@@ -3,14 +3,15 @@
 The network can lose, duplicate, delay and reorder messages; every kind here tolerates all four.
 """
 
-from typing import Annotated, ClassVar, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal, NamedTuple
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, Field
 
-from protocol.entries import Entry, LogPosition
+from protocol.entries import Entry, LogPosition, validated_by_position
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
+from protocol.timeline import LINEAGE_MAX, Lineage, TimelineId
 from protocol.types import NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
 
@@ -291,7 +292,11 @@ class RepairReply(Message):
 
 
 class RequestLogState(Message):
-    """`actd recover` at the sender asks for `LogState`. The receiver tries `peer_urls` too: members may have moved."""
+    """`actd recover` at the sender asks for `LogState`.
+
+    `peer_urls` has only the sender, and says where the answer goes. After the operator has confirmed a plan it has all
+    members that have answered, and the receiver uses these addresses for everything.
+    """
 
     number: Count
     peer_urls: tuple[tuple[MemberId, tuple[str, ...]], ...]
@@ -315,6 +320,47 @@ class ContinueAlone(Message):
 
     number: Count
     last: LogPosition
+
+
+@validated_by_position
+class Writes(NamedTuple):
+    """The writes in a log since it has parted from another one. Unless `is_exact`, there can be more."""
+
+    number: Count
+    is_exact: bool
+
+
+Urls = Annotated[tuple[Annotated[str, Field(max_length=500)], ...], Field(max_length=200)]
+
+
+class TimelineReport(Message):
+    """A member tells whoever is at an address its history; the packet header has zeros for cluster and member.
+
+    `addresses` are those of its members that have run, also the awaited ones. `age_ms` is that of a cluster that was
+    founded empty, and otherwise the largest number. `ticket` is a secret that the sender tells only the addresses in
+    its member table. `proofs` shows the tickets that it has got and the data directories that its log has, `removed`
+    those that may return (`actors.raft.timelines`).
+    """
+
+    cluster: ClusterId
+    name: Annotated[str, Field(max_length=500)]
+    peer_urls: Urls
+    timeline: TimelineId
+    lineage: Annotated[Lineage, Field(max_length=LINEAGE_MAX)]
+    last: LogPosition
+    has_leader: bool
+    age_ms: Count
+    addresses: Urls
+    writes: tuple[tuple[TimelineId, Writes], ...]
+    ticket: Count
+    proofs: tuple[bytes, ...]
+    removed: tuple[bytes, ...]
+
+
+class TimelineChosen(Message):
+    """An operator at the sender has chosen this timeline: the receiver's own, or one for which it is to leave."""
+
+    timeline: TimelineId
 
 
 class OfferSnapshot(Message):
@@ -367,7 +413,7 @@ class ProbeSnapshotReply(Message):
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
-    | {"RequestLogState", "LogState", "ContinueAlone"}
+    | {"RequestLogState", "LogState", "ContinueAlone", "TimelineChosen"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {
@@ -377,5 +423,5 @@ HELPER_KINDS: Final = {
 """The helpers that other members send messages to, and the kinds that the raft process relays to each."""
 JOINER: Final = "joiner"
 """The actor in the packet header of an answer to `JoinRequest` or `RepairRequest`."""
-JOINING_NODE_KINDS: Final = frozenset({"JoinRequest", "RepairRequest"})
+JOINING_NODE_KINDS: Final = frozenset({"JoinRequest", "RepairRequest", "TimelineReport"})
 """The kinds that a node accepts with a header without cluster."""

@@ -41,6 +41,7 @@ class LogRead(LocalMessage):
     is_foreign: bool = False
     applied: int
     commit: int
+    is_fork: bool = False
     generation: int
     unix_ms: int | None
 

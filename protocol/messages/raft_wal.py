@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from protocol.entries import Entry, HardState, LogMark, LogPosition, validated_by_position
 from protocol.message import LocalMessage
+from protocol.timeline import TimelineId
 from protocol.types import MemberId
 
 
@@ -37,6 +38,12 @@ class PeersChanged(LocalMessage):
     """Members or peer URLs have changed: `peers` has the URL to connect to for each member that has one."""
 
     peers: tuple[tuple[MemberId, tuple[str, ...]], ...]
+
+
+class TimelineChanged(LocalMessage):
+    """The timeline for the packets that the WAL actor sends from now on."""
+
+    timeline: TimelineId
 
 
 class EntriesPersisted(LocalMessage):

@@ -1,7 +1,13 @@
-"""Requests of `actd recover` to the raft actor of its node. The supervisor passes them on, and `LogState` back."""
+"""Requests of `actd recover` and `actd timeline` to the raft actor of their node, which the supervisor passes on.
 
-from protocol.entries import LogPosition
+It passes `Circumstances` and `LogState` back.
+"""
+
+from typing import NamedTuple
+
+from protocol.entries import LogPosition, validated_by_position
 from protocol.message import LocalMessage
+from protocol.timeline import Lineage, TimelineId
 from protocol.types import Count, MemberId
 
 
@@ -10,6 +16,48 @@ class SurveyMembers(LocalMessage):
 
     number: Count
     peer_urls: dict[str, tuple[str, ...]]
+
+
+@validated_by_position
+class RivalView(NamedTuple):
+    """Another timeline, as an operator and the metrics are shown it."""
+
+    timeline: str
+    origin: str
+    member: str
+    peer_urls: str
+    parted_at: str
+    """The last entry that both have; empty if they are unrelated."""
+    own_writes: str
+    their_writes: str
+    state: str
+    """`serving`, or `waiting` without a leader."""
+    address: str
+    """`member` if it answers at the address of one of this cluster's members, or else `other`."""
+
+
+class Circumstances(LocalMessage):
+    """What this member knows besides its log; answers `SurveyMembers`.
+
+    `is_copy`: its directory was copied. `is_elsewhere`: it is not at its member's address. `is_replaced`: another log
+    has replaced its directory. `is_withdrawn`: it serves nothing until a timeline is chosen. `listening` are the
+    members at whose addresses a node runs, and `repairs` has the cause for each that waits for a repair.
+    """
+
+    is_copy: bool = False
+    is_elsewhere: bool = False
+    is_replaced: bool = False
+    is_withdrawn: bool = False
+    listening: tuple[MemberId, ...] = ()
+    repairs: tuple[tuple[MemberId, str], ...] = ()
+    lineage: Lineage = ()
+    rivals: tuple[RivalView, ...] = ()
+
+
+class UseAddresses(LocalMessage):
+    """Have these members, which have answered from these URLs, reach each other there."""
+
+    peer_urls: tuple[tuple[MemberId, tuple[str, ...]], ...]
 
 
 class RecoverCluster(LocalMessage):
@@ -25,3 +73,10 @@ class MoveMember(LocalMessage):
 
     member: MemberId
     peer_urls: tuple[str, ...]
+
+
+class ChooseTimeline(LocalMessage):
+    """Have the other members of this timeline keep it, or leave it for `timeline`; with `here` this member too."""
+
+    timeline: TimelineId
+    here: bool

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep, time_of
 from protocol.errors import Corruption
+from protocol.timeline import packed_lineage_in
 from protocol.types import ClusterId, MemberId, Revision
 from protocol.versions import V0_3, cluster_version_of
 from storage.dedup import AppliedBatches
@@ -22,6 +23,7 @@ from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.listings import Listings
 from storage.mvcc.postponed import Postponed
 from storage.mvcc.records import (
+    LINEAGE_KEY,
     STATE_KEY,
     VERSION_KEY,
     WINDOW_END,
@@ -170,6 +172,8 @@ class MvccStore(CommandHandlers):
         self.version = version.number
         self._writer.writes_stubs = self.version >= V0_3
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
+        if lineage := packed_lineage_in(entry.data):
+            self._writer.unwritten.changes[LINEAGE_KEY] = lineage
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:
         """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a

@@ -20,7 +20,8 @@ from protocol import codec
 from protocol.entries import LogPosition
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Incarnation, Index, MemberId, StoreId, Term
+from protocol.timeline import NO_TIMELINE
+from protocol.types import Index, MemberId, StoreId, Term
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -69,7 +70,7 @@ def test_random_zeromq_messages(unharmed: Cluster) -> None:
     config = load_config(unharmed.file)
     me, peer_id = config.member_id("n1"), config.member_id("n2")
     heads = [
-        PeerHeader(PEER_WIRE_VERSION, config.cluster_id, sender, me, StoreId(0), Incarnation(1), actor).pack()
+        PeerHeader(PEER_WIRE_VERSION, config.cluster_id, sender, me, StoreId(0), NO_TIMELINE, actor).pack()
         for sender in (peer_id, MemberId(77), me)
         for actor in ("raft", "snapshot_receiver", "wal", "../../etc")
     ]
@@ -101,9 +102,7 @@ def test_forged_peer_messages_are_refused(unharmed: Cluster) -> None:
                 client_socket.connect(f"tcp://127.0.0.1:{unharmed.ports[name][1]}")
                 for sender in (STRANGER, *(member for member in members if member != me)):
                     for store in (StoreId(0), StoreId(5)):
-                        head = PeerHeader(
-                            PEER_WIRE_VERSION, config.cluster_id, sender, me, store, Incarnation(1), "raft"
-                        )
+                        head = PeerHeader(PEER_WIRE_VERSION, config.cluster_id, sender, me, store, NO_TIMELINE, "raft")
                         for message in forged(last.term, last, me, ()).values():
                             client_socket.send(pack_packet(head.pack(), [codec.encode(message)]))
 

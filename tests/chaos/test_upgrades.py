@@ -66,6 +66,9 @@ class Upgrade:
             self._replace(name, self._new)
         (newest,) = versions(cluster, "actd_build_info", "newest_version")
         wait_until(lambda: versions(cluster) == {newest}, 60, "the version has risen")
+        wait_until(lambda: len(versions(cluster, "actd_timeline_info", "timeline") - {""}) == 1, 60, "one timeline")
+        origin = "founding" if self._is_planted else "upgrade"
+        wait_until(lambda: versions(cluster, "actd_timeline_info", "origin") == {origin}, 60, f"it is of the {origin}")
 
     def _hold(self, *, is_held: bool) -> str:
         with (

@@ -152,11 +152,17 @@ def test_etcd_is_judged_by_its_urls_and_by_the_syncs_between_the_readings() -> N
         assert [each.kind for each in found] == expected
 
 
-@pytest.mark.parametrize(("count", "expected"), [(5, []), (6, ["two_clusters"])])
-def test_second_cluster_with_the_same_ids_is_named_while_it_sends(count: int, expected: list[str]) -> None:
-    before, now = ((member(1, f"actd_peer_two_clusters_total {each}"), member(2), member(3)) for each in (5, count))
-    found = diagnose(Reading(NOW - 3, before), Reading(NOW, now), lambda _name: None)
-    assert [each.kind for each in found] == expected
+@pytest.mark.parametrize(("address", "severity"), [("member", "bad"), ("other", "warn")])
+def test_other_timeline_is_one_finding_with_the_point_and_the_writes_of_both(address: str, severity: str) -> None:
+    lines = (
+        'actd_timeline_info{timeline="aa",origin="founding",state="active"} 1;'
+        'actd_timeline_other_info{timeline="bb",origin="recovery",member="n9",peer_urls="u",parted_at="8",'
+        f'own_writes="82",their_writes="at least 3",state="serving",address="{address}"}} 1'
+    )
+    reading = Reading(NOW, (member(1, lines), member(2, lines), member(3)))
+    (found,) = diagnose(reading, reading, lambda _name: None)
+    assert (found.kind, found.severity) == ("two_timelines", severity)
+    assert "after entry 8. Since then the first has 82 writes, and the second at least 3" in found.evidence
 
 
 def test_status_shows_spares_and_the_story_of_repairs() -> None:

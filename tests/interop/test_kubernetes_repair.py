@@ -82,6 +82,21 @@ def await_writes(writer: Process, count: int) -> None:
     wait_until(lambda: [code for _, code, _ in answers(writer)[before:]].count(201) >= count, 300, lambda: writer.log)
 
 
+def test_first_machine_rejoins_after_it_has_lost_its_disk(tmp_path: Path) -> None:
+    """Kubeadm has given it flags that name only itself."""
+    with control_plane(tmp_path, 3, IMAGE, on_actd=True) as (first, second, third):
+        (third.kubernetes / "manifests" / "kube-apiserver.yaml").unlink()
+        first.run("kubectl create configmap before")
+        make_leader(third)
+        with switched_off(first) as member:
+            wipe(member)
+        await_repair(first)
+        assert "raft_started" not in first.kubelet.containers["etcd"][1].log.partition("repair_needed")[0]
+        first.await_health()
+        first.run("kubectl get configmap before && kubectl create configmap after")
+        second.run("kubectl get configmap after")
+
+
 def test_clients_see_only_elections_while_members_repair_themselves(tmp_path: Path) -> None:
     """The leader is killed and damaged, in five ways. Then both other machines are lost, and return."""
     with control_plane(tmp_path, 3, IMAGE, on_actd=True) as machines, contextlib.ExitStack() as stack:

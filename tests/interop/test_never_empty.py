@@ -117,7 +117,7 @@ def test_two_lost_disks_are_refused_and_the_remedy_brings_the_data_back(running:
     assert lost[0].value() == "data"
 
 
-def test_member_with_the_data_that_returns_stops_an_empty_node_and_reports_a_second_cluster(running: Running) -> None:
+def test_member_with_the_data_that_returns_stops_an_empty_node_and_an_empty_cluster(running: Running) -> None:
     """The nodes without data start while it is down: first one of them, then a majority."""
     survivor, second, third = running(3, NO_REPAIRS)
     survivor.kill()
@@ -129,13 +129,14 @@ def test_member_with_the_data_that_returns_stops_an_empty_node_and_reports_a_sec
     second.await_refusal(BOOTSTRAPPED)
     survivor.kill()
     second.start()
-    second.await_refusal("an earlier start")
+    second.await_refusal(BOOTSTRAPPED)
 
     second.lose_disk()
     start(second, third)
     survivor.start()
-    for member in (survivor, second, third):
-        member.await_line('"msg":"two_clusters"')
+    for member in (second, third):
+        assert member.await_end() == 1
+        assert "leaves timeline" in member.log.splitlines()[-1]
     assert READY not in survivor.log
 
 

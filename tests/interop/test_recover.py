@@ -151,7 +151,11 @@ def test_doctor_names_the_two_clusters_of_two_recoveries_and_who_is_missing(tmp_
             output = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False).stdout
             return sorted(re.findall(r'"kind": "(\w+)"', output))
 
-        wait_until(lambda: kinds() == ["not_returned", "not_returned", "two_clusters"], 120, lambda: str(kinds()))
+        wait_until(
+            lambda: kinds() == ["not_returned", "not_returned", "two_clusters", "two_timelines"],
+            120,
+            lambda: str(kinds()),
+        )
 
 
 @pytest.mark.long
@@ -168,7 +172,6 @@ def test_removed_member_can_be_recovered_if_the_survivor_is_lost_too(tmp_path: P
         cluster.kill_node("n1")
         with stopped_member(cluster.data / "n2"):  # the lock, as a node has it that waits
             assert "waits for a repair" in recover(cluster.data / "n2")[1]
-        (cluster.data / "n2" / "refused").unlink()
         cluster.launch("n2")
         wait_until(lambda: recover(cluster.data / "n2", "--wait-s=1", "--yes")[0] == 0, 120)
         with cluster.client("n2", timeout_s=60) as client:

@@ -11,13 +11,14 @@ from scenario_words import effect_line, position_word, text_of
 
 from actors.raft.actor import RaftActor
 from actors.runtime.actor import Source
-from actors.runtime.effects import Effect, Halt, Log, Send, SendOperator, SendPeer, SpawnHelper
+from actors.runtime.effects import Effect, Halt, Log, Send, SendOperator, SendPeer, SendToUrl, SpawnHelper
 from protocol import codec
 from protocol.entries import Entry, HardState, LogMark
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_applier, raft_wal
-from protocol.node import NodeIdentity
+from protocol.node import Memory, NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
+from protocol.urls import parse_url
 from raft.core import Raft
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ class Node:
         self.applied_index = Index(0)
         self.writes: deque[raft_wal.PersistEntries | raft_wal.CutLog] = deque()
         self.jobs: deque[Message] = deque()
+        self.memory = Memory()
+        self.halt: Halt | None = None
         self.to_operator: list[Message] = []
         self.actor: RaftActor = None  # type: ignore[assignment]  # set by `start`
 
@@ -62,6 +65,7 @@ class Node:
             self.world.data_directory_of(self.member),
             Incarnation(self.incarnation),
             self.world.initial_members,
+            memory=self.memory,
         )
         rng = random.Random(f"{self.member}/{self.incarnation}")
         self.actor = RaftActor(identity, self.world.config, rng)
@@ -80,10 +84,12 @@ class Node:
 
     # --- turns -----------------------------------------------------------------------------------
 
-    def deliver(self, message: Message, actor: str, sender: MemberId = NO_MEMBER) -> None:
+    def deliver(self, message: Message, actor: str, sender: MemberId = NO_MEMBER, timeline: int = 0) -> None:
         decoded = codec.decode(codec.encode(message))
         self._take(
-            self.actor.handle(decoded, Source(actor, sender, self.world.data_directory_of(sender)), self.world.now)
+            self.actor.handle(
+                decoded, Source(actor, sender, self.world.data_directory_of(sender), timeline), self.world.now
+            )
         )
         self._end_turn()
 
@@ -109,10 +115,16 @@ class Node:
                 self.world.send(self.member, effect.to, codec.decode(effect.body), effect.actor)
             elif isinstance(effect, SpawnHelper):
                 self._spawn(effect)
+            elif isinstance(effect, SendToUrl):
+                for node in self.world.nodes.values():
+                    if node.name == parse_url(effect.url).host:
+                        self.world.send(self.member, node.member, codec.decode(effect.body), "raft")
+            elif isinstance(effect, SendOperator) and isinstance(effect.message, lifecycle.Remember):
+                self.memory = effect.message.memory
             elif isinstance(effect, SendOperator):
                 self.to_operator.append(effect.message)
             elif isinstance(effect, Halt):
-                self.up = False
+                self.up, self.halt = False, effect
             elif isinstance(effect, Send) and not isinstance(effect, Log):
                 self._local(effect.to, effect.message)
 

@@ -10,7 +10,15 @@ from protocol.messages import gateway_raft, peer, raft_applier, raft_wal
 from protocol.types import NO_MEMBER, Incarnation, MemberId
 from raft.configuration import Configuration
 
-OMITTED = {"RecoverLog", "OpenStore", "DropSnapshot", "DropBacklog", "FlushStore", "ClusterDescription"}
+OMITTED = {
+    "TimelineChanged",
+    "RecoverLog",
+    "OpenStore",
+    "DropSnapshot",
+    "DropBacklog",
+    "FlushStore",
+    "ClusterDescription",
+}
 """Messages that are not shown, because they do not concern consensus."""
 
 

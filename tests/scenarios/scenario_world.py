@@ -7,8 +7,9 @@ from scenario_node import Node
 from config.cluster import RaftConfig
 from protocol.entries import Entry
 from protocol.message import Message
+from protocol.messages.peer import JOINING_NODE_KINDS
 from protocol.node import InitialMember
-from protocol.types import NO_STORE, MemberId, Millis, StoreId
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, StoreId
 
 STEPS_MAX = 5000
 """Maximum number of steps in which the cluster must become idle."""
@@ -21,6 +22,7 @@ class WireMessage(NamedTuple):
     to: MemberId
     message: Message
     actor: str
+    timeline: int = 0
 
 
 class World:
@@ -65,13 +67,14 @@ class World:
     def send(self, sender: MemberId, to: MemberId, message: Message, actor: str) -> None:
         """Send a message; it is lost if the link is cut."""
         if to in self.nodes and frozenset((sender, to)) not in self.links_cut and actor == "raft":
-            self.wire.append(WireMessage(sender, to, message, actor))
+            self.wire.append(WireMessage(sender, to, message, actor, self.nodes[sender].memory.timeline))
 
     def arrive(self, sent: WireMessage) -> None:
         """Deliver a message if its node runs."""
         node = self.nodes[sent.to]
         if node.up:
-            node.deliver(sent.message, "raft", sent.sender)
+            sender = NO_MEMBER if sent.message.kind in JOINING_NODE_KINDS else sent.sender
+            node.deliver(sent.message, "raft", sender, sent.timeline)
 
     def settle(self) -> None:
         """Deliver messages, sync, apply and wake until nothing is left to do at the current time."""

@@ -90,6 +90,9 @@ def test_survivor_keeps_what_any_survivor_has_committed_whatever_the_old_members
         cut_at_random(world, rng)
     world.links_cut.clear()
     world.pass_time(3 * ELECTION_MS)
+    for node in [node for node in nodes if node.up and node is not survivor]:
+        assert survivor.memory.timeline in node.actor.timelines.rivals, "it reports the other timeline"
+        node.deliver(recovery.ChooseTimeline(timeline=survivor.memory.timeline, here=True), "supervisor")
     assert [node for node in nodes if node.up] == [survivor], "the others have ended, to repair themselves"
     assert survivor.core.leading is not None
     assert survivor.applied[: len(kept)] == kept

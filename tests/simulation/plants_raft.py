@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from plants import CORES, CORES_WITH_MANY_CHANGES, PARTITIONS, SLOW_PARTITIONS, Nodes, planted, with_busy_clients
 
-from actors.raft.lost_data import LostData
+from actors.raft.effects import ActorEffects
 from actors.raft.peers import PeerAdmission
 from actors.runtime import bootstrap
 from actors.runtime.actor import Actor
@@ -338,7 +338,8 @@ def empty_the_only_witness(world: World) -> None:
 def accepts_empty_directories(monkeypatch: pytest.MonkeyPatch) -> None:
     """The member votes and acknowledges although it has lost its earlier votes and entries."""
     monkeypatch.setattr(PeerAdmission, "admits", lambda *_arguments: True)
-    monkeypatch.setattr(LostData, "_halt", lambda *_arguments: None)
+    halt = ActorEffects.halt
+    monkeypatch.setattr(ActorEffects, "halt", lambda self, why: None if why.damage else halt(self, why))
 
 
 LOST_DISKS = Nodes(

@@ -8,10 +8,11 @@ import pytest
 from seeds import seeds
 
 from actors.links.zmtp import pack_packet
-from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
+from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.repair import Repair, move_aside
 from protocol.damage import Damage, Damaged
 from protocol.node import InitialCluster
+from protocol.peer_header import ANONYMOUS_HEADER
 from protocol.types import StoreId
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node import SimNode
@@ -72,7 +73,8 @@ def test_member_that_answers_is_not_replaced_even_with_the_ticket() -> None:
     leader = world.leader()
     assert leader is not None
     alive = next(node for node in world.nodes if node is not leader)
-    repair = Repair(Damaged(Damage.LOG, ""), (alive.member, alive.store), StoreId(7), alive.peer_urls, ())
+    history = (world.cluster, alive.memory.timeline)
+    repair = Repair(Damaged(Damage.LOG, ""), (alive.member, alive.store), StoreId(7), alive.peer_urls, (), history)
     deliver = world.peers.receive
 
     def receive(node: SimNode, head: bytes, body: bytes) -> None:

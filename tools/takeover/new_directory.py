@@ -25,6 +25,7 @@ from config.cluster import ClusterConfig
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import StartRefused
 from protocol.node import InitialCluster
+from protocol.timeline import Origin, Timeline, unnamed_id
 from protocol.types import MemberId, Term
 from raft.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
 from storage.bbolt import BoltFile
@@ -260,6 +261,8 @@ def _write(
     configuration = replace(
         founding_configuration(founding.initial_members), removed=tuple(members.removed)[-REMOVED_REMEMBERED_MAX:]
     )
+    timeline = Timeline(unnamed_id(f"etcd {source.log.cluster}".encode()), int(Origin.TAKEOVER), first=last.index)
+    configuration = replace(configuration, timelines=(timeline,))
     mark = LogMark(last.index, last.term, configuration.encode(), "")
     directory = DataDirectory(target, config, name or own.name, join=lambda: JoinedCluster(founding, member))
     write_directory(directory, config.storage, Term(max(source.log.state.term, last.term)), mark, fill)

@@ -16,11 +16,24 @@ from typing import Final, NamedTuple, Protocol, cast
 from actors.gateway.core.dispatcher import SLICE_MS_MAX, CoreInterface
 from actors.links.peers import Addresses, merge_addresses
 from actors.runtime.actor import Actor, Source
-from actors.runtime.effects import Effect, Halt, Log, Mute, RunInBackground, Send, SendPeer, SpawnHelper, UpdatePeers
+from actors.runtime.effects import (
+    Effect,
+    Halt,
+    Log,
+    Mute,
+    RunInBackground,
+    Send,
+    SendOperator,
+    SendPeer,
+    SendToUrl,
+    SpawnHelper,
+    UpdatePeers,
+    UpdateTimeline,
+)
 from protocol.codec import MESSAGE_BYTES_MAX, decode, encode
 from protocol.errors import DiskFailed, PeerFault
 from protocol.message import Message
-from protocol.messages.lifecycle import ActorStarted
+from protocol.messages.lifecycle import ActorStarted, Remember
 from protocol.messages.peer import PEER_KINDS
 from protocol.node import InitialMember
 from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis
@@ -111,6 +124,9 @@ class Host(Machine, ABC):
     def send_peer(self, process: "Process", effect: SendPeer, leave_us: int) -> None: ...
 
     @abstractmethod
+    def send_to_url(self, process: "Process", effect: SendToUrl, leave_us: int) -> None: ...
+
+    @abstractmethod
     def close_peer_port(self) -> None: ...
 
     @abstractmethod
@@ -152,6 +168,7 @@ class Process:
         """The extra duration of the turn because of slow entries."""
         self.turns = 0
         self.transport = Transport(cast("CoreInterface", actor), node.cpu) if self.name == "gateway" else None
+        self.timeline = node.memory.timeline
         self.packed_headers: dict[tuple[MemberId, str], bytes] = {}
         """Packed headers of the frames it sends, by receiver and actor."""
         self._halting = False
@@ -429,6 +446,13 @@ class Process:
                 self.world.at(leave_us + self._rng.randrange(100, 5000), self.node.spawn_helper, self, effect)
             elif isinstance(effect, UpdatePeers):
                 self.addresses = merge_addresses(self.addresses, effect.peers)
+            elif isinstance(effect, UpdateTimeline):
+                self.timeline = effect.timeline
+                self.packed_headers.clear()
+            elif isinstance(effect, SendToUrl):
+                self.node.send_to_url(self, effect, leave_us)
+            elif isinstance(effect, SendOperator) and isinstance(effect.message, Remember):
+                self.node.memory = effect.message.memory
             elif isinstance(effect, Log):
                 self.observer.observe_log(self, effect)
         for to, batch in batches.items():

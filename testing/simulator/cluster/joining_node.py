@@ -11,7 +11,6 @@ from typing import Final
 
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import (
-    ANONYMOUS_HEADER,
     JOIN_RETRY_INTERVAL_MS,
     JOIN_TIMEOUT_S,
     Inquiry,
@@ -23,6 +22,7 @@ from protocol.codec import encode
 from protocol.errors import StartRefused
 from protocol.messages.peer import JOINER, JoinRequest
 from protocol.node import InitialCluster
+from protocol.peer_header import ANONYMOUS_HEADER
 from testing.simulator.cluster.actor_process import Host
 from testing.simulator.cluster.peer_packets import PeerTraffic
 from testing.simulator.runs.failures import SimulationFailed

@@ -3,7 +3,7 @@
 import random
 from typing import Final
 
-from protocol.node import InitialMember
+from protocol.node import InitialMember, Memory
 from protocol.types import MemberId, StoreId
 from protocol.versions import NEWEST
 from testing.simulator.cluster.environment import Environment
@@ -43,6 +43,7 @@ class Machine:
         self.ended = False
         """It was removed or decommissioned, and does not start again."""
         self.store = StoreId(rng.getrandbits(63))
+        self.memory = Memory()
         self.disk = SimDisk(random.Random(rng.getrandbits(64)))
         self.faulty_disk = FaultyDisk(self.disk, self.sync_latency_us)
         self.powered = False
@@ -97,7 +98,7 @@ class Machine:
         assert self.own_disk is None, f"{self.name} has an empty disk already"
         self._repair_bit_rot()
         self.own_disk = (self.disk, self.store)
-        self.inquires = inquires
+        self.inquires, self.memory = inquires, Memory()
         self.disk = SimDisk(random.Random(self.rng.getrandbits(64)))
         self.store = StoreId(self.rng.getrandbits(63))
         self.world.logs.replace_log(self.name)
@@ -107,7 +108,7 @@ class Machine:
         assert not self.powered, f"{self.name} is on"
         if self.own_disk is not None:
             self.disk, self.store = self.own_disk
-            self.own_disk = None
+            self.own_disk, self.memory = None, Memory()
             self.world.logs.restore_log(self.name)
             self.world.note(self.name, "disk", "own")
 

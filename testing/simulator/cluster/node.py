@@ -10,12 +10,12 @@ from typing import Final, Protocol, cast
 
 from actors.runtime.actor import Actor, Source
 from actors.runtime.bootstrap import JoinedCluster
-from actors.runtime.effects import Halt, SendPeer, SpawnHelper
+from actors.runtime.effects import Halt, SendPeer, SendToUrl, SpawnHelper
 from actors.supervisor.children import HELPER_REQUESTERS
 from protocol.codec import decode, encode
-from protocol.damage import Damaged, RepairStory
+from protocol.damage import Damaged, Departure, RepairStory
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
-from protocol.node import InitialMember, NodeIdentity
+from protocol.node import InitialMember, Memory, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId
 from protocol.urls import connect_urls
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
@@ -53,7 +53,7 @@ class Repairer(Protocol):
 
     def begins_at_boot(self) -> bool: ...
 
-    def on_halt(self, damaged: Damaged, *, is_stopping: bool) -> None: ...
+    def on_halt(self, damaged: Damaged, departure: Departure | None, *, is_stopping: bool) -> None: ...
 
     def last_story(self) -> RepairStory | None: ...
 
@@ -129,6 +129,7 @@ class SimNode(Host):
         assert self.member == NO_MEMBER, f"{self.name} is {self.member:x} already"
         assert joined.founding.cluster == self.world.cluster, f"{self.name} got a reply of another cluster"
         self.member, self.initial_members = joined.member, joined.founding.initial_members
+        self.memory = Memory(joined.timeline)
         self._observer.on_joined(self)
         self.start_actors()
 
@@ -321,7 +322,9 @@ class SimNode(Host):
             self._end_helper(process, halt.reason if halt.failed else "")
             return
         if halt.damage is not None and self.self_repair is not None:
-            self.self_repair.on_halt(Damaged(halt.damage, halt.reason), is_stopping=bool(self._stopping))
+            self.self_repair.on_halt(
+                Damaged(halt.damage, halt.reason), halt.departure, is_stopping=bool(self._stopping)
+            )
             return
         if halt.failed and not self.is_failure_expected(process.name):
             raise SimulationFailed("no actor halts", f"{process!r}: {halt.reason}")
@@ -378,6 +381,9 @@ class SimNode(Host):
         if self.self_repair is None or not self.self_repair.would_break_promise(effect):
             self._peers.send(process, effect, leave_us)
 
+    def send_to_url(self, process: Process, effect: SendToUrl, leave_us: int) -> None:
+        self._peers.send_to_url(process, effect, leave_us)
+
     def close_peer_port(self) -> None:
         for other in self._peers.hosts:
             self._peers.report_gone(self, other)
@@ -412,6 +418,7 @@ class SimNode(Host):
             peer_urls=self.reachable_peer_urls[:1],
             newest_version=self.newest_version,
             repair=self.self_repair.last_story() if self.self_repair is not None else None,
+            memory=self.memory,
         )
 
     def _announce(self, actor: str, incarnation: Incarnation, receiver: Process) -> None:

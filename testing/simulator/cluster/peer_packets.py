@@ -10,15 +10,16 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from actors.runtime.actor import Source
-from actors.runtime.effects import SendPeer
+from actors.runtime.effects import SendPeer, SendToUrl
 from protocol.codec import decode, encode
 from protocol.entries import LogPosition
 from protocol.errors import PeerFault
 from protocol.messages.lifecycle import PeerGone, StopActor
 from protocol.messages.peer import HELPER_KINDS, JOINING_NODE_KINDS, Heartbeat, PeerRefused, SnapshotChunk
 from protocol.messages.raft_wal import EntriesPersisted
-from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
+from protocol.peer_header import ANONYMOUS_HEADER, PEER_WIRE_VERSION, PeerHeader, is_from_joining_node, refusal
+from protocol.timeline import NO_TIMELINE
+from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from testing.simulator.cluster.actor_process import HELPERS, Host, MailboxItem, Process
 from testing.simulator.cluster.environment import Environment
 
@@ -57,6 +58,17 @@ class PeerTraffic:
         for at_us in self._world.network.arrivals(self._world.now_us, node.link, receiver.link, bulk=False):
             self._world.at(at_us, self.receive, receiver, *packet)
 
+    def send_to_url(self, process: Process, effect: SendToUrl, leave_us: int) -> None:
+        world, node, receiver = self._world, process.node, self._node_by_url.get(effect.url)
+        if receiver is None or receiver is node:
+            return
+        header = PeerHeader(
+            PEER_WIRE_VERSION, world.cluster, node.member, effect.to, node.store, process.timeline, "raft"
+        )
+        head = ANONYMOUS_HEADER if effect.to == NO_MEMBER else header.pack()
+        for at_us in world.network.arrivals(leave_us, node.link, receiver.link, bulk=False):
+            world.at(at_us, self._arrive, process, receiver, head, effect.body, leave_us)
+
     def send(self, process: Process, effect: SendPeer, leave_us: int) -> None:
         world = self._world
         sender = process.node.member
@@ -80,7 +92,7 @@ class PeerTraffic:
                 sender,
                 effect.to,
                 process.node.store,
-                process.incarnation,
+                process.timeline,
                 effect.actor,
             ).pack()
         arrivals_us = world.network.arrivals(
@@ -134,7 +146,7 @@ class PeerTraffic:
             if self._is_valid(body, JOINING_NODE_KINDS):
                 raft.deliver(MailboxItem(Source("raft"), body))
         elif header.actor == "raft":
-            raft.deliver(MailboxItem(Source("raft", header.sender, header.store), body))
+            raft.deliver(MailboxItem(Source("raft", header.sender, header.store, header.timeline), body))
         elif header.actor in HELPER_KINDS:
             if self._is_known_sender(raft, header) and self._is_valid(body, HELPER_KINDS[header.actor]):
                 raft.relay(header.actor, body)
@@ -201,7 +213,7 @@ class PeerTraffic:
     def _wrong_frame(self, rng: random.Random, sender: Host, receiver: Host, *, is_bound: bool) -> tuple[bytes, bytes]:
         """Return a header that must be refused with a harmful body, or a valid header with an invalid body."""
         right = PeerHeader(
-            PEER_WIRE_VERSION, self._world.cluster, sender.member, receiver.member, sender.store, Incarnation(1), "raft"
+            PEER_WIRE_VERSION, self._world.cluster, sender.member, receiver.member, sender.store, NO_TIMELINE, "raft"
         )
         harmful = encode(Heartbeat(term=Term(1_000_000), commit=Index(1_000_000), round=0))
         heads = [

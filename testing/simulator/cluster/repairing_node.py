@@ -8,14 +8,16 @@ from collections import defaultdict
 from typing import Final
 
 from actors.links.zmtp import pack_packet
-from actors.runtime.bootstrap import ANONYMOUS_HEADER, Inquiry, JoinedCluster, Reach
+from actors.runtime.bootstrap import Inquiry, JoinedCluster, Reach
 from actors.runtime.effects import SendPeer
 from actors.supervisor.repair import ASK_INTERVAL_MS, Repair, read_stories
 from protocol.codec import decode
-from protocol.damage import Damage, Damaged, RepairStory
+from protocol.damage import Damage, Damaged, Departure, RepairStory
 from protocol.errors import DiskFailed, StartRefused
 from protocol.messages import peer
-from protocol.node import InitialCluster, InitialMember
+from protocol.node import InitialCluster, InitialMember, Memory
+from protocol.peer_header import ANONYMOUS_HEADER
+from protocol.timeline import NO_TIMELINE
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, StoreId
 from raft.configuration import founding_configuration
 from storage.wal.reader import WAL_DIR
@@ -39,6 +41,7 @@ class SelfRepair:
         self.has_identity = True
         self.has_had_log = False
         self.refusal: Damaged | None = None
+        self.departure: Departure | None = None
         self.promises: dict[MemberId, tuple[int, int]] = {}
         """After a rollback: the term that an identity had reached, and the last index of its log."""
 
@@ -47,7 +50,7 @@ class SelfRepair:
 
     def begins_at_boot(self) -> bool:
         """Begin a repair, or an inquiry, if the directory is not usable; return whether the actors must wait."""
-        node = self._node
+        node, self.departure = self._node, None
         if not self.has_identity and not node.disk.list(""):
             self._ask(None)
         elif self.refusal is not None:
@@ -56,11 +59,13 @@ class SelfRepair:
             self._ask(Damaged(Damage.LOG, "a part of the data is missing"))
         return node.joining_node is not None
 
-    def on_halt(self, damaged: Damaged, *, is_stopping: bool) -> None:
+    def on_halt(self, damaged: Damaged, departure: Departure | None, *, is_stopping: bool) -> None:
         node = self._node
         if node.member not in self._damaged_members:
             raise SimulationFailed("only damage is repaired", f"{node.name} is whole, and halts: {damaged}")
-        if damaged.damage not in (Damage.LOG, Damage.STORE):
+        self.departure = departure
+        damaged.unshared_after = departure and departure.unshared_after
+        if damaged.damage not in (Damage.LOG, Damage.STORE) and departure is None:
             self.refusal = damaged
         if is_stopping:
             node.lose_power("halted")
@@ -77,6 +82,7 @@ class SelfRepair:
         """Go on with this identity and this log."""
         node = self._node
         node.member, node.store, node.initial_members = joined.member, store, joined.founding.initial_members
+        node.memory = Memory(joined.timeline)
         self._world.logs.change_log(node.name, node.member, founding_configuration(node.initial_members), logs)
         self._world.on_joined(node)
         self.has_identity, self.has_had_log, self.refusal = True, False, None
@@ -127,7 +133,9 @@ class RepairingNode:
         self._world.counts[f"repair_for_{damaged.damage}"] += 1
         self._world.note(node.name, "supervisor", f"repair:{damaged.damage}")
         old = (node.member, node.store) if self._owner.has_identity else (NO_MEMBER, NO_STORE)
-        return Repair(damaged, old, StoreId(node.rng.getrandbits(62) | 1), node.reachable_peer_urls, self._contacts)
+        store, departure = StoreId(node.rng.getrandbits(62) | 1), self._owner.departure
+        timeline = departure.timeline if departure else node.memory.timeline if node.disk.list("") else NO_TIMELINE
+        return Repair(damaged, old, store, node.reachable_peer_urls, self._contacts, (self._world.cluster, timeline))
 
     def ask(self) -> None:
         node, world, repair = self._node, self._world, self._repair

@@ -10,12 +10,13 @@ import copy
 import random
 from typing import Any, Final, NamedTuple
 
-from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
+from actors.runtime.bootstrap import JoinedCluster
 from protocol.codec import encode
 from protocol.damage import Damaged
 from protocol.errors import Corruption, StartRefused
 from protocol.messages.peer import RepairRequest
 from protocol.node import InitialCluster
+from protocol.peer_header import ANONYMOUS_HEADER
 from protocol.types import NO_MEMBER, MemberId, StoreId
 from raft.configuration import founding_configuration
 from raft.quorum import majority
@@ -123,7 +124,9 @@ class DamageInjector:
         world = self._world
         # A copy from a time when the member was the only voter would elect itself.
         if self.is_whole(node) and len(world.logs.configurations.latest(node.name).voters) > 1:
-            identity = JoinedCluster(InitialCluster(world.cluster, node.initial_members), node.member)
+            identity = JoinedCluster(
+                InitialCluster(world.cluster, node.initial_members), node.member, node.memory.timeline
+            )
             logs = world.logs.logs[node.name]
             logs = NodeLogs(logs.memory.copy(), logs.durable.copy(), copy.copy(logs.pending))
             self._backups[node.name] = Backup(

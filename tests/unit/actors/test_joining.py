@@ -23,7 +23,8 @@ from protocol.errors import StartRefused
 from protocol.messages import peer
 from protocol.messages.membership import MemberView
 from protocol.peer_header import PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader, is_from_joining_node
-from protocol.types import ClusterId, Incarnation, MemberId, StoreId
+from protocol.timeline import NO_TIMELINE
+from protocol.types import ClusterId, MemberId, StoreId
 from protocol.urls import parse_listen_url, parse_url
 from testing.launcher.machine import free_ports
 
@@ -77,7 +78,7 @@ class ExistingMember:
 
 
 def head(actor: str = "joiner", version: int = PEER_WIRE_VERSION) -> PeerHeader:
-    return PeerHeader(version, ClusterId(9), OLD, NEW, StoreId(3), Incarnation(2), actor)
+    return PeerHeader(version, ClusterId(9), OLD, NEW, StoreId(3), NO_TIMELINE, actor)
 
 
 VIEWS = (

@@ -22,6 +22,7 @@ from actors.runtime.actor import ActorMetrics
 from protocol.errors import StartRefused
 from protocol.node import NodeIdentity
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
+from protocol.timeline import NO_TIMELINE
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
 Sender = Callable[..., LocalLinks]
@@ -342,9 +343,7 @@ def test_peer_packets_contain_the_senders_identity(sockets: SocketPoller) -> Non
     pair.send_message(b"vote", b"beat", actor="snapshot_receiver")
     [(header, bodies)] = pair.receive_packets()
     assert bodies == [b"vote", b"beat"]
-    assert header == PeerHeader(
-        PEER_WIRE_VERSION, ClusterId(5), ONE, TWO, StoreId(3), Incarnation(1), "snapshot_receiver"
-    )
+    assert header == PeerHeader(PEER_WIRE_VERSION, ClusterId(5), ONE, TWO, StoreId(3), NO_TIMELINE, "snapshot_receiver")
     first_message = header._replace(actor="raft").pack()
     assert pair.listener_metrics.counters[f'etcd_network_peer_received_bytes_total{{From="{ONE:x}"}}'] == len(
         first_message + pack_packet(header.pack(), bodies)
@@ -387,7 +386,7 @@ def test_packets_with_a_wrong_header_are_refused_with_the_reason(
 ) -> None:
     """Another cluster, receiver or version, and a sender with this member's id are refused and counted."""
     pair = PeerPair(sockets)
-    header = PeerHeader(PEER_WIRE_VERSION, ClusterId(5), ONE, TWO, StoreId(3), Incarnation(1), "raft")
+    header = PeerHeader(PEER_WIRE_VERSION, ClusterId(5), ONE, TWO, StoreId(3), NO_TIMELINE, "raft")
     other_sender = context.socket(zmq.PUSH)
     other_sender.connect(pair.address)
     other_sender.send(pack_packet(header._replace(**change).pack(), [b"vote"]))
@@ -489,9 +488,7 @@ def test_large_messages_of_one_turn_arrive_in_packets_of_their_own(sockets: Sock
 def test_packet_of_a_joining_node_is_accepted(context: Context, sockets: SocketPoller) -> None:
     """Its header contains neither a cluster nor members. With a sender it is refused."""
     pair = PeerPair(sockets)
-    no_identity = PeerHeader(
-        PEER_WIRE_VERSION, ClusterId(0), MemberId(0), MemberId(0), StoreId(0), Incarnation(0), "raft"
-    )
+    no_identity = PeerHeader(PEER_WIRE_VERSION, ClusterId(0), MemberId(0), MemberId(0), StoreId(0), NO_TIMELINE, "raft")
     joining_node = context.socket(zmq.PUSH)
     joining_node.connect(pair.address)
     joining_node.send(pack_packet(no_identity._replace(sender=ONE).pack(), [b"x"]))

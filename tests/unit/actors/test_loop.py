@@ -29,6 +29,7 @@ from protocol.messages import lifecycle, peer, raft_applier, raft_wal
 from protocol.messages.raft_wal import PeerReached
 from protocol.node import NodeIdentity
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
+from protocol.timeline import NO_TIMELINE
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from testing.injected_error import InjectedError
 
@@ -532,7 +533,7 @@ def test_invalid_packets_with_100_member_ids_cause_one_log_line(context: Context
     harness = make_harness(ScriptedActor())
     unknown_sender = context.socket(zmq.PUSH)
     unknown_sender.connect(harness.address)
-    head = PeerHeader(PEER_WIRE_VERSION, ClusterId(5), PEER, ME, StoreId(0), Incarnation(0), "raft")
+    head = PeerHeader(PEER_WIRE_VERSION, ClusterId(5), PEER, ME, StoreId(0), NO_TIMELINE, "raft")
     for number in range(100):
         unknown_sender.send(pack_packet(head._replace(sender=MemberId(1000 + number)).pack(), [b"nonsense"]))
     faults = harness.actor.metrics.counters
@@ -544,9 +545,7 @@ def test_invalid_packets_with_100_member_ids_cause_one_log_line(context: Context
 
 def test_sender_without_identity_may_only_send_join_requests(context: Context, make_harness: MakeHarness) -> None:
     harness = make_harness(ScriptedActor())
-    no_identity = PeerHeader(
-        PEER_WIRE_VERSION, ClusterId(0), MemberId(0), MemberId(0), StoreId(0), Incarnation(0), "raft"
-    )
+    no_identity = PeerHeader(PEER_WIRE_VERSION, ClusterId(0), MemberId(0), MemberId(0), StoreId(0), NO_TIMELINE, "raft")
     joining_node = context.socket(zmq.PUSH)
     joining_node.connect(harness.address)
     write = raft_wal.CutLog.model_construct(ticket=1, mark=None)

@@ -7,7 +7,7 @@ from test_peer_admission import bound_driver
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.links.zmtp import pack_packet
-from actors.runtime.bootstrap import ANONYMOUS_HEADER, ClusterStarted, Inquiry, Reach
+from actors.runtime.bootstrap import ClusterStarted, Inquiry, Reach
 from actors.runtime.effects import Halt, Log, SendPeer
 from protocol import codec
 from protocol.damage import Damaged
@@ -15,8 +15,9 @@ from protocol.entries import Entry, EntryKind, LogMark
 from protocol.errors import StartRefused
 from protocol.messages import peer
 from protocol.node import InitialCluster
-from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
-from protocol.types import ClusterId, Incarnation, Index, MemberId, StoreId, Term
+from protocol.peer_header import ANONYMOUS_HEADER, PEER_WIRE_VERSION, PeerHeader
+from protocol.timeline import NO_TIMELINE
+from protocol.types import ClusterId, Index, MemberId, StoreId, Term
 from raft.configuration import founding_configuration
 
 FIVE = InitialCluster(ClusterId(9), RaftDriver(5).initial_members)
@@ -34,7 +35,7 @@ def ask(driver: RaftDriver, inquiry: Inquiry) -> None:
     driver.forget()
     driver.turn(codec.decode(inquiry.request))
     (answer,) = [each for each in driver.effects if isinstance(each, SendPeer) and each.actor == peer.JOINER]
-    header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, answer.to, STORES[N1], Incarnation(1), answer.actor)
+    header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, answer.to, STORES[N1], NO_TIMELINE, answer.actor)
     inquiry.receive(pack_packet(header.pack(), [answer.body]))
 
 
@@ -57,10 +58,10 @@ def test_silent_member_is_awaited_by_what_is_at_its_address(reach: Reach) -> Non
     assert inquiry.allows_start(reach, everywhere(reach))
 
 
-@pytest.mark.parametrize(("earlier", "reach"), [(None, Reach.NODE), ("as said before", Reach.NOTHING)])
-def test_running_member_must_answer_and_all_must_after_a_refusal(earlier: str | None, reach: Reach) -> None:
+@pytest.mark.parametrize(("earlier", "reach"), [("", Reach.NODE), ("as said before", Reach.NOTHING)])
+def test_running_member_must_answer_and_all_must_after_a_refusal(earlier: str, reach: Reach) -> None:
     """The questions of three other nodes without data do not make up for the fifth member."""
-    inquiry = Inquiry(FIVE, N2, earlier)
+    inquiry = Inquiry(FIVE, N2, has_met=earlier)
     for other in (3, 4, 5):
         inquiry.receive(pack_packet(ANONYMOUS_HEADER, [Inquiry(FIVE, MemberId(other)).request]))
     inquiry.receive(b"noise")
@@ -100,8 +101,7 @@ def test_node_is_refused_if_it_would_found_a_second_cluster() -> None:
 
 
 @pytest.mark.parametrize("sender", [N2, MemberId(77)], ids=["initial", "added later"])
-def test_member_that_is_known_with_another_directory_stops_or_reports_two_clusters(sender: MemberId) -> None:
-    """It stops only while it has nothing to lose."""
+def test_member_that_is_known_with_another_directory_stops_only_if_it_is_empty(sender: MemberId) -> None:
     described = peer.ClusterDescription(members=(), refusal="", store=StoreId(5))
     empty, with_data = RaftDriver(), bound_driver()
     empty.open()
@@ -109,7 +109,6 @@ def test_member_that_is_known_with_another_directory_stops_or_reports_two_cluste
         driver.turn(described, sender=sender)
     assert "has already been bootstrapped" in halts(empty)[0]
     assert not halts(with_data)
-    assert with_data.actor.metrics.counters["actd_peer_two_clusters_total"] == 1
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,13 @@ import pytest
 from actors.runtime.main import ROLES
 from protocol.errors import PeerFault
 from protocol.peer_header import PeerHeader
-from protocol.types import ClusterId, Incarnation, MemberId, StoreId
+from protocol.timeline import NO_TIMELINE
+from protocol.types import ClusterId, MemberId, StoreId
 
 
 @pytest.mark.parametrize("actor", sorted(ROLES))
 def test_header_for_every_actor_is_decoded(actor: str) -> None:
-    header = PeerHeader(1, ClusterId(2**63), MemberId(3), MemberId(4), StoreId(5), Incarnation(6), actor)
+    header = PeerHeader(1, ClusterId(2**63), MemberId(3), MemberId(4), StoreId(5), NO_TIMELINE, actor)
     assert PeerHeader.unpack(header.pack()) == header
 
 

@@ -132,8 +132,14 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_repair_waiting_info": Description(
         _G, "1 for each damaged member that has asked this one for a repair, with what it waits for.", from_start=False
     ),
-    "actd_peer_two_clusters_total": Description(
-        _C, "Messages that show a second cluster with the same member ids and other data. Alert if it grows."
+    "actd_timeline_info": Description(
+        _G, "1, with this member's timeline, what has begun it, and whether it takes part in it.", from_start=False
+    ),
+    "actd_timeline_other_info": Description(
+        _G, "1 for each other timeline with this cluster's id that this member hears. Alert on it.", from_start=False
+    ),
+    "actd_peer_foreign_total": Description(
+        _C, "Messages that were dropped because their senders have another timeline."
     ),
     "actd_peer_tls_failures_total": Description(
         _C, "Failed TLS handshakes with other members, by direction and reason.", from_start=False

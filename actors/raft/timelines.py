@@ -1,0 +1,457 @@
+"""This member's timeline, and the clusters with the same id and another timeline that it meets: its rivals.
+
+Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
+either may not know the other's ids. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
+
+Anybody can send a report, so what it claims counts only with a proof: a hash of a secret together with the sender's
+timeline and URLs. One secret is the id of this data directory, which only members and their copies know. The other is a
+ticket, which this member sends only to the addresses in its member table.
+
+Invariant: the state is bounded, whatever strangers send.
+"""
+
+import hashlib
+from collections.abc import Callable
+from typing import Final
+
+from actors.raft.effects import ActorEffects
+from actors.raft.metrics import labels_text
+from actors.raft.peers import PeerAddresses, is_silent
+from actors.raft.probes import PeerProbes
+from actors.raft.verdict import Evidence, Verdict, decide
+from actors.raft.writes import WriteCount
+from actors.runtime.actor import Source
+from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
+from protocol import codec
+from protocol.damage import Damage, Departure
+from protocol.message import Message
+from protocol.messages import lifecycle, peer, raft_wal, recovery
+from protocol.node import Memory
+from protocol.timeline import (
+    NO_TIMELINE,
+    Comparison,
+    History,
+    Origin,
+    Relation,
+    TimelineId,
+    compare,
+    may_be_same,
+    timeline_text,
+)
+from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, Index, Millis
+from protocol.urls import connect_urls, parse_peer_urls
+from protocol.versions import V0_4
+from raft import membership
+from raft.configuration import Configuration
+from raft.core import Raft
+from raft.recovery import moved_urls
+
+QUORUM_ELECTION_TIMEOUTS: Final = 3
+"""For so long after its last leader, or its start, a member counts as one of a working quorum."""
+RIVAL_ELECTION_TIMEOUTS: Final = 10
+"""A rival that is silent for so long is no longer shown."""
+RIVALS_MAX: Final = 8
+TICKETS_MAX: Final = 32
+NEWBORN_MS: Final = 10 * 60_000
+"""For so long a cluster that was founded empty gives way to an older one."""
+OLDER_BY_MS: Final = 1000
+"""More than two clusters can be wrong about their ages, or both would give way."""
+CLOSED: Final = -1
+"""No sender's timeline."""
+
+
+class Rival:
+    """The last report of another timeline, and what this member has found out about it."""
+
+    def __init__(self, report: peer.TimelineReport) -> None:
+        self.report = report
+        self.heard_at = Millis(0)
+        self.comparison = Comparison(Relation.UNRELATED)
+        self.writes = WriteCount(Index(0))
+        """Ours, since the two have parted."""
+        self.their_writes: peer.Writes | None = None
+        self.is_vouched = False
+        self.is_removed = False
+        self.urls: dict[str, None] = {}
+        """Where its members want their answers, if they have shown that they were members here."""
+
+
+class Timelines:
+    """Which packets are of this member's history, and what it does about the others."""
+
+    def __init__(
+        self, actor: ActorEffects, addresses: PeerAddresses, probes: PeerProbes, random_bits: Callable[[int], int]
+    ) -> None:
+        self._actor = actor
+        self._addresses = addresses
+        self._probes = probes
+        self._random_bits = random_bits
+        self.memory = actor.identity.memory
+        self.own = self.memory.timeline
+        self.accepted: int = CLOSED
+        """Packets with this timeline need no `admits`."""
+        self.abstains = False
+        self.due = Millis(0)
+        """When `wake` is due. Unless `is_urgent`, it waits for a turn that has another cause."""
+        self.is_urgent = False
+        self.rivals: dict[TimelineId, Rival] = {}
+        self._ticket = 0
+        self._tickets: dict[int, None] = {}
+        self._eager_until = Millis(0)
+        self._quorum_until = Millis(0)
+        self._has_had_leader = False
+        self._removed_at: Millis | None = None
+        """When a member of this timeline last said that this directory is replaced."""
+        self._served_while_removed = False
+
+    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+        handlers.add(peer.TimelineReport, self._on_report)
+        handlers.add(recovery.ChooseTimeline, self._on_choose)
+
+    # --- the own timeline ---------------------------------------------------------------------------
+
+    def on_start(self, core: Raft, now: Millis) -> None:
+        core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
+        self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
+        self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._actor.is_mute = self.memory.is_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
+        if self._actor.is_mute:
+            remedy = "if the member has moved here: `etcdctl member update`; for a drill or staging: --fork"
+            reason = "this directory is a copy, and this node is not at its member's address"
+            self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
+        self.on_committed(core)
+
+    def is_elsewhere(self, core: Raft) -> bool:
+        """Whether the member table has other addresses for this member than its own settings."""
+        record = core.configuration.members.get(core.member)
+        return record is not None and moved_urls(record, self._actor.identity.peer_urls) != record.peer_urls
+
+    def on_committed(self, core: Raft) -> None:
+        """Take the timeline from the log; called when the leader or the committed configuration has changed."""
+        committed = membership.committed_configuration(core)
+        timeline, own = committed.lineage[-1], self.own
+        # A new member gets the whole log, also the part of earlier timelines. It was told its own when it joined.
+        is_member = core.member in committed.members or core.member in committed.removed
+        if core.log.last.index > 0 and is_member and (timeline.is_named or own == NO_TIMELINE):
+            own = timeline.id
+        if own != self.own:
+            self.own = own
+            self._actor.emit(UpdateTimeline(own))
+            self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
+        if core.leader != NO_MEMBER:
+            self._has_had_leader = True
+        self._remember(self.memory._replace(timeline=own, is_copy=self.memory.is_copy and not self._has_had_leader))
+        self._update_gate(core)
+
+    def branch(self, core: Raft, configuration: Configuration) -> Configuration:
+        """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
+        bits = self._random_bits(64)
+        return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, self._unix_ms(core))
+
+    def _unix_ms(self, core: Raft) -> int:
+        return max(0, self._probes.agreed_time(core, core.now) or self._probes.unix_ms())
+
+    def _remember(self, memory: Memory) -> None:
+        if memory != self.memory:
+            self.memory = memory
+            self._actor.emit(SendOperator(lifecycle.Remember(memory=memory)))
+
+    def _update_gate(self, core: Raft) -> None:
+        is_closed = self._actor.is_mute or self.memory.withdrawn_for != NO_TIMELINE
+        self.accepted = CLOSED if is_closed else self.own
+        core.elections.is_barred = is_closed or self.abstains
+
+    def admits(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
+        """Whether raft may get a message whose timeline is not `accepted`."""
+        if isinstance(message, peer.RequestLogState | peer.LogState):
+            return True  # the answer that confirms a recovery comes from the new timeline
+        if not may_be_same(source.timeline, self.own):
+            self._actor.metrics.count("actd_peer_foreign_total")
+            self._hurry(core, now)
+            return False
+        if self.memory.withdrawn_for != NO_TIMELINE:
+            return isinstance(message, peer.TimelineChosen)
+        if isinstance(message, peer.Heartbeat | peer.RequestVote):
+            self.speak(core)
+        return True
+
+    def speak(self, core: Raft) -> None:
+        """End the silence of a copy: the others have this address for its member, or an operator says so."""
+        if self._actor.is_mute:
+            self._actor.is_mute = False
+            self._update_gate(core)
+
+    # --- reports ------------------------------------------------------------------------------------
+
+    def _hurry(self, core: Raft, now: Millis) -> None:
+        """Report at each heartbeat for a while: the first packets to a new address are lost."""
+        if now >= self._eager_until:
+            self.due, self.is_urgent = now, True
+        self._eager_until = Millis(now + core.config.election_timeout_ms)
+
+    def wake(self, core: Raft, now: Millis) -> None:
+        """Send the reports that are due, and act on what is known."""
+        config, is_eager = core.config, now < self._eager_until
+        # A member that restarts must hear of a recovery before it votes.
+        self.is_urgent = is_eager or core.elections.abstains
+        self.due = Millis(now + (config.heartbeat_interval_ms if self.is_urgent else config.election_timeout_ms))
+        since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
+        self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
+        for rival in self.rivals.values():
+            rival.writes.advance(core.log)
+        self._judge(core, now)
+        if core.version < V0_4 or core.log.last.index == 0:
+            return
+        tells_all = is_eager or bool(self.rivals) or core.leader == NO_MEMBER
+        members = [*core.configuration.members, *core.configuration.awaited()]
+        asked = [
+            each for each in members if tells_all or each not in core.configuration.members or is_silent(core, each)
+        ]
+        if asked in ([], [core.member]) and not self.rivals:
+            return
+        addresses, self._ticket = self._addresses.addresses(core), self._ticket or self._random_bits(63) | 1
+        own_urls = [url for each in asked if each != core.member for url in addresses.get(each, ())]
+        their_urls = [url for rival in self.rivals.values() for url in rival.urls if url not in own_urls]
+        for urls, ticket in ((own_urls, self._ticket), (their_urls, 0)):
+            body = codec.encode(self._report(core, ticket)) if urls else b""
+            for url in dict.fromkeys(urls):
+                self._actor.emit(SendToUrl(url, body))
+
+    def _report(self, core: Raft, ticket: int) -> peer.TimelineReport:
+        identity, configuration = self._actor.identity, membership.committed_configuration(core)
+        timeline = configuration.lineage[-1]
+        records = [*configuration.members.values(), *configuration.returning.values()]
+        own = core.configuration.members.get(core.member)
+        urls = identity.peer_urls if own is None else moved_urls(own, identity.peer_urls)
+        secrets = [*self._tickets, *[record.store for record in records]]
+        age_ms = max(0, self._unix_ms(core) - timeline.unix_ms) * timeline.is_named
+        return peer.TimelineReport(
+            cluster=identity.cluster,
+            name=identity.name,
+            peer_urls=urls,
+            timeline=self.own,
+            lineage=configuration.lineage,
+            last=core.log.last,
+            has_leader=_has_leader(core),
+            age_ms=age_ms if timeline.origin == Origin.FOUNDING else COUNT_MAX,
+            addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
+            writes=tuple([(key, _counted(rival.writes)) for key, rival in self.rivals.items()]),
+            ticket=ticket,
+            proofs=tuple([_proof(secret, self.own, urls) for secret in secrets if secret]),
+            removed=tuple([_proof(each.store, self.own, urls) for each in configuration.returning.values()]),
+        )
+
+    def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
+        identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
+        if report.cluster != identity.cluster or may_be_same(report.timeline, self.own):
+            return
+        # A member that catches up does not have the lineage of its timeline yet.
+        if [each.id for each in report.lineage[-1:]] != [report.timeline] or not may_be_same(lineage[-1].id, self.own):
+            return
+        comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
+        if any(each.origin == Origin.FORK for each in {*lineage}.symmetric_difference(report.lineage)):
+            return  # a fork is another cluster on purpose
+        is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
+        store_proof = _proof(identity.store, report.timeline, report.peer_urls)
+        is_proven = is_vouched or store_proof in report.proofs
+        rival = self.rivals.get(report.timeline) or self._meet(core, report, comparison, now, is_proven=is_proven)
+        if rival is None or (not is_proven and (rival.is_vouched or rival.is_removed)):
+            return
+        rival.report, rival.comparison, rival.heard_at = report, comparison, now
+        rival.their_writes = dict(report.writes).get(self.own, rival.their_writes)
+        rival.is_vouched |= is_vouched
+        rival.is_removed |= store_proof in report.removed
+        if is_proven or self._age_ms(core, now) is not None:
+            urls = [*rival.urls, *connect_urls(parse_peer_urls(report.peer_urls) or ())]
+            rival.urls = dict.fromkeys(urls[-RIVALS_MAX:])
+        if report.ticket and report.ticket not in self._tickets:
+            self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
+            self._hurry(core, now)
+        self._judge(core, now)
+
+    def _meet(
+        self, core: Raft, report: peer.TimelineReport, comparison: Comparison, now: Millis, *, is_proven: bool
+    ) -> Rival | None:
+        """Return a new rival; None if there are too many, unless it has a proof and one of them has none."""
+        if len(self.rivals) >= RIVALS_MAX:
+            doubtful = [key for key, each in self.rivals.items() if not (each.is_vouched or each.is_removed)]
+            if not (is_proven and doubtful):
+                return None
+            del self.rivals[doubtful[0]]
+        rival = self.rivals[report.timeline] = Rival(report)
+        rival.writes = WriteCount(_shared_until(core, comparison))
+        rival.writes.advance(core.log)
+        fields: dict[str, object] = {"own": timeline_text(self.own), "other": timeline_text(report.timeline)}
+        fields |= {"relation": comparison.relation.value, "member": report.name, "at": ",".join(report.peer_urls)}
+        self._actor.emit(Log("warning", "other_timeline", fields))
+        self._hurry(core, now)
+        return rival
+
+    # --- verdicts -----------------------------------------------------------------------------------
+
+    def _age_ms(self, core: Raft, now: Millis) -> int | None:
+        """Return the age of this cluster if it was founded empty minutes ago."""
+        configuration = membership.committed_configuration(core)
+        timeline, unix_ms = configuration.lineage[-1], self._probes.agreed_time(core, now)
+        if timeline.origin != Origin.FOUNDING or timeline.id != self.own or configuration.version < V0_4:
+            return None
+        if not timeline.is_named:
+            return 0 if core.log.mark.index == 0 and core.configuration.version >= V0_4 else None
+        return unix_ms - timeline.unix_ms if unix_ms and abs(unix_ms - timeline.unix_ms) < NEWBORN_MS else None
+
+    def _has_quorum(self, core: Raft, now: Millis) -> bool:
+        heard_at = now if core.leading is not None else core.elections.last_leader_message_at
+        if heard_at is not None:
+            until = heard_at + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+            self._quorum_until = Millis(max(self._quorum_until, until))
+        return now < self._quorum_until
+
+    def _evidence(self, core: Raft, rival: Rival, now: Millis) -> Evidence:
+        report, parting, memory = rival.report, rival.comparison.parting, self.memory
+        age_ms = self._age_ms(core, now)
+        is_younger = age_ms is not None and report.age_ms > age_ms + OLDER_BY_MS and report.timeline not in memory.kept
+        # The first member of a grown cluster has only its own address, and the older cluster comes to it.
+        claims_us = report.has_leader and not set(self._actor.identity.peer_urls).isdisjoint(report.addresses)
+        rival.writes.advance(core.log)
+        has_written_since = parting is not None and rival.writes.last_unix_ms > parting.unix_ms
+        return Evidence(
+            has_quorum=self._has_quorum(core, now),
+            is_removed=rival.is_removed and not rival.comparison.ours,
+            is_vouched=rival.is_vouched,
+            has_own_writes=rival.writes.may_have_some,
+            has_gone_on=report.timeline in memory.met or has_written_since,
+            is_newborn=is_younger and parting is None and (rival.is_vouched or claims_us),
+        )
+
+    def _judge(self, core: Raft, now: Millis) -> None:
+        """Act on the verdict about each rival, and about a notice that this timeline has replaced this directory."""
+        has_quorum, is_about_to_leave = self._has_quorum(core, now), False
+        for timeline, rival in self.rivals.items() if self.memory.withdrawn_for == NO_TIMELINE else ():
+            if _has_leader(core) and rival.is_removed and timeline not in self.memory.met:
+                self._remember(self.memory._replace(met=(*self.memory.met, timeline)[-RIVALS_MAX:]))
+            evidence = self._evidence(core, rival, now)
+            if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
+                return
+            is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
+        # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
+        self.abstains = is_about_to_leave and not self._has_had_leader
+        self._update_gate(core)
+        if self._removed_at is not None:
+            # A member that has had no leader since its start need not wait for one: the notice is of its own cluster.
+            evidence = Evidence(has_quorum=has_quorum and self._has_had_leader, is_removed=True, is_vouched=True)
+            is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+            self._served_while_removed |= is_late and _has_leader(core)
+            if decide(evidence) is Verdict.LEAVE:
+                reason = f"member {core.member:x} was replaced by a repair, and can return under a new id"
+                departure = Departure(self.own, (), 0) if self._served_while_removed else None
+                self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
+
+    def on_replaced(self, core: Raft, now: Millis) -> None:
+        """Note that the log of this timeline has replaced this directory, and lets its machine return."""
+        if self._removed_at is None:
+            self._removed_at = now
+        self._judge(core, now)
+
+    def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage) -> bool:
+        """Carry out a verdict; return whether the actor halts."""
+        report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
+        if verdict is Verdict.WITHDRAW:
+            self._remember(self.memory._replace(withdrawn_for=report.timeline))
+            reason = f"this cluster was founded empty minutes ago, and {report.name} has the older timeline {other}"
+            remedy = f"`actd timeline keep {other}` on this machine joins that one, `keep {own}` serves this one again"
+            self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
+            self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
+        elif verdict is Verdict.LEAVE:
+            unshared_after = rival.writes.after if rival.writes.may_have_some else None
+            departure = Departure(report.timeline, (*report.peer_urls, *report.addresses), unshared_after)
+            reason = f"member {core.member:x} leaves timeline {own} for {other}, which {report.name} has"
+            self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage, departure=departure))
+        return verdict is not Verdict.STAY
+
+    # --- the operator -------------------------------------------------------------------------------
+
+    def _on_choose(self, choice: recovery.ChooseTimeline, core: Raft, now: Millis) -> None:
+        """Tell the other members. This one follows last, because the command repeats its request until they have."""
+        for member in core.configuration.members:
+            if member != core.member:
+                self._actor.send_peer(member, peer.TimelineChosen(timeline=choice.timeline))
+        if choice.here:
+            self.on_chosen(core, choice.timeline, now)
+
+    def on_chosen(self, core: Raft, timeline: TimelineId, now: Millis) -> None:
+        """Follow the choice of an operator at this member, or at another one of this timeline."""
+        rival, memory = self.rivals.get(timeline), self.memory
+        if rival is not None:
+            rival.writes.advance(core.log)
+            self._act(core, rival, decide(Evidence(is_chosen=True)), Damage.REMOVED)
+        elif timeline == self.own:
+            kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for])
+            kept.pop(NO_TIMELINE, None)
+            self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
+            self._judge(core, now)
+
+    def views(self) -> tuple[recovery.RivalView, ...]:
+        """Return what an operator is shown of each rival."""
+        return tuple([_view(rival) for rival in self.rivals.values()])
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether another log is known to have replaced this data directory."""
+        return self._removed_at is not None or any(rival.is_removed for rival in self.rivals.values())
+
+    def measure(self, core: Raft) -> None:
+        gauges = self._actor.metrics.gauges
+        for key in [key for key in gauges if key.startswith("actd_timeline_")]:
+            del gauges[key]
+        timeline = membership.committed_configuration(core).lineage[-1]
+        state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
+        state = "replaced" if self._served_while_removed else state
+        own = labels_text(timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state)
+        gauges[f"actd_timeline_info{own}"] = 1
+        for view in self.views():
+            labels = labels_text(**{name: str(value) for name, value in view._asdict().items()})
+            gauges[f"actd_timeline_other_info{labels}"] = 1
+
+
+def _shared_until(core: Raft, comparison: Comparison) -> Index:
+    """Return the index up to which the other history has every entry of this log that can be committed."""
+    relation, ours, theirs = comparison
+    if any(each.first != each.branch.index for each in ours):  # a restore from a file has begun a new log
+        return ours[0].first if len(ours) == 1 and not theirs else Index(0)
+    has_branch = relation is Relation.IS_CONTINUED or any(core.log.holds(each.branch) for each in theirs[:1])
+    ends = [each.branch.index for each in ours[:1]]
+    ends += [each.branch.index if has_branch else each.commit for each in theirs[:1]]
+    return min(ends, default=Index(0))
+
+
+def _has_leader(core: Raft) -> bool:
+    """A member that is removed keeps its last leader, so that one must also be heard."""
+    return core.leading is not None or (core.leader != NO_MEMBER and core.elections.has_heard_leader())
+
+
+def _proof(secret: int, timeline: int, peer_urls: tuple[str, ...]) -> bytes:
+    return hashlib.sha256(f"{secret} {timeline} {peer_urls}".encode()).digest()[:8]
+
+
+def _counted(writes: WriteCount) -> peer.Writes:
+    return peer.Writes(writes.count, writes.is_exact)
+
+
+def _writes_text(writes: peer.Writes | None) -> str:
+    return "unknown" if writes is None else f"{'' if writes.is_exact else 'at least '}{writes.number}"
+
+
+def _view(rival: Rival) -> recovery.RivalView:
+    report, parting = rival.report, rival.comparison.parting
+    return recovery.RivalView(
+        timeline=timeline_text(report.timeline),
+        origin=Origin(report.lineage[-1].origin).name.lower(),
+        member=report.name,
+        peer_urls=",".join(report.peer_urls),
+        parted_at="" if parting is None else str(parting.branch.index),
+        own_writes=_writes_text(_counted(rival.writes)),
+        their_writes=_writes_text(rival.their_writes),
+        state="serving" if report.has_leader else "waiting",
+        address="member" if rival.is_vouched else "other",
+    )

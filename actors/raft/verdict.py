@@ -1,0 +1,50 @@
+"""Whether a member stops serving or gives up its data because of what others say: one function of the evidence.
+
+docs/repair.md has it as a table, and a test runs that table. Invariants: a member of a working quorum is never stopped,
+unless its cluster was founded empty minutes ago; between two timelines that have both gone on, only a person chooses.
+"""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class Verdict(StrEnum):
+    """What a member does about another cluster."""
+
+    STAY = "stay"
+    """Go on, and report the other cluster."""
+    WITHDRAW = "withdraw"
+    """Serve nothing and do not vote, until a person has chosen. The data stays where it is."""
+    LEAVE = "leave"
+    """Ask the other cluster for a repair, and move the data aside when that is granted."""
+
+
+class Evidence(NamedTuple):
+    """What a member knows about itself and one other cluster."""
+
+    is_chosen: bool = False
+    """An operator of this member's own cluster has chosen the other one."""
+    has_quorum: bool = False
+    """This member has a leader, or has had one a moment ago, or has not had the time to find one."""
+    is_removed: bool = False
+    """The other log has removed this very data directory, and lets its machine return."""
+    is_vouched: bool = False
+    """The other cluster has this timeline, or answers at the address of one of this cluster's members. A copy of a
+    member knows every id that the member knows, but does not get what is sent to that member."""
+    has_own_writes: bool = False
+    """This log has writes that the other one lacks."""
+    has_gone_on: bool = False
+    """This cluster has served beside the other one: with a leader when it met it, or with writes after it began."""
+    is_newborn: bool = False
+    """This cluster was founded empty minutes ago, and the other one, which has its id and its addresses, is older."""
+
+
+def decide(evidence: Evidence) -> Verdict:
+    """Return what the member does about the other cluster."""
+    if evidence.is_chosen:
+        return Verdict.LEAVE
+    if evidence.is_newborn:
+        return Verdict.WITHDRAW if evidence.has_own_writes else Verdict.LEAVE
+    if evidence.has_quorum or not (evidence.is_removed and evidence.is_vouched):
+        return Verdict.STAY
+    return Verdict.STAY if evidence.has_own_writes and evidence.has_gone_on else Verdict.LEAVE

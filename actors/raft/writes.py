@@ -1,0 +1,53 @@
+"""Counts the writes of clients in a part of the log, a slice at a time."""
+
+from typing import Final
+
+from protocol.commands import CommandKind, decode_kinds_and_bodies
+from protocol.entries import Entry, EntryKind, LogPosition, time_of
+from protocol.types import Index
+from raft.log import Log
+
+SLICE_ENTRIES: Final = 2000
+SLICE_BYTES: Final = 1 << 20
+
+
+class WriteCount:
+    """The commands of clients after one index. It includes refused ones, and those that are not committed yet."""
+
+    def __init__(self, after: Index) -> None:
+        self.after = after
+        self.count = 0
+        self.last_unix_ms = 0
+        """The time of the last one."""
+        self.is_exact = False
+        """False: there can be more, in entries that were cut or are not counted yet."""
+        self._has_gap = False
+        self._end: LogPosition | None = None
+
+    @property
+    def may_have_some(self) -> bool:
+        return self.count > 0 or not self.is_exact
+
+    def advance(self, log: Log) -> None:
+        """Count the next slice."""
+        if self._end is not None and self._end.index >= log.mark.index and not log.holds(self._end):
+            self.count, self._end = 0, None  # a leader has replaced entries
+        counted = self.after if self._end is None else self._end.index
+        if counted < log.mark.index:
+            counted, self._has_gap = log.mark.index, True
+        entries = log.slice(Index(counted + 1), SLICE_ENTRIES, SLICE_BYTES) if counted < log.last.index else ()
+        for entry in entries:
+            self._end, counted = entry.position, entry.index
+            if writes := _writes_in(entry):
+                self.count += writes
+                self.last_unix_ms = time_of(entry) or self.last_unix_ms
+        self.is_exact = counted >= log.last.index and not self._has_gap
+        if not self.is_exact:
+            self.last_unix_ms = log.unix_ms
+
+
+def _writes_in(entry: Entry) -> int:
+    if entry.kind != EntryKind.COMMANDS:
+        return 0
+    kinds = decode_kinds_and_bodies(entry.data)[1][::2]
+    return len(kinds) - kinds.count(int(CommandKind.AS_NODE))

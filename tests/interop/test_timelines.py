@@ -1,0 +1,203 @@
+"""Copies, recoveries and empty members beside a cluster of real nodes, and the procedures of docs/timelines.md."""
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from clusters import START_S, wait_until
+from flag_nodes import ACTD, READY, etcdctl
+from test_never_empty import Member, Running, running, start
+
+from actd import ActdError, Client
+from testing.chaos.releases import labels_of
+from testing.launcher.machine import free_ports
+
+__all__ = ["running"]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("etcdctl")]
+QUICK = ("--heartbeat-interval=50", "--election-timeout=500")
+
+
+def actd(*arguments: str | Path) -> tuple[int, str]:
+    command = [ACTD, *arguments]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=200, check=False)
+    return done.returncode, done.stdout + done.stderr
+
+
+def recover(member: Member) -> None:
+    wait_until(lambda: actd("recover", member.data, "--wait-s=1", "--yes")[0] == 0, 120)
+
+
+def timeline_of(member: Member) -> dict[str, str]:
+    wait_until(lambda: labels_of("actd_timeline_info", member.endpoint), START_S, lambda: member.log)
+    return labels_of("actd_timeline_info", member.endpoint)[0]
+
+
+def get(member: Member, key: str) -> bytes | None:
+    """Return a value as soon as the member serves."""
+    found = []
+
+    def has_answered() -> bool:
+        try:
+            with Client(f"http://{member.endpoint}", discover=False, timeout_s=5) as client:
+                found.append(client.get(key))
+        except ActdError:
+            return False
+        return True
+
+    wait_until(has_answered, 120, lambda: member.log)
+    return found[0] and found[0].value
+
+
+def finding(member: Member, kind: str) -> str:
+    command = [ACTD.with_name("actdctl"), "doctor", "--json", "--endpoints", f"http://{member.endpoint}"]
+    output = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False).stdout
+    return "".join(each["evidence"] for each in json.loads(output)["findings"] if each["kind"] == kind)
+
+
+def await_backup(url: str) -> None:
+    wait_until(lambda: "restorable from" in actd("backup", "list", url)[1], 120)
+
+
+@pytest.mark.long
+def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_backup(
+    running: Running, tmp_path: Path
+) -> None:
+    backup = f"--backup-url=file://{tmp_path}/bucket"
+    first, *others = running(3, backup, *QUICK)
+    await_backup(backup.partition("=")[2])
+    copy = Member(tmp_path, "drill", {"drill": f"http://127.0.0.1:{free_ports(1)[0]}"}, backup, *QUICK)
+    first.stop()
+    shutil.copytree(first.data, copy.data)
+    first.arguments.append("--fork")
+    first.start()
+    first.await_refusal("seems to be the member itself")
+    first.arguments.pop()
+    start(first)
+    try:
+        copy.start()
+        copy.await_line("copy_waits")
+        status, output = actd("recover", copy.data, "--wait-s=2", "--yes")
+        assert (status, "is a copy" in output, "do not answer this one" in output) == (2, True, True), output
+        copy.stop()
+        copy.arguments.append("--fork")
+        start(copy)
+        etcdctl(copy.endpoint, "put", "precious", "drill")
+        copy.await_line("this cluster is a fork")
+        forked = timeline_of(copy)
+        copy.stop()
+        start(copy)
+        assert (timeline_of(copy), forked["origin"], copy.value()) == (forked, "fork", "drill")
+        assert [member.value() for member in (first, *others)] == ["data"] * 3
+        assert not any(word in member.log for member in others for word in ("other_timeline", "repair_needed"))
+        assert len(list((tmp_path / "bucket" / "v1").glob("*/*"))) == 1, "one generation"
+    finally:
+        copy.close()
+
+
+@pytest.mark.long
+def test_copy_that_was_recovered_while_the_cluster_was_down_takes_none_of_its_members(
+    running: Running, tmp_path: Path
+) -> None:
+    members = running(3, *QUICK)
+    copy = Member(tmp_path, "drill", {"drill": f"http://127.0.0.1:{free_ports(1)[0]}"}, *QUICK)
+    for member in members:
+        member.kill()
+    shutil.copytree(members[0].data, copy.data)
+    try:
+        copy.start()
+        recover(copy)
+        members[1].start()
+        members[1].await_line("other_timeline")
+        members[1].await_line("election_started")
+        start(members[0], members[2])
+        assert [get(member, "precious") for member in members] == [b"data"] * 3
+        assert not any("repair_needed" in member.log for member in members)
+        assert "Timeline" in finding(members[1], "two_timelines")
+    finally:
+        copy.close()
+
+
+def test_majority_that_has_gone_on_beside_a_recovery_stays_until_a_person_chooses(running: Running) -> None:
+    alone, *majority = running(3, *QUICK)
+    for member in majority:
+        member.kill()
+    recover(alone)
+    etcdctl(alone.endpoint, "put", "side", "recovered")
+    alone.kill()
+    start(*majority)
+    for number in range(5):
+        etcdctl(majority[0].endpoint, "put", "side", f"old {number}")
+    start(alone)
+    wait_until(lambda: "has 5 writes, and the second 1" in finding(majority[0], "two_timelines"), 120)
+    assert "has 1 writes, and the second 5" in finding(alone, "two_timelines")
+
+    majority[0].stop()
+    wait_until(lambda: majority[1].log.count("election_started") > 8, 120)
+    start(majority[0])
+    assert [get(member, "side") for member in majority] == [b"old 4"] * 2, "a restart does not choose"
+
+    old = timeline_of(majority[0])["timeline"]
+    assert "on a member of the other cluster" in actd("timeline", "keep", old, majority[0].data, "--yes")[1]
+    assert "Nothing was changed" in actd("timeline", "keep", old, alone.data)[1]
+    status, output = actd("timeline", "keep", timeline_of(alone)["timeline"], majority[0].data, "--yes")
+    assert (status, "Clients lose 5 writes" in output) == (0, True), output
+    assert [get(member, "side") for member in majority] == [b"recovered"] * 2
+    assert "this cluster: recovery" in actd("timeline", "show", majority[1].data)[1]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("listens_on", ["0.0.0.0", "127.0.0.1"], ids=["listens first", "founds and gives way"])
+def test_wiped_first_member_of_a_grown_cluster_rejoins(running: Running, tmp_path: Path, listens_on: str) -> None:
+    (first,) = running(1, *QUICK)
+    peers, added = {first.name: first.peer_url}, list[Member]()
+    try:
+        for name in ("m2", "m3"):
+            peers[name] = f"http://127.0.0.1:{free_ports(1)[0]}"
+            etcdctl(first.endpoint, "member", "add", name, f"--peer-urls={peers[name]}")
+            added.append(Member(tmp_path, name, peers, "--initial-cluster-state=existing", *QUICK))
+            start(added[-1])
+        wait_until(lambda: first.log.count("members_promoted") == 2, 120)
+        etcdctl(first.endpoint, "put", "after", "promotion")
+        first.lose_disk()
+        first.arguments.append(f"--listen-peer-urls={first.peer_url.replace('127.0.0.1', listens_on)}")
+        first.start()
+        first.await_line("repair_finished")
+        assert get(first, "precious") == b"data"
+        assert listens_on == "127.0.0.1" or "raft_started" not in first.log.partition("repair_needed")[0]
+    finally:
+        for member in added:
+            member.close()
+
+
+@pytest.mark.long
+def test_empty_members_stop_for_a_restored_one_and_found_nothing_beside_their_backup(
+    running: Running, tmp_path: Path
+) -> None:
+    url = f"file://{tmp_path}/bucket"
+    restored, *empty = members = running(3, f"--backup-url={url}", *QUICK)
+    await_backup(url)
+    wait_until(lambda: "to revision 2 " in actd("backup", "list", url)[1], 120)
+    for member in members:
+        member.lose_disk()
+    for member in empty:
+        member.start()
+    for member in empty:
+        member.await_line("the backup has a history of cluster")
+        assert READY not in member.log
+        member.kill()
+        member.arguments.remove(f"--backup-url={url}")
+    start(*empty)
+    etcdctl(empty[0].endpoint, "put", "only", "here")
+    flags = [each for each in restored.arguments if each.startswith(("--name", "--data-dir", "--initial"))]
+    assert actd("restore", url, *flags)[0] == 0
+    start(restored)
+    for member in empty:
+        wait_until(lambda member=member: timeline_of(member)["state"] == "withdrawn", 120)
+    with Client(f"http://{empty[0].endpoint}", discover=False, timeout_s=1) as client, pytest.raises(ActdError):
+        client.get("only", serializable=True)
+    status, output = actd("timeline", "keep", timeline_of(empty[0])["timeline"], empty[0].data, "--yes")
+    assert (status, [get(member, "only") for member in empty]) == (0, [b"here"] * 2), output
+    status, output = actd("timeline", "keep", timeline_of(restored)["timeline"], empty[0].data, "--yes")
+    assert (status, [get(member, "precious") for member in empty]) == (0, [b"data"] * 2), output

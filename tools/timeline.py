@@ -1,0 +1,114 @@
+"""Shows a cluster's history and the other timelines that it has met, and chooses between them.
+
+`actd timeline show DATA_DIR`, and `actd timeline keep TIMELINE DATA_DIR` on a member of the side that is to give up its
+data. Both need a running node, but no quorum ([timelines.md](../timelines.md)).
+"""
+
+import sys
+import time
+from datetime import UTC, datetime
+from typing import Annotated, Final
+
+import typer
+
+from protocol.errors import ActdError, ConfigError
+from protocol.messages.recovery import ChooseTimeline, Circumstances, RivalView
+from protocol.timeline import Origin, TimelineId, timeline_text
+from tools.command import Command
+from tools.local_node import ASK_INTERVAL_S, DataDir, Node, States, connected, table_of
+
+SURVEY_S: Final = 2.0
+CHOICE_TIMEOUT_S: Final = 15.0
+
+app = Command("timeline", __doc__)
+
+
+def print_timelines(known: Circumstances) -> None:
+    for timeline in known.lineage:
+        began = datetime.fromtimestamp(timeline.unix_ms // 1000, UTC)
+        when = f" at {began:%Y-%m-%d %H:%M:%S} UTC" if timeline.is_named else ""
+        after = f", after entry {timeline.branch.index} of its parent" if timeline.branch.index else ""
+        whose = "this cluster" if timeline is known.lineage[-1] else "ancestor"
+        typer.echo(f"{timeline_text(timeline.id)}  {whose}: {Origin(timeline.origin).name.lower()}{when}{after}")
+    for rival in known.rivals:
+        typer.echo(
+            f"{rival.timeline}  OTHER CLUSTER: {rival.origin}, {rival.state}, {rival.member} at {rival.peer_urls}"
+        )
+        since = f"Since entry {rival.parted_at}" if rival.parted_at else "They are unrelated"
+        typer.echo(f"{'':18}{since}: {rival.own_writes} writes here, {rival.their_writes} there.")
+    if known.is_withdrawn:
+        typer.echo("This member serves nothing until a timeline is chosen.")
+
+
+@app.command()
+def show(data_dir: DataDir = None) -> None:
+    """Print this cluster's timeline after its ancestors, and the others that this member hears."""
+    with connected(data_dir, {}) as node:
+        if not node.poll(SURVEY_S, lambda _states: True)[1]:
+            raise ActdError("the node does not answer: it reads its log, or waits for a repair; see its log")
+        print_timelines(node.circumstances)
+
+
+@app.command()
+def keep(
+    timeline: Annotated[str, typer.Argument(help="the id that `show` or `actdctl doctor` prints")],
+    data_dir: DataDir = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="apply the plan without a question")] = False,
+) -> None:
+    """Have all members of this cluster join another timeline; or let this one serve again.
+
+    Exit status: 0 applied, 1 not confirmed, 2 refused or failed.
+    """
+    with connected(data_dir, {}) as node:
+        states = node.survey(SURVEY_S)
+        known = node.circumstances
+        print_timelines(known)
+        rival = next((each for each in known.rivals if each.timeline == timeline), None)
+        if rival is None and timeline != timeline_text(known.lineage[-1].id):
+            raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
+        if rival is None and not known.is_withdrawn:
+            raise ActdError("this is the timeline of this member; run the command on a member of the other cluster")
+        if rival is not None and rival.state != "serving":
+            raise ActdError(f"timeline {timeline} has no leader, so nobody could join it; give it a quorum first")
+        typer.echo(plan_text(rival, states))
+        if not yes and not (sys.stdin.isatty() and typer.confirm("Apply this plan?")):
+            typer.echo("Nothing was changed." + ("" if sys.stdin.isatty() else " To apply the plan, add --yes."))
+            raise typer.Exit(1)
+        choose(node, TimelineId(int(timeline, 16)), leaves=rival is not None)
+    typer.echo(
+        "This timeline serves again." if rival is None else "They are joining it; `actdctl doctor` follows them."
+    )
+
+
+def plan_text(rival: RivalView | None, states: States) -> str:
+    names = ", ".join(sorted(state.name for state in states.values()))
+    silent = sorted(record.name for member, record in table_of(states).members.items() if member not in states)
+    rest = f"\nNo answer from {', '.join(silent)}: repeat this there if they return." if silent else ""
+    if rival is None:
+        return f"\n{names} will serve this timeline again, beside the other one.{rest}"
+    return (
+        f"\n{names} will stop serving, move their data aside and join {rival.member}. Clients lose "
+        f"{rival.own_writes} writes, which can be exported afterwards.{rest}"
+    )
+
+
+def choose(node: Node, timeline: TimelineId, *, leaves: bool) -> None:
+    """Tell the members, and the node itself last. A node that has left no longer answers.
+
+    Raises:
+        ActdError: some do not follow.
+    """
+    node.confirmed = ChooseTimeline(timeline=timeline, here=False)
+    until = time.monotonic() + CHOICE_TIMEOUT_S
+    while len(states := node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0]) > 1 and leaves:
+        if time.monotonic() > until:
+            names = ", ".join(state.name for state in list(states.values())[1:])
+            raise ActdError(f"{names} must hear the other timeline to join it; repair the network, and repeat this")
+    node.confirmed = ChooseTimeline(timeline=timeline, here=True)
+    while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaves or node.circumstances.is_withdrawn):
+        if time.monotonic() > until + CHOICE_TIMEOUT_S:
+            raise ActdError("this member does not confirm the choice, so its outcome is unknown; see its log")
+
+
+if __name__ == "__main__":
+    app()
