@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from actors.raft.lost_data import halt_for_loss
 from actors.raft.metrics import labels_text
 from actors.raft.peers import PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
@@ -244,7 +245,13 @@ class Timelines:
 
     def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
-        if report.cluster != identity.cluster or may_be_same(report.timeline, self.own):
+        if report.cluster != identity.cluster:
+            return
+        store_proof = _proof(identity.store, report.timeline, report.peer_urls)
+        is_founder = self.own == NO_TIMELINE and core.log.last.index == 0
+        if is_founder and store_proof not in report.proofs and set(identity.peer_urls) & set(report.addresses):
+            self._actor.halt(halt_for_loss(core))  # it has started before the cluster that it would have heard now
+        if may_be_same(report.timeline, self.own):
             return
         # A member that catches up does not have the lineage of its timeline yet.
         if [each.id for each in report.lineage[-1:]] != [report.timeline] or not may_be_same(lineage[-1].id, self.own):
@@ -253,7 +260,6 @@ class Timelines:
         if any(each.origin == Origin.FORK for each in {*lineage}.symmetric_difference(report.lineage)):
             return  # a fork is another cluster on purpose
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
-        store_proof = _proof(identity.store, report.timeline, report.peer_urls)
         is_proven = is_vouched or store_proof in report.proofs
         rival = self.rivals.get(report.timeline) or self._meet(core, report, comparison, now, is_proven=is_proven)
         if rival is None or (not is_proven and (rival.is_vouched or rival.is_removed)):
