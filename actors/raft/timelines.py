@@ -327,6 +327,7 @@ class Timelines:
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
             has_gone_on=report.timeline in memory.met or has_written_since,
+            is_copy=self._actor.is_mute,
             is_newborn=is_younger and parting is None and (rival.is_vouched or claims_us),
         )
 

@@ -35,6 +35,8 @@ class Evidence(NamedTuple):
     """This log has writes that the other one lacks."""
     has_gone_on: bool = False
     """This cluster has served beside the other one: with a leader when it met it, or with writes after it began."""
+    is_copy: bool = False
+    """This directory is a copy at another address, to which no member has spoken. Its original may still return."""
     is_newborn: bool = False
     """This cluster was founded empty minutes ago, and the other one, which has its id and its addresses, is older."""
 
@@ -43,6 +45,8 @@ def decide(evidence: Evidence) -> Verdict:
     """Return what the member does about the other cluster."""
     if evidence.is_chosen:
         return Verdict.LEAVE
+    if evidence.is_copy:
+        return Verdict.STAY
     if evidence.is_newborn:
         return Verdict.WITHDRAW if evidence.has_own_writes else Verdict.LEAVE
     if evidence.has_quorum or not (evidence.is_removed and evidence.is_vouched):
