@@ -378,6 +378,8 @@ class DataDirectory:
         """
         try:
             if repair.joined is not None:
+                # First, because after a crash in between only this timeline can repair what is left.
+                write_timeline(self.path, repair.joined.timeline)
                 self._move_linked_log()
             story = repair.set_aside(PosixDisk(self.path), int(time.time()))
             if repair.joined is not None:
@@ -387,7 +389,6 @@ class DataDirectory:
                 self._incarnation, self._was_replaced, self._loss = 0, True, None
                 self.memory = Memory(repair.joined.timeline)
                 self._link_log()
-                write_timeline(self.path, self.memory.timeline)
                 self._write()
         except (OSError, DiskFailed) as error:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error

@@ -170,6 +170,8 @@ class RepairingNode:
         self._owner.has_had_log |= node.disk.exists(WAL_DIR)
         if world.faults_active and node.rng.random() < CUT_CHANCE:
             node.faulty_disk.cut_power_after(node.rng.randrange(25))
+        if repair.joined is not None:
+            node.memory = node.memory._replace(timeline=repair.joined.timeline)
         try:
             repair.set_aside(node.faulty_disk, world.now_us // 1_000_000)
         except (PowerCut, DiskFailed):
