@@ -50,6 +50,7 @@ from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.runs.report import Report
 from testing.simulator.runs.spares import run_spare_seed
 from testing.simulator.runs.status_lines import Show
+from testing.simulator.runs.timelines import run_timeline_seed
 from testing.simulator.runs.upgrades import run_upgrade_seed
 from testing.simulator.runs.v2 import run_v2_seed
 from testing.simulator.runs.watches import run_watch_seed
@@ -67,6 +68,7 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "upgrades": run_upgrade_seed,
     "spares": run_spare_seed,
     "repair": run_repair_seed,
+    "timelines": run_timeline_seed,
     "backup": run_backup_seed,
     "overload": run_overload_seed,
 }
@@ -98,6 +100,7 @@ def main(
     upgrades: Annotated[bool, typer.Option(help="Members change to a planted next release, and back.")] = False,
     spares: Annotated[bool, typer.Option(help="Spares replace voters that are cut off.")] = False,
     repair: Annotated[bool, typer.Option(help="Files are damaged, and members repair themselves.")] = False,
+    timelines: Annotated[bool, typer.Option(help="Copies, recoveries and empty disks make several clusters.")] = False,
     backup: Annotated[bool, typer.Option(help="The leader writes a backup, and every moment is restored.")] = False,
     overload: Annotated[bool, typer.Option(help="Clients offer 1 to 10 times the capacity.")] = False,
     _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
@@ -125,6 +128,7 @@ def main(
         upgrades=upgrades,
         spares=spares,
         repair=repair,
+        timelines=timelines,
         backup=backup,
         overload=overload,
         nodes=nodes,

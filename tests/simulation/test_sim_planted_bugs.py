@@ -10,6 +10,7 @@ import plants_member  # noqa: F401
 import plants_raft  # noqa: F401
 import plants_repair  # noqa: F401
 import plants_supervisor  # noqa: F401
+import plants_timeline  # noqa: F401
 import plants_v2  # noqa: F401
 import plants_version  # noqa: F401
 import plants_watch  # noqa: F401

@@ -127,6 +127,9 @@ class Host(Machine, ABC):
     def send_to_url(self, process: "Process", effect: SendToUrl, leave_us: int) -> None: ...
 
     @abstractmethod
+    def send_operator(self, message: Message) -> None: ...
+
+    @abstractmethod
     def close_peer_port(self) -> None: ...
 
     @abstractmethod
@@ -453,6 +456,8 @@ class Process:
                 self.node.send_to_url(self, effect, leave_us)
             elif isinstance(effect, SendOperator) and isinstance(effect.message, Remember):
                 self.node.memory = effect.message.memory
+            elif isinstance(effect, SendOperator):
+                self.node.send_operator(effect.message)
             elif isinstance(effect, Log):
                 self.observer.observe_log(self, effect)
         for to, batch in batches.items():

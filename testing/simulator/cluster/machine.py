@@ -62,11 +62,11 @@ class Machine:
         self.read_bug = ReadBug(world.counts)
         self.clock = NodeClock(lambda: world.now_us, rng, world.clock_drift)
         errors_ms = WRONG_CLOCK_MS if initial_member == world.initial_members[0] and world.has_wrong_clock else CLOCK_MS
-        self._wall_clock_error_ms = world.rng(f"wall clock:{self.name}").choice(errors_ms)
+        self.wall_clock_error_ms = world.rng(f"wall clock:{self.name}").choice(errors_ms)
 
     def unix_ms(self) -> int:
         """Return the machine's wall clock."""
-        return self.world.unix_ms() + self._wall_clock_error_ms
+        return self.world.unix_ms() + self.wall_clock_error_ms
 
     def sync_latency_us(self) -> int:
         fault_plan = self.world.fault_plan

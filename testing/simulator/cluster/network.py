@@ -73,6 +73,10 @@ class PeerNetwork:
         assert self._cuts[sender, receiver, bulk] > 0, f"link {sender}->{receiver} is not cut"
         self._cuts[sender, receiver, bulk] -= 1
 
+    def connects(self, one: int, other: int) -> bool:
+        """Return whether no link between two machines is cut."""
+        return not any(self._cuts[a, b, bulk] for a, b in ((one, other), (other, one)) for bulk in (False, True))
+
     def heal(self) -> None:
         """Undo all cuts and end all faults."""
         self._cuts.clear()

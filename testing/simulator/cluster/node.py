@@ -14,6 +14,7 @@ from actors.runtime.effects import Halt, SendPeer, SendToUrl, SpawnHelper
 from actors.supervisor.children import HELPER_REQUESTERS
 from protocol.codec import decode, encode
 from protocol.damage import Damaged, Departure, RepairStory
+from protocol.message import Message
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
 from protocol.node import InitialMember, Memory, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId
@@ -80,7 +81,10 @@ class SimNode(Host):
         self._peers = peers
         self._actor_factory = actor_factory
         self._stopping: list[tuple[str, ...]] = []
-        self._incarnation = 0
+        self.incarnation = 0
+        """The last one that was used."""
+        self.operator: Callable[[Message], None] = lambda _message: None
+        """Gets what the actors send to the supervisor's control socket."""
 
     def repair(self) -> None:
         """End all faults of the machine: its own disk with free space, no flipped bit, a normal clock and processor."""
@@ -212,8 +216,8 @@ class SimNode(Host):
 
     def start_group(self) -> None:
         """Start wal, applier and raft with a new incarnation."""
-        self._incarnation += 1
-        incarnation = Incarnation(self._incarnation)
+        self.incarnation += 1
+        incarnation = Incarnation(self.incarnation)
         self.world.note(self.name, "supervisor", f"start_group:{incarnation}")
         identity = self._identity(incarnation)
         actor_factory = self._actor_factory
@@ -237,8 +241,8 @@ class SimNode(Host):
         self.watchdog.group_started()
 
     def start_gateway(self) -> None:
-        self._incarnation += 1
-        incarnation = Incarnation(self._incarnation)
+        self.incarnation += 1
+        incarnation = Incarnation(self.incarnation)
         self.world.note(self.name, "supervisor", f"start_gateway:{incarnation}")
         process = self._spawn(self._actor_factory.make_gateway(self, self._identity(incarnation)), incarnation)
         process.start()
@@ -349,8 +353,8 @@ class SimNode(Host):
         if old is not None:
             old.die()
         self.world.counts[effect.helper] += 1
-        self._incarnation += 1
-        incarnation = Incarnation(self._incarnation)
+        self.incarnation += 1
+        incarnation = Incarnation(self.incarnation)
         request = decode(encode(SpawnRequested(helper=effect.helper, arguments=effect.arguments)))
         assert isinstance(request, SpawnRequested), "what is encoded is decoded"
         actor = self._actor_factory.make_helper(self, self._identity(incarnation), request)
@@ -383,6 +387,9 @@ class SimNode(Host):
 
     def send_to_url(self, process: Process, effect: SendToUrl, leave_us: int) -> None:
         self._peers.send_to_url(process, effect, leave_us)
+
+    def send_operator(self, message: Message) -> None:
+        self.operator(message)
 
     def close_peer_port(self) -> None:
         for other in self._peers.hosts:

@@ -36,6 +36,8 @@ class Options:
     """Spares replace voters (`testing.simulator.runs.spares`). `nodes` counts only voters."""
     repair: bool = False
     """Files are damaged, and members repair themselves (`testing.simulator.runs.repair`)."""
+    timelines: bool = False
+    """Copies, recoveries and empty disks make several clusters (`testing.simulator.runs.timelines`)."""
     backup: bool = False
     """The leader writes a backup into a bucket with faults (`testing.simulator.runs.backup`)."""
     overload: bool = False

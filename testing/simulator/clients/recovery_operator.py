@@ -1,0 +1,94 @@
+"""An operator who runs `actd recover`, and chooses between timelines.
+
+A command is a `Script`, so that it takes virtual time and anything can happen between its steps.
+"""
+
+from collections.abc import Iterator
+
+from actors.runtime.actor import Source
+from protocol.codec import encode
+from protocol.message import Message
+from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.messages.peer import LogState
+from protocol.messages.recovery import ChooseTimeline, Circumstances, RecoverCluster, SurveyMembers, UseAddresses
+from protocol.node import member_id_of
+from protocol.timeline import TimelineId
+from protocol.types import MemberId
+from raft.recovery import RecoveryRefused, Restart, make_plan
+from testing.simulator.clients.operator import request_change
+from testing.simulator.cluster.actor_process import MailboxItem
+from testing.simulator.cluster.site import Site
+from testing.simulator.cluster.timeline_world import TimelineWorld
+
+Script = Iterator[float]
+"""Yields for how many election timeouts it pauses."""
+
+
+def play(world: TimelineWorld, script: Script) -> None:
+    """Begin a script. It ends with the faults at the latest."""
+    pause = next(script, None) if world.faults_active else None
+    if pause is not None:
+        world.at(world.now_us + int(pause * world.timeout_us), play, world, script)
+
+
+def recover(world: TimelineWorld, site: Site) -> Script:
+    """Run `actd recover` at a site, and confirm a plan in which one member continues alone.
+
+    Warnings are ignored. But a drill is no move, so at a copy no plan is confirmed that includes other members.
+    """
+    states: dict[MemberId, LogState] = {}
+    number, known = world.now_us, Circumstances()
+
+    def receive(message: Message) -> None:
+        nonlocal known
+        if isinstance(message, Circumstances):
+            known = message
+        elif isinstance(message, LogState) and message.number == number:
+            states[message.member] = message
+
+    site.node.operator = receive
+    world.note(site.node.name, "operator", "recover")
+    for _ in range(2):
+        _tell(site, SurveyMembers(number=number, peer_urls={}))
+        yield 0.3
+    if not states or known.is_withdrawn or (site in world.copies and len(states) > 1):
+        return
+    try:
+        plan = make_plan(next(iter(states)), states, is_copy=known.is_copy and known.is_elsewhere)
+    except RecoveryRefused as refused:
+        world.note(site.node.name, "operator", f"refused:{refused}")
+        return
+    if isinstance(plan, Restart):
+        _tell(site, UseAddresses(peer_urls=tuple((member, state.peer_urls) for member, state in states.items())))
+        _tell(site, RecoverCluster(number=number, survivor=plan.survivor, last=plan.last))
+
+
+def choose(world: TimelineWorld, winner: Site) -> None:
+    """Run `actd timeline keep` with the timeline of `winner`: there if it has withdrawn, else at all other sites."""
+    timeline = TimelineId(winner.timeline)
+    if winner.node.memory.withdrawn_for:
+        sites = [winner]
+    elif any(winner in quorum for quorum in world.quorums()):
+        sites = [site for site in world.sites if site.core is not None and site.timeline not in (0, timeline)]
+        world.given_up.update(site.timeline for site in sites)
+    else:
+        return
+    for site in sites:
+        world.kept.add(timeline)
+        world.counts["timeline_chosen"] += 1
+        world.note(site.node.name, "operator", f"keep:{timeline:x}")
+        _tell(site, ChooseTimeline(timeline=timeline, here=True))
+
+
+def add_missing(world: TimelineWorld, leader: Site) -> None:
+    """Run `etcdctl member add` for the first site that the cluster of `leader` neither has nor awaits."""
+    configuration = world.logs.configurations.latest(leader.node.name)
+    known = [record.peer_urls for record in (configuration.members | configuration.returning).values()]
+    if missing := [site.node.peer_urls for site in world.sites if site.node.peer_urls not in known]:
+        member = member_id_of(list(missing[0]), str(world.now_us))
+        request_change(leader.node, MemberChange(ChangeKind.ADD, member, missing[0]))
+
+
+def _tell(site: Site, message: Message) -> None:
+    if "raft" in site.node.processes:
+        site.node.processes["raft"].deliver(MailboxItem(Source("supervisor"), encode(message)))

@@ -1,0 +1,63 @@
+"""Planted bugs in what members do about other clusters."""
+
+from dataclasses import dataclass
+
+import pytest
+from plants import planted
+
+from actors.raft import timelines
+from actors.raft.verdict import decide
+from actors.runtime import bootstrap
+from protocol.damage import Departure
+from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.cluster.timeline_world import NO_EMPTY_CLUSTER, QUORUM_STAYS, WRITES_STAY
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.report import Report
+from testing.simulator.runs.timelines import run_timeline_seed
+
+
+@dataclass(frozen=True)
+class Accident:
+    """Whole nodes with one accident, and no other faults."""
+
+    name: str
+    kind: str
+
+    def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
+        assert actor_factory is None, "runs with timelines have their own actor factory"
+        return run_timeline_seed(seed, Options(nodes=3, faults=frozenset()), accidents=(self.kind,))
+
+
+COPY = Accident("timelines, with a copy", "copy")
+LOST_DISK = Accident("timelines, with a lost disk", "lost_disk")
+RESTORE = Accident("timelines, with a restore", "restore")
+PARTITION = Accident("timelines, with a recovery in a partition", "recovery_in_partition")
+
+
+def assume(monkeypatch: pytest.MonkeyPatch, **facts: bool) -> None:
+    monkeypatch.setattr(timelines, "decide", lambda evidence: decide(evidence._replace(**facts)))
+
+
+@planted("members obey the notice of a recovered copy", COPY, QUORUM_STAYS)
+def obeys_a_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    assume(monkeypatch, is_vouched=True, has_quorum=False, has_gone_on=False)
+
+
+@planted("a node without data founds a cluster before it has listened", LOST_DISK, NO_EMPTY_CLUSTER)
+def founds_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bootstrap, "LISTEN_MS", 0)
+
+
+@planted("a cluster that was founded empty serves beside the restored one", RESTORE, NO_EMPTY_CLUSTER)
+def never_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    assume(monkeypatch, is_newborn=False)
+
+
+@planted("a working majority gives way to a member that was recovered in a partition", PARTITION, QUORUM_STAYS)
+def ignores_its_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+    assume(monkeypatch, has_quorum=False, has_gone_on=False)
+
+
+@planted("writes that only a leaving member has are not marked", PARTITION, WRITES_STAY)
+def marks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timelines, "Departure", lambda timeline, urls, _after: Departure(timeline, urls, None))
