@@ -150,7 +150,7 @@ def test_member_that_was_replaced_before_it_was_bound_returns_with_its_old_direc
     node = world.nodes[0]
     restore = copy_directory(node)
     assert node.self_repair is not None
-    node.self_repair.on_halt(Damaged(Damage.LOG, ""), is_stopping=False)
+    node.self_repair.on_halt(Damaged(Damage.LOG, ""), None, is_stopping=False)
     run(world, 8)
     restore()
     run(world, 10)
