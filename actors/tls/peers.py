@@ -12,6 +12,7 @@ Invariants:
 - One handshake computes at a time. At most `HANDSHAKES_MAX` are in progress, each for at most `HANDSHAKE_S_MAX`, and a
   host with many connections makes room for others by losing its own oldest one.
 - `TlsSocket` decrypts and returns all data that has arrived in one call, because epoll signals only the arrival.
+- A connection ends within `TRUST_CHECK_S` after its CA has left `trusted_ca_file`.
 """
 
 import os
@@ -46,6 +47,7 @@ from actors.tls.contexts import (
     make_client_context,
     make_context,
 )
+from actors.tls.trust import TRUST_CHECK_S, TrustedConnections
 from config.tls import PeerTlsConfig
 from protocol.errors import ConfigError
 
@@ -90,12 +92,23 @@ class TlsSocket:
         """Encrypted data that the socket has not accepted yet."""
         self._encrypted_bytes = 0
         """The size of the data that the last `send` has encrypted but not sent completely."""
+        self._trusted: TrustedConnections[TlsSocket] | None = None
+        self._closing = threading.Lock()
+        """Keeps `shut_down` from using a descriptor that `close` has given to another connection."""
 
     def fileno(self) -> int:
         return self._connection.fileno()
 
     def close(self) -> None:
-        self._connection.close()
+        if self._trusted is not None:
+            self._trusted.discard(self)
+        with self._closing:
+            self._connection.close()
+
+    def shut_down(self) -> None:
+        """End the connection from another thread. Its owner reads the end, and closes it."""
+        with self._closing, suppress(OSError):
+            self._connection.shutdown(socket.SHUT_RDWR)
 
     # --- the handshake ----------------------------------------------------------------------------
 
@@ -122,6 +135,12 @@ class TlsSocket:
     def certificate(self) -> Certificate | None:
         """Return the other side's certificate; None or empty if it has sent none, or if it was not verified."""
         return self._ssl.getpeercert()
+
+    def register(self, trusted: "TrustedConnections[TlsSocket]") -> None:
+        """Be in `trusted` until `close`. Raise `CertificateRefused` if the CA was removed during the handshake."""
+        self._trusted = trusted
+        if not trusted.add(self, self._ssl):
+            raise CertificateRefused("its CA was removed during the handshake", "bad_certificate")
 
     # --- data -------------------------------------------------------------------------------------
 
@@ -398,9 +417,13 @@ class PeerTls:
         self._creating = threading.Lock()
         """For `_client_context`, which is created for the first connection."""
         self._lock = threading.Lock()
-        """For the counters and the times of log lines."""
+        """For the counters, the times of log lines, and `_is_checking`."""
         self._log = structlog.get_logger().bind(listener="peers")
         self._logged_at: dict[str, float] = {}
+        self._opened: TrustedConnections[TlsSocket] = TrustedConnections(self._context_to_connect)
+        self._accepted: TrustedConnections[TlsSocket] = TrustedConnections(self._context_to_accept)
+        self._is_checking = False
+        """Whether the thread of `_check_trust` runs."""
 
     # --- connections that this node opens -----------------------------------------------------------
 
@@ -425,6 +448,7 @@ class PeerTls:
                 if not covers_host(certificate, host):
                     raise CertificateRefused(f"{host} is not an alternative name in the certificate", "bad_certificate")
                 check_names(self._config, certificate)
+                self._register(secured, self._opened)
         except (OSError, CertificateRefused, ConfigError, ValueError) as error:
             connection.close()
             self._report("out", address, error)
@@ -458,9 +482,12 @@ class PeerTls:
         self._server_context = Reloaded(make, files, self._count, "peers")
         return HandshakeThread(listener, self, take, InternalErrors(self._metrics)).close
 
-    def begin(self, connection: socket.socket, host: str) -> TlsSocket:
+    def _context_to_accept(self) -> ssl.SSLContext:
         assert self._server_context is not None, "the listener has a context"
-        return TlsSocket(connection, self._server_context.current(), None, partial(self._report, "in", host))
+        return self._server_context.current()
+
+    def begin(self, connection: socket.socket, host: str) -> TlsSocket:
+        return TlsSocket(connection, self._context_to_accept(), None, partial(self._report, "in", host))
 
     def accept(self, connection: TlsSocket, host: str, take: Callable[[Connection], None]) -> None:
         """Pass a connection to `take` if the names in its certificate are allowed; otherwise close it."""
@@ -470,6 +497,7 @@ class PeerTls:
                 assert self._revocations is not None, "the listener has revocation lists"
                 self._revocations.check(certificate)
                 check_names(self._config, certificate)
+                self._register(connection, self._accepted)
             is_certain = not certificate or self._config.skip_client_san_verification
             is_certain = is_certain or covers_address(certificate or {}, host)
         except (CertificateRefused, ValueError) as error:  # Python cannot decode all names
@@ -498,6 +526,32 @@ class PeerTls:
 
     def refuse(self, host: str, error: OSError) -> None:
         self._report("in", host, error)
+
+    # --- open connections ---------------------------------------------------------------------------
+
+    def _register(self, connection: TlsSocket, trusted: TrustedConnections[TlsSocket]) -> None:
+        if not self._config.trusted_ca_file:
+            return
+        connection.register(trusted)
+        with self._lock:
+            if not self._is_checking:
+                self._is_checking = True
+                threading.Thread(target=self._check_trust, name="peer trust check", daemon=True).start()
+
+    def _check_trust(self) -> None:
+        """End the connections of a removed CA, for as long as there are connections."""
+        while True:
+            time.sleep(TRUST_CHECK_S)
+            with self._lock:
+                in_use = [each for each in (self._opened, self._accepted) if each]
+                if not in_use:
+                    self._is_checking = False
+                    return
+            distrusted = [connection for each in in_use for connection in each.take_distrusted()]
+            for connection in distrusted:
+                connection.shut_down()
+            if distrusted:
+                self._log.info("tls_connections_closed", reason="a CA was removed", count=len(distrusted))
 
     # --- failures -----------------------------------------------------------------------------------
 

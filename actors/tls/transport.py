@@ -9,7 +9,8 @@ learn the reason (decision 18).
 Invariants:
 * a handshake takes at most `HANDSHAKE_MS_MAX`;
 * at most `HANDSHAKES_PER_TURN_MAX` handshakes begin in one turn of the loop;
-* nothing is read before the handshake begins, nor while the protocol above has paused reading.
+* nothing is read before the handshake begins, nor while the protocol above has paused reading;
+* a connection ends within `TRUST_CHECK_S` after its CA has left `trusted_ca_file`.
 """
 
 import asyncio
@@ -26,6 +27,7 @@ from actors.links.sockets import describe_address
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.connection_errors import run_for
 from actors.tls.contexts import CertificateRefused, ServerTls, reason_of
+from actors.tls.trust import TRUST_CHECK_S, TrustedConnections
 
 HANDSHAKE_MS_MAX: Final = 10_000
 """The time limit of a handshake."""
@@ -35,6 +37,8 @@ HALF_CLOSE_S: Final = 1.0
 """How long a refused client may take to read the reason."""
 READ_BYTES: Final = 256 * 1024
 LOG_INTERVAL_S: Final = 1.0
+LOGGED_MAX: Final = 20
+"""Addresses in one line of the log."""
 _HANDSHAKE_RECORD: Final = 0x16
 _PLAIN_TEXT: Final = b"Client sent an HTTP request to an HTTPS server.\n"
 PLAIN_HTTP_ANSWER: Final = (
@@ -61,7 +65,10 @@ class TlsListener(Protocol):
 
 
 class Handshakes:
-    """Schedules and counts the handshakes of one port; logs at most one failure per `LOG_INTERVAL_S`."""
+    """Schedules and counts the handshakes of one port, and closes the connections of a CA that was removed.
+
+    It logs at most one failed handshake per `LOG_INTERVAL_S`.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tls: ServerTls, metrics: ActorMetrics) -> None:
         self.loop = loop
@@ -71,6 +78,8 @@ class Handshakes:
         self._log = structlog.get_logger().bind(actor="gateway", listener="tls")
         self._logged_at = -LOG_INTERVAL_S
         self._unlogged = 0
+        self.trusted: TrustedConnections[TlsConnection] = TrustedConnections(tls.context)
+        self._is_checking = False
 
     def schedule(self, begin: Callable[[], None]) -> None:
         """Call `begin` in one of the next turns."""
@@ -84,8 +93,29 @@ class Handshakes:
         if self._waiting:
             self.loop.call_soon(self._begin_waiting)
 
-    def succeeded(self) -> None:
+    def finish(self, connection: "TlsConnection", handshake: ssl.SSLObject) -> str:
+        """Return the user of a connection that OpenSSL has accepted. Raise as `ServerTls.identify`."""
+        name = self.tls.identify(handshake.getpeercert())
+        if self.tls.config.trusted_ca_file:
+            if not self.trusted.add(connection, handshake):
+                raise CertificateRefused("its CA was removed during the handshake", "bad_certificate")
+            self._check_trust_later()
         self._metrics.count("actd_tls_handshakes_total")
+        return name
+
+    def _check_trust_later(self) -> None:
+        if self.trusted and not self._is_checking:
+            self._is_checking = True
+            self.loop.call_later(TRUST_CHECK_S, self._check_trust)
+
+    def _check_trust(self) -> None:
+        self._is_checking = False
+        self._check_trust_later()
+        if distrusted := self.trusted.take_distrusted():
+            clients = [describe_address(each.raw.get_extra_info("peername")) for each in distrusted[:LOGGED_MAX]]
+            self._log.warning("tls_connections_closed", reason="a CA was removed", count=len(distrusted), first=clients)
+        for each in distrusted:
+            each.abort()
 
     def failed(self, reason: str, peer: object, detail: str) -> None:
         """Count a failed handshake, and log it if the last log entry is older than `LOG_INTERVAL_S`.
@@ -173,6 +203,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the protocol above, or count a failed handshake."""
+        self._handshakes.trusted.discard(self)
         app_protocol, self._app_protocol = self._app_protocol, None
         if app_protocol is not None:
             app_protocol.connection_lost(exc)
@@ -204,14 +235,13 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
             return
         self._flush()
         try:
-            name = self._handshakes.tls.identify(self._ssl.getpeercert())
+            name = self._handshakes.finish(self, self._ssl)
         except CertificateRefused as refused:
             self._refuse(refused.reason, str(refused))
             return
         except ValueError as error:  # Python cannot decode all names
             self._refuse("not_allowed", f"a name in the certificate is invalid: {error}")
             return
-        self._handshakes.succeeded()
         self._listener.remove(self)
         app_protocol = self._app_protocol = self._listener.protocol_after_handshake(name)
         app_protocol.connection_made(self)

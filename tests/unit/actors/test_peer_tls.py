@@ -23,7 +23,7 @@ from actors.runtime.actor import ActorMetrics
 from actors.tls import peers
 from actors.tls.certificates import check_tls
 from actors.tls.peers import PeerTls, TlsSocket, names_host
-from actors.tls.x509 import CertificateAndKey, issue
+from actors.tls.x509 import CertificateAndKey, issue, make_ca, write_file
 from config.node import NodeConfig
 from config.tls import PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
@@ -243,6 +243,21 @@ def test_revoked_certificate_is_refused_when_the_list_changes(certificates: Cert
     pair.links.close()
     pair.await_failure("in", "bad_certificate")
     assert pair.metrics.counters["actd_tls_reloads_total"] == 1
+
+
+@pytest.mark.parametrize("direction", ["in", "out"])
+def test_open_link_ends_when_one_side_removes_the_ca(
+    certificates: Certificates, make_pair: MakePair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, direction: str
+) -> None:
+    monkeypatch.setattr(peers, "TRUST_CHECK_S", 0.01)
+    ca_file, other = tmp_path / "ca.pem", certificates.member()
+    ca_file.write_bytes(certificates.ca.certificate_pem)
+    removing = other.model_copy(update={"trusted_ca_file": str(ca_file)})
+    pair = make_pair(other, removing) if direction == "in" else make_pair(removing, other)
+    wait_until(pair.exchange, WAIT_S)
+    write_file(ca_file, make_ca("new", 10).certificate_pem, 0o644)
+    wait_until(lambda: not pair.exchange() and not pair.links.is_connected(TWO), WAIT_S)
+    pair.await_failure(direction, "bad_certificate")
 
 
 def test_link_connects_when_its_certificate_file_becomes_readable(

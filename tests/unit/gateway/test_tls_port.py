@@ -8,7 +8,7 @@ import subprocess
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import cast
 
@@ -27,7 +27,7 @@ from actors.gateway.transports.listener.http2 import Http2Socket
 from actors.runtime.actor import ActorMetrics
 from actors.tls.contexts import ServerTls
 from actors.tls.transport import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
-from actors.tls.x509 import issue, make_ca, write_file
+from actors.tls.x509 import CertificateAndKey, cross_sign, issue, make_ca, write_file
 from config.tls import TlsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 
@@ -288,6 +288,66 @@ def test_new_client_ca_is_used_without_restart(files: CertificateFiles) -> None:
         write_file(clients_ca, new_ca.certificate_pem, 0o644)
         assert "unknown ca" in refusal(gateway, alice).lower()
         assert page(gateway, carol) == 200
+
+
+def test_connections_of_a_removed_ca_are_closed_and_others_stay(
+    files: CertificateFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Mallory has the old CA's key, and has made an intermediate CA with the name of the new one."""
+    monkeypatch.setattr("actors.tls.transport.TRUST_CHECK_S", 0.01)
+    old_ca, new_ca, namesake = make_ca("old", 10, path_length=None), make_ca("new", 10), make_ca("new", 10)
+    files.client("alice", ca=old_ca)
+    files.client("carol", ca=new_ca)
+    forged = issue(namesake, "mallory", [], 10, client=True)
+    intermediate = CertificateAndKey(cross_sign(old_ca, namesake, 10), namesake.key)
+    cert_file, _ = files.write("mallory", forged)
+    cert_file.write_bytes(forged.certificate_pem + intermediate.certificate_pem)
+    clients_ca = files.directory / "clients-ca.pem"
+    clients_ca.write_bytes(old_ca.certificate_pem + new_ca.certificate_pem)
+
+    def status(connection: http.client.HTTPSConnection) -> int:
+        connection.request("GET", "/version")
+        with connection.getresponse() as response:
+            response.read()
+            return response.status
+
+    with echo_gateway(tls=files.config(trusted_ca_file=str(clients_ca))) as gateway, ExitStack() as stack:
+        place = ("127.0.0.1", gateway.client_port.port)
+        *removed, kept = (
+            stack.enter_context(
+                closing(http.client.HTTPSConnection(*place, context=files.context(name), timeout=WAIT_S))
+            )
+            for name in ("alice", "mallory", "carol")
+        )
+        assert [status(each) for each in (*removed, kept)] == [200] * 3
+        write_file(clients_ca, new_ca.certificate_pem, 0o644)
+        for each in removed:
+            with suppress(ConnectionResetError):
+                assert each.sock.recv(1) == b""
+        assert status(kept) == 200
+        assert gateway.core.metrics.counters["actd_tls_handshakes_total"] == 3
+
+
+def test_handshake_is_refused_if_its_ca_is_removed_before_its_end(files: CertificateFiles) -> None:
+    files.client("alice")
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = files.context("alice").wrap_bio(incoming, outgoing, server_hostname="localhost")
+    with (
+        echo_gateway(tls=files.config(trusted_ca_file=str(files.ca_file))) as gateway,
+        socket.create_connection(("127.0.0.1", gateway.client_port.port), WAIT_S) as plain,
+    ):
+        while True:
+            try:
+                client.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                plain.sendall(outgoing.read())
+                incoming.write(plain.recv(65_536))
+        write_file(files.ca_file, make_ca("new", 10).certificate_pem, 0o644)
+        plain.sendall(outgoing.read())
+        while plain.recv(65_536):
+            pass
+        assert failures(gateway) == {"bad_certificate": 1}
 
 
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
