@@ -2,24 +2,47 @@
 
 The credentials are in `DIR/users/NAME/`, where the node keeps them valid; `actd renew` does that for a copy on another
 machine. The rights are those of the role `user:NAME`. Run the command again to add more.
+The name of a deleted user is refused, because its old certificates would be valid for the new one.
 """
 
 import os
 import re
-from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
 
-from actd import AlreadyExists
+from actd import Client
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
 from tools.command import Command
 from tools.pki import console
 
 CALL_S_MAX: Final = 15.0
+UNLESS_ROTATED: Final = "unless they have expired, or `actd rotate --grace 0s` has followed its deletion"
 
 app = Command("user", __doc__)
+
+
+def make_user(client: Client, name: str, role: str) -> bool:
+    """Make the user and its role, unless it has that role already. Return whether the user is new.
+
+    The user is made first, so a role without it is always the trace of a deleted user, never of an interrupted run.
+    """
+    is_new, has_role = name not in client.auth.users(), role in client.auth.roles()
+    if is_new and has_role:
+        raise ConfigError(
+            f"a user {name} was deleted, and every copy of its credentials would work for the new one; choose another "
+            "name, or see docs/security.md: A deleted user"
+        )
+    if is_new:
+        client.auth.user_add(name, no_password=True)
+    if role not in client.auth.user_roles(name):
+        if has_role:  # it was revoked, or is that of an earlier user with this name
+            client.auth.role_delete(role)
+            typer.echo(f"The role {role}, which {name} did not have, was deleted with its rights.")
+        client.auth.role_add(role)
+        client.auth.user_grant_role(name, role)
+    return is_new
 
 
 @app.command()
@@ -37,19 +60,19 @@ def main(
     node, role = console.open_directory(node_dir), f"user:{name}"
     node.authorities()  # before the cluster is changed
     with node.client(CALL_S_MAX) as client:
-        with suppress(AlreadyExists):
-            client.auth.user_add(name, no_password=True)
-        with suppress(AlreadyExists):
-            client.auth.role_add(role)
+        is_new = make_user(client, name, role)
         for each in prefix:
             client.auth.role_grant_prefix(role, "read" if read_only else "readwrite", os.fsencode(each))
-        client.auth.user_grant_role(name, role)
         members = client.members()
     credentials = node.credentials(name)
+    if is_new and credentials.certificate.exists():
+        credentials.certificate.unlink()  # the new user gets a key of its own
+        typer.echo(f"An earlier user had this name. Copies of its credentials work again, {UNLESS_ROTATED}.")
     credentials.path.mkdir(exist_ok=True, mode=0o700)
     node.renew()
     node.remember(members)
     rights = "read" if read_only else "read and write"
+    rights = rights if is_new else f"also {rights}"
     typer.echo(f"{name} can {rights} the keys below {', '.join(prefix)}. To use actdctl or etcdctl as {name}:\n")
     typer.echo(f"    . {credentials.variables}\n")
     typer.echo("For another machine, copy that directory, and run `actd renew DIRECTORY` there now and once a day.")
