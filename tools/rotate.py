@@ -1,54 +1,169 @@
 """Replaces the authorities of a running cluster without a failed request: `actd rotate [clients|members]`.
 
-Run it on any member while all members are up. They get new keys and certificates at once, and so do the users in their
-directories. Users on other machines follow with `actd renew` within `--grace`. Run it again after an interruption.
+Run it on any member while all members are up. It lists the members, and sends the new keys only to the addresses that
+you confirm, or name with `--to`. The users in their directories get new certificates at once. Users on other machines
+follow with `actd renew` within `--grace`. Run it again after an interruption.
 """
 
 import ssl
+import sys
 import time
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Final
 
 import typer
 
+from actd import Member
+from actd.units import duration_text
+from actors.tls.trust import TRUST_CHECK_S
 from protocol.errors import ConfigError
+from protocol.urls import parse_url
 from tools.command import Command
 from tools.pki import console
-from tools.pki.authorities import SIDES, Authorities, Authority
-from tools.pki.directory import NodeDirectory
-from tools.pki.port import Merge, ask, keeper_address, tls_context
+from tools.pki.authorities import SIDES, Authorities, Authority, Side
+from tools.pki.directory import CLIENT_PORT, NodeDirectory
+from tools.pki.port import Hello, Merge, Reply, Request, ask, keeper_address, tls_context
 
 CALL_S_MAX: Final = 15.0
+CLOCK_DIFFERENCE_S_MAX: Final = 60.0
+"""Between this machine and a member. Twice as much is less than `CLOCK_SKEW`, by which certificates are backdated."""
 REMEDY: Final = "start it, or run `etcdctl member remove {}`, and then this command again"
 
 app = Command("rotate", __doc__)
 
 
-def distribute(node: NodeDirectory, authorities: Authorities) -> None:
-    """Return when all members sign with these authorities, also those that join meanwhile."""
-    signers = [authorities.signer(side).certificate for side in SIDES]
-    node.merge(authorities)
-    done: set[int] = set()
-    while True:
-        with node.client(CALL_S_MAX) as client:
-            awaited = client.metrics().get("actd_repair_awaited_info", ())
-            members = [member for member in client.members() if member.id not in done]
-        for each in awaited:
+def printable(text: str) -> str:
+    """Return a member's name or URL without control characters, with which a thief could hide its line."""
+    return ascii(text)[1:-1]
+
+
+def address_of(member: Member) -> str:
+    """Return where a member gets the keys, as the list shows it and `--to` takes it: HOST, or HOST:PEER_PORT."""
+    peer = parse_url(member.peer_urls[0])
+    return printable(peer.host if peer.port == CLIENT_PORT + 1 else peer.host_port)
+
+
+def read_members(node: NodeDirectory) -> list[Member]:
+    with node.client(CALL_S_MAX) as client:
+        for each in client.metrics().get("actd_repair_awaited_info", ()):
             # It could never learn of its removal. With others like it, it would go on as a second cluster.
             remedy = REMEDY.format(each.labels["member"])
-            raise ConfigError(f"{each.labels['name']} has not returned since `actd recover`; {remedy}")
-        if not members:
-            return
-        for member in members:
-            context = tls_context(ssl.PROTOCOL_TLS_CLIENT, node.ca("members").read_bytes(), node.certificate("members"))
-            try:
-                reply = ask(keeper_address(member.peer_urls[0]), context, Merge(authorities=authorities))
-            except ConnectionError as error:
-                remedy = REMEDY.format(f"{member.id:x}")
-                raise ConfigError(f"all members must be up, but {error}; {remedy}") from error
-            if reply.certificates != signers:
-                raise ConfigError(f"another rotation has begun at {member.name}; run `actd rotate` there")
-            done.add(member.id)
+            raise ConfigError(f"{printable(each.labels['name'])} has not returned since `actd recover`; {remedy}")
+        return sorted(client.members(), key=address_of)
+
+
+def print_members(members: Sequence[Member]) -> None:
+    rows = [("ADDRESS", "ID", "STATE", "NAME")]
+    for each in members:
+        state = ("learner" if each.is_learner else "voter") + ("" if each.name else ", never started")
+        rows.append((address_of(each), f"{each.id:x}", state, printable(each.name)))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        typer.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+
+
+def choose_recipients(members: Sequence[Member], to: str) -> list[Member]:
+    """Return the members that the operator has named or confirmed.
+
+    There is no `--yes`: whoever has stolen a key can add a voter, give it any name, or change a member's address.
+    """
+    print_members(members)
+    if not to:
+        if sys.stdin.isatty() and typer.confirm("These addresses get the new keys. Is each of them your machine?"):
+            return list(members)
+        hint = "" if sys.stdin.isatty() else " If these addresses are your machines, name them: --to ADDRESS,ADDRESS"
+        typer.echo(f"Nothing was changed.{hint}\nTo remove a member that is not yours: etcdctl member remove ID")
+        raise typer.Exit(1)
+    named = {each.strip() for each in to.split(",")}
+    if unknown := named - set(map(address_of, members)):
+        raise ConfigError(f"--to: no member has the address {min(unknown)!r}; give them as in the column ADDRESS")
+    for each in members:
+        # A learner can be left out, so that a thief cannot prevent the rotation by adding one again and again.
+        if address_of(each) not in named and not each.is_learner:
+            remedy = f"if that machine is not yours, run `etcdctl member remove {each.id:x}`"
+            raise ConfigError(f"--to lacks the voter at {address_of(each)}; {remedy}")
+    return [each for each in members if address_of(each) in named]
+
+
+class Rotation:
+    """One rotation. It sends keys only to the addresses that `recipients` have now, and never reads the member list."""
+
+    def __init__(self, node: NodeDirectory, recipients: Sequence[Member], sides: Sequence[Side]) -> None:
+        own = node.member()
+        if address_of(own) not in map(address_of, recipients):
+            raise ConfigError(f"this machine, {address_of(own)}, is not among the recipients; run this on one that is")
+        # The own keeper is the first, so that its log has all recipients before a key leaves this machine.
+        self._recipients = sorted(recipients, key=lambda each: address_of(each) != address_of(own))
+        self._node = node
+        self._sides = sides
+        self._authorities: Authorities = node.authorities()
+        self._generations = self._authorities.generations
+
+    def check(self) -> None:
+        """Raise `ConfigError` unless all recipients answer and have this machine's time. It sends no key."""
+        for member in self._recipients:
+            before_s = time.time()
+            reply = self._ask(member, Hello(), self._authorities.bundle("members"))
+            if reply.time_s is None:
+                typer.echo(f"{address_of(member)} runs release 0.3, so its clock cannot be compared.")
+                continue
+            ahead_s = reply.time_s - min(max(reply.time_s, before_s), time.time())
+            if abs(ahead_s) > CLOCK_DIFFERENCE_S_MAX:
+                difference = f"{duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
+                raise ConfigError(
+                    f"the clock of {address_of(member)} is {difference} this one, so members would refuse the new "
+                    "certificates; nothing was changed: set the clocks, and run this command again"
+                )
+            for side, generation in reply.generations.items():  # an interrupted rotation has not reached everybody
+                self._generations[side] = max(self._generations[side], generation)
+
+    def begin(self) -> None:
+        """Make the new authorities, and return when all recipients sign with them."""
+        authorities, trusted = self._authorities, self._authorities.bundle("members")
+        for side in self._sides:
+            new = Authority.make(side, authorities.signer(side))
+            new.generation = self._generations[side] + 1
+            authorities.sides[side].append(new)
+        request = Merge(authorities=authorities, recipients=[each.peer_urls[0] for each in self._recipients])
+        for member in self._recipients:
+            self._merge(member, request, trusted)
+            typer.echo(f"{address_of(member)} has the new keys.")
+
+    def finish(self, ends_s: dict[Side, float]) -> None:
+        """Tell all recipients the Unix time at which they stop trusting the older authorities of each side."""
+        trusted = self._authorities.bundle("members")
+        for side, end_s in ends_s.items():
+            self._authorities.signer(side).predecessors_end_s = end_s
+        for member in self._recipients:
+            self._merge(member, Merge(authorities=self._authorities), trusted)
+
+    def _merge(self, member: Member, request: Merge, trusted: bytes) -> None:
+        signers = self._ask(member, request, trusted).certificates
+        if not all(self._authorities.signer(side).certificate in signers for side in self._sides):
+            raise ConfigError(
+                f"somebody else has begun a rotation at {address_of(member)}, whose log has the caller as "
+                "authorities_received; stop or cut off that machine, and run this command again"
+            )
+
+    def _ask(self, member: Member, request: Request, trusted: bytes) -> Reply:
+        context = tls_context(ssl.PROTOCOL_TLS_CLIENT, trusted, self._node.certificate("members"))
+        try:
+            return ask(keeper_address(member.peer_urls[0]), context, request)
+        except ConnectionError as error:
+            raise ConfigError(f"all members must be up, but {error}; {REMEDY.format(f'{member.id:x}')}") from error
+
+
+def check_all_have_keys(node: NodeDirectory, recipients: Sequence[Member]) -> None:
+    """Raise `ConfigError` if the cluster has a member that is no recipient."""
+    with node.client(CALL_S_MAX) as client:
+        members = client.members(linearizable=False)  # the quorum can depend on that member
+    if others := [each for each in members if address_of(each) not in map(address_of, recipients)]:
+        print_members(others)
+        raise ConfigError(
+            "the rotation has finished, and these addresses have not got the new keys; run `etcdctl member remove ID`, "
+            "or `actd join` with a new token on a machine that is yours"
+        )
 
 
 @app.command()
@@ -58,28 +173,36 @@ def main(
         str,
         typer.Option(help="how long users' old certificates are accepted: 0s after a theft; by default, to their end"),
     ] = "",
+    to: Annotated[
+        str, typer.Option(metavar="ADDRESS,...", help="the members that get the keys, instead of a confirmation")
+    ] = "",
     node_dir: console.Directory = None,
 ) -> None:
-    """Replace the authority for clients, the one for members, or both."""
+    """Replace the authority for clients, the one for members, or both.
+
+    Exit status: 0 done, 1 not confirmed, 2 refused or failed, or a member is left without the new keys.
+    """
     sides = [side for side in SIDES if only in ("", side)]
     if not sides:
         raise ConfigError(f"{only!r}: give clients or members, or nothing for both")
     node = console.open_directory(node_dir)
-    authorities = node.authorities()
-    grace_s = console.seconds("--grace", grace, 0) if grace else authorities.lifetime_s
-    distribute(node, authorities)  # changes nothing unless all members answer
-    for side in sides:
-        authorities.sides[side].append(Authority.make(side, authorities.signer(side)))
-    distribute(node, authorities)
-    typer.echo(f"All members have the new authority for {' and the one for '.join(sides)}.")
+    lifetime_s = node.authorities().lifetime_s
+    grace_s = console.seconds("--grace", grace, 0) if grace else lifetime_s
+    recipients = choose_recipients(read_members(node), to)
+    rotation = Rotation(node, recipients, sides)
+    rotation.check()
+    rotation.begin()
     # 0 is past on every clock.
     ends_s = {side: time.time() + grace_s if side == "clients" and grace_s else 0 for side in sides}
-    for side, end_s in ends_s.items():
-        authorities.signer(side).predecessors_end_s = end_s
-    distribute(node, authorities)
+    rotation.finish(ends_s)
+    if not all(ends_s.values()):
+        time.sleep(2 * TRUST_CHECK_S)  # what the operator writes next must not reach a watch of the thief
     for side, end_s in ends_s.items():
         until = f"until {datetime.fromtimestamp(end_s, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_s else "no longer"
         typer.echo(f"Older certificates of {side} are accepted {until}.")
+    if only and not grace_s:
+        typer.echo(f"A token or a member's directory has both keys. If one was stolen, run this without `{only}`.")
+    check_all_have_keys(node, recipients)
 
 
 if __name__ == "__main__":

@@ -77,6 +77,7 @@ def _passing(reading: Reading) -> Iterator[Finding]:
     yield from _leadership(reading)
     yield from _links(reading)
     yield from _second_cluster(reading)
+    yield from _rotation(reading)
     if reading.leader is not None:  # without one, the requests of every client pile up
         for member in reading.answering:
             yield from _flood(member)
@@ -350,6 +351,13 @@ def _ports(member: MemberReading) -> Iterator[Finding]:
         evidence = f"{' and '.join(peers)} has TLS, but asks for no certificate."
         flags = "actd --peer-client-cert-auth --peer-trusted-ca-file=FILE ..."
         yield Finding("open_peer_port", "warn", f"{member.name} accepts any peer", evidence, "Start it with:", (flags,))
+
+
+def _rotation(reading: Reading) -> Iterator[Finding]:
+    if unfinished := [each for each in reading.answering if each.value("actd_tls_rotation_unfinished")]:
+        evidence = f"The replaced authority is still trusted at {_names(unfinished)}, and users cannot renew there."
+        remedy = "With all members up, run it again on one of them; after a theft, with --grace 0s:"
+        yield Finding("rotation", "bad", "A rotation has not finished", evidence, remedy, ("actd rotate",))
 
 
 def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:

@@ -16,6 +16,8 @@ DAY_S: Final = 86_400
 WARNING_DAYS: Final = 30
 OVERDUE_LIFE_LEFT: Final = 1 / 6
 AUTHORITIES_FILE: Final = "authorities.json"
+ROTATING_FILE: Final = "rotating"
+"""Exists beside `AUTHORITIES_FILE` between the two steps of a rotation, so that the gateway need not read the keys."""
 
 
 def renews_itself(cert_file: str) -> bool:
@@ -70,6 +72,7 @@ class CertificateExpiry:
             _File("peers", "ca", peers.trusted_ca_file),
         )
         self._files = [each for each in dict.fromkeys(files) if each.file]
+        self._rotating = Path(clients.cert_file).with_name(ROTATING_FILE) if renews_itself(clients.cert_file) else None
 
     def _ends(self) -> Iterator[tuple[_File, _End, bool]]:
         """Yield each file that can be read, its end, and whether it renews itself."""
@@ -82,6 +85,7 @@ class CertificateExpiry:
         is_overdue = any(renews and time.time() > end.overdue_s for _, end, renews in ends)
         return [
             *((name, file._asdict() | {"renews": str(renews).lower()}, end.unix_s) for file, end, renews in ends),
+            *([("actd_tls_rotation_unfinished", {}, float(self._rotating.exists()))] if self._rotating else []),
             ("actd_tls_certificate_renewal_overdue", {}, float(is_overdue)),
         ]
 

@@ -4,6 +4,7 @@ The tests share one cluster. The workshop's chapter 17 has three hosts in namesp
 """
 
 import random
+import select
 import shlex
 import shutil
 import socket
@@ -34,7 +35,7 @@ from tools import join, join_token, renew, restore, rotate, snapshot, start, use
 from tools.command import Command
 from tools.pki import keeper, port
 from tools.pki.authorities import SIDES, Authorities
-from tools.pki.directory import Credentials, NodeDirectory
+from tools.pki.directory import Credentials, NodeDirectory, new_member
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -74,6 +75,10 @@ class Machines:
     def members(self) -> tuple[actd.Member, ...]:
         with self.nodes[0].client(WAIT_S) as client:
             return client.members()
+
+    def recipients(self) -> str:
+        """Return the option of `actd rotate` that names the voters."""
+        return f"--to={','.join(rotate.address_of(each) for each in self.members() if not each.is_learner)}"
 
     def copy_of_user(self, name: str, target: Path) -> Credentials:
         command(user.app, name, f"--prefix=/{name}/", f"--dir={self.nodes[0].path}")
@@ -203,6 +208,25 @@ def test_root_and_a_restricted_user_work_with_etcdctl_and_their_variables(machin
     assert secret not in machines.processes[1].log
 
 
+def test_user_with_the_name_of_a_deleted_one_inherits_nothing(machines: Machines) -> None:
+    node, role = machines.nodes[0], "user:again"
+    first = ["again", "--prefix=/old/", f"--dir={node.path}"]
+    second = ["again", "--prefix=/new/", "--read-only", f"--dir={node.path}"]
+    command(user.app, *first)
+    old_key = node.credentials("again").certificate.read_bytes()
+    with node.client(WAIT_S) as client:
+        client.auth.user_delete("again")
+        assert "choose another name" in command(user.app, *second, status=2)
+        assert "again" not in client.auth.users()
+        client.auth.user_add("again", no_password=True)
+        command(user.app, *second)
+        assert [(each.kind, each.key) for each in client.auth.role_permissions(role)] == [("read", b"/new/")]
+        client.auth.user_delete("again")
+        client.auth.role_delete(role)
+    assert "An earlier user had this name" in command(user.app, *second)
+    assert node.credentials("again").certificate.read_bytes() != old_key
+
+
 def test_refused_join_changes_nothing(machines: Machines, tmp_path: Path) -> None:
     authorities, now, before = machines.nodes[0].authorities(), int(time.time()), machines.members()
     valid = authorities.token(now + 600)
@@ -230,7 +254,8 @@ def test_interrupted_join_adds_one_member_that_does_not_vote(
         command(join.app, *line, *machines.address(3), f"--dir={tmp_path}")
     (unstarted,) = [member for member in machines.members() if not member.name]
     before = machines.nodes[0].authorities()
-    assert f"member remove {unstarted.id:x}" in command(rotate.app, f"--dir={machines.nodes[0].path}", status=2)
+    arguments = [f"{machines.recipients()},{rotate.address_of(unstarted)}", f"--dir={machines.nodes[0].path}"]
+    assert f"member remove {unstarted.id:x}" in command(rotate.app, *arguments, status=2)
     assert machines.nodes[0].authorities() == before
     machines.processes[2].pause()  # two of four would be no quorum
     try:
@@ -283,7 +308,7 @@ def test_renewal_and_rotation_fail_no_request(machines: Machines, tmp_path: Path
             plant_certificates(node, -4 * DAY_S, DAY_S)
         wait_until(lambda: all(days_left(node.certificate("clients")) > 300 for node in machines.nodes), WAIT_S)
         wait_until(lambda: all(len(each) > 1 for each in seen.values()), WAIT_S)
-        command(rotate.app, directory)
+        command(rotate.app, machines.recipients(), directory)
     old_key = renewing.certificate.read_bytes().partition(b"BEGIN PRIVATE")[2]
     command(renew.app, str(renewing.path))
     assert old_key not in renewing.certificate.read_bytes()
@@ -293,7 +318,7 @@ def test_renewal_and_rotation_fail_no_request(machines: Machines, tmp_path: Path
     with machines.nodes[0].client(WAIT_S) as client:
         client.auth.user_delete("load")
     assert "the user load was deleted" in command(renew.app, str(renewing.path), status=2)
-    command(rotate.app, "clients", "--grace=0s", directory)
+    command(rotate.app, "clients", "--grace=0s", machines.recipients(), directory)
     shutil.copy(machines.nodes[0].root.ca, stale.ca)
     assert not any(succeeds(lambda url=url: handshake(stale, url)) for url in seen)
     assert all(handshake(machines.nodes[2].root, url) for url in seen)
@@ -348,13 +373,72 @@ def test_machine_that_has_lost_its_whole_directory_joins_in_its_old_place(machin
 def test_member_that_has_missed_a_rotation_returns_with_a_new_token(machines: Machines, tmp_path: Path) -> None:
     node, directory, before = machines.nodes[1], f"--dir={machines.nodes[0].path}", machines.members()
     shutil.copytree(node.pki, tmp_path / "pki")
-    command(rotate.app, "members", directory)
+    command(rotate.app, "members", machines.recipients(), directory)
     machines.processes[1].kill_tree()
     shutil.copytree(tmp_path / "pki", node.pki, dirs_exist_ok=True)
     machines.run(1, *shlex.split(command(join_token.app, directory))[1:])
     machines.wait_until_ready()
     assert node.authorities() == machines.nodes[0].authorities()
     assert {member.id for member in machines.members()} == {member.id for member in before}
+
+
+@pytest.mark.long
+def test_thief_of_a_token_is_logged_gets_no_new_key_and_loses_its_connections(tmp_path: Path) -> None:
+    """It adds a learner before the rotation. After the confirmation it moves a voter to its own address."""
+    with founded(tmp_path, "365d") as machines, ExitStack() as stack:
+        node, directory = machines.nodes[0], f"--dir={machines.nodes[0].path}"
+        request = port.Join(token=machines.token, peer_url=None)
+        stolen = join.ask_patiently(machines.keeper, b"", request)
+        wait_until(lambda: machines.processes[0].log.count("authorities_sent") == 3, WAIT_S)
+        thief, places = NodeDirectory(tmp_path / "thief"), [new_member(machines.hosts[3], machines.port + 8)]
+        places.append(new_member(machines.hosts[3], machines.port))
+        thief.create(places[0], stolen.members, stolen.authorities)
+        listeners = [stack.enter_context(keeper.listen(port.keeper_address(each.peer_urls[0]))) for each in places]
+        root = stack.enter_context(client_of(thief.root, node.member().client_urls[0]))
+        wait_until(lambda: succeeds(lambda: root.member_add(places[0].peer_urls, learner=True)), WAIT_S)
+        voter = next(each for each in root.members() if each.name == machines.nodes[2].member().name)
+        context = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", thief.root.certificate)
+        held = stack.enter_context(context.wrap_socket(socket.create_connection((machines.hosts[1], machines.port))))
+        held.sendall(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
+
+        assert "learner, never started" in command(rotate.app, "--grace=0s", directory, status=1)
+        assert node.authorities() == stolen.authorities
+        check = rotate.Rotation.check
+
+        def move_and_check(rotation: rotate.Rotation) -> None:
+            root.member_update(voter.id, places[1].peer_urls)
+            check(rotation)
+
+        with patch.object(rotate.Rotation, "check", move_and_check):
+            said = command(rotate.app, "--grace=0s", machines.recipients(), directory, status=2)
+        assert all(rotate.address_of(each) in said.partition("no longer")[2] for each in places)
+        assert select.select(listeners, [], [], 0)[0] == []
+        assert {each.authorities().signer("clients").generation for each in machines.nodes} == {2}
+        held.settimeout(30)  # an idle connection is closed after 75 s anyway
+        with suppress(ConnectionResetError):
+            while held.recv(4096):
+                pass
+        with pytest.raises(ConfigError, match="older than a rotation"):
+            join.ask_patiently(machines.keeper, b"", request)
+        wait_until(lambda: "join_token_refused" in machines.processes[0].log, WAIT_S)
+        for process in machines.processes.values():
+            assert process.log.count("rotation_recipient") == 3
+            wait_until(lambda each=process: "tls_connections_closed" in each.log, WAIT_S)
+
+
+@pytest.mark.long
+def test_interrupted_rotation_is_a_finding_until_it_is_run_again_on_any_member(tmp_path: Path) -> None:
+    with founded(tmp_path, "365d") as machines:
+        first, _, last = machines.nodes
+
+        def doctor() -> str:
+            script = f". {last.root.variables}; {ACTD.with_name('actdctl')} doctor"
+            return subprocess.run(["sh", "-c", script], capture_output=True, text=True).stdout
+
+        rotate.Rotation(first, [first.member()], SIDES).begin()
+        wait_until(lambda: "A rotation has not finished" in doctor(), WAIT_S)
+        command(rotate.app, machines.recipients(), f"--dir={last.path}")
+        wait_until(lambda: "Nothing is wrong" in doctor(), WAIT_S, doctor)
 
 
 @pytest.mark.long
@@ -379,7 +463,7 @@ def test_recovery_with_a_return_at_a_new_address_then_a_rotation_then_a_restore(
         with survivor.client(WAIT_S) as client:
             client.member_remove(gone.id)
             wait_until(lambda: not client.metrics().get("actd_repair_awaited_info"), WAIT_S)
-        command(rotate.app, f"--dir={survivor.path}")
+        command(rotate.app, machines.recipients(), f"--dir={survivor.path}")
         assert moved.authorities() == survivor.authorities()
 
         machines.kill()
@@ -407,7 +491,7 @@ def test_certificates_of_a_minute_are_renewed_five_times_and_both_authorities_ro
                 members_certificates.add(node.certificate("members").read_bytes())
             command(renew.app, str(copy.path))
             before = node.authorities()
-            command(rotate.app, f"--dir={node.path}")
+            command(rotate.app, machines.recipients(), f"--dir={node.path}")
             command(renew.app, str(copy.path))
             wait_until(lambda: all(len(each) >= 8 for each in seen.values()), WAIT_S)
             command(renew.app, str(copy.path))

@@ -1,7 +1,7 @@
 """The two authorities of a cluster with their predecessors and keys, and the tokens that let a machine join.
 
 Invariants: a merge only adds authorities and shortens trust, so copies agree in whatever order they are merged; the
-newest authority signs, and is always trusted.
+newest authority signs, and is always trusted; a merge never changes the key of a known authority.
 """
 
 import hashlib
@@ -9,6 +9,7 @@ import hmac
 import math
 import re
 import secrets
+import ssl
 import time
 from typing import Final, Literal, NamedTuple, Self
 
@@ -17,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cryptography.x509 import Certificate, load_pem_x509_certificate
 from pydantic import BaseModel, Field
 
+from actors.tls.trust import Cas, is_still_trusted
 from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
 from protocol.errors import ConfigError
 
@@ -88,6 +90,19 @@ class Token(NamedTuple):
         return f"{self.authority}.{self.end_s}.{self.secret}"
 
 
+class Caller(NamedTuple):
+    """Who has connected to a keeper, as the handshake has shown it."""
+
+    host: str
+    name: str
+    """The common name; empty without a certificate."""
+    side: Side
+    certificate: bytes
+    """In DER."""
+    cas: Cas
+    """Those that the handshake has trusted."""
+
+
 class Authorities(BaseModel):
     """All authorities that a cluster has had, by side, the oldest first."""
 
@@ -115,6 +130,21 @@ class Authorities(BaseModel):
                 break
         return trusted
 
+    @property
+    def generations(self) -> dict[Side, int]:
+        return {side: self.signer(side).generation for side in SIDES}
+
+    @property
+    def is_rotating(self) -> bool:
+        """Whether a rotation has had its first step and not its second."""
+        return any(self.signer(side).predecessors_end_s is None for side in SIDES)
+
+    def check_caller(self, caller: Caller) -> None:
+        """Raise `ConfigError` if the caller's authority has ended since the handshake: a thief can wait for that."""
+        now = frozenset(ssl.PEM_cert_to_DER_cert(each.certificate.decode()) for each in self._trusted(caller.side))
+        if not is_still_trusted(caller.certificate, caller.cas, now):
+            raise ConfigError("the authority of this certificate was replaced")
+
     def bundle(self, side: Side) -> bytes:
         """Return the content of a file of trusted CAs."""
         return b"".join(each.certificate for each in self._trusted(side))
@@ -126,13 +156,19 @@ class Authorities(BaseModel):
 
     def merge(self, other: "Authorities") -> None:
         for side, own in self.sides.items():
-            latest_end_first = sorted((*own, *other.sides[side]), key=lambda each: -each.predecessors_end)
-            distinct = {each.certificate: each for each in latest_end_first}
+            distinct = {each.certificate: each for each in own}
+            for each in other.sides[side]:
+                # Only the end is taken. Certificates are public, and a planted key would let its owner make tokens.
+                known = distinct.setdefault(each.certificate, each)
+                if each.predecessors_end < known.predecessors_end:
+                    distinct[each.certificate] = known.model_copy(update={"predecessors_end_s": each.predecessors_end})
             own[:] = sorted(distinct.values(), key=lambda each: (each.generation, each.certificate))
 
     def token(self, end_s: int) -> Token:
-        signer = self.signer("members")
-        secret = hmac.new(signer.key, f"join until {end_s}".encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
+        signer, clients = self.signer("members"), self.signer("clients")
+        # A token yields both keys, so the rotation of either ends it. Release 0.3 knows only the members' part.
+        key = signer.key + (clients.key if clients.generation > 1 else b"")
+        secret = hmac.new(key, f"join until {end_s}".encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
         return Token(fingerprint(signer.certificate), end_s, secret)
 
     def check_token(self, text: str) -> None:

@@ -25,14 +25,14 @@ from pydantic import ValidationError
 
 from actd import Client, Member
 from actors.supervisor.data_dir import IDENTITY_FILE
-from actors.tls.expiry import AUTHORITIES_FILE, DAY_S
+from actors.tls.expiry import AUTHORITIES_FILE, DAY_S, ROTATING_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
 from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
 from protocol.urls import Address, parse_listen_url, parse_url
-from tools.pki.authorities import Authorities, Side
+from tools.pki.authorities import Authorities, Caller, Side
 
 CLIENT_PORT: Final = 2379
 RENEWAL_LIFE_LEFT: Final = 1 / 3
@@ -254,10 +254,16 @@ class NodeDirectory:
         except ValidationError:  # its text would contain keys
             raise ConfigError(f"{self.authorities_file}: is damaged; copy this file from another member") from None
 
-    def merge(self, authorities: Authorities) -> Authorities:
-        """Add authorities to those of this node, and use them. Return all of them."""
+    def merge(self, authorities: Authorities, sender: Caller | None = None) -> Authorities:
+        """Add authorities to those of this node, and use them. Return all of them.
+
+        Raises:
+            ConfigError: `sender` is no longer trusted.
+        """
         with self._locked():
             merged = self.authorities() if self.authorities_file.exists() else authorities
+            if sender is not None:
+                merged.check_caller(sender)
             merged.merge(authorities)
             write_if_changed(self.authorities_file, merged.model_dump_json(indent=2).encode(), 0o600)
         self.renew()
@@ -273,6 +279,10 @@ class NodeDirectory:
                 write_if_changed(self.ca(side), authorities.bundle(side))
                 hosts = sorted({address.host for address in map(parse_url, each) if not address.is_unix})
                 holders.append(_Holder(self.certificate(side), side, "actd node", hosts))
+            if authorities.is_rotating:
+                write_if_changed(self.pki / ROTATING_FILE, b"")
+            else:
+                (self.pki / ROTATING_FILE).unlink(missing_ok=True)
             for user in self._users():
                 write_if_changed(user.ca, authorities.bundle("clients"))
                 holders.append(_Holder(user.certificate, "clients", user.path.name, []))

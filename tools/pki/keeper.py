@@ -1,8 +1,9 @@
 """The keeper: the process of a node that renews its certificates, admits new machines, and takes part in rotations.
 
 It runs beside the supervisor, so it also works while the node has no data or no quorum, and no actor waits for it.
-Invariants: the authorities' keys are sent only for a valid token; a stranger gets at most one handshake per
-`ACCEPT_PAUSE_S`, and `STRANGER_BYTES_MAX` bytes are read within `STRANGER_S_MAX`.
+Invariants: the authorities' keys are sent only for a valid token, and only after the log has the caller; keepers never
+call each other; a certificate counts only if its authority is trusted when the request takes effect; a stranger gets at
+most one handshake per `ACCEPT_PAUSE_S`, and `STRANGER_BYTES_MAX` bytes are read within `STRANGER_S_MAX`.
 """
 
 import os
@@ -25,11 +26,13 @@ from actors.links.sockets import bind_tcp
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, run_in_child_process
 from actors.tls.contexts import common_name_of
 from actors.tls.expiry import DAY_S
+from actors.tls.peers import plain_host
+from actors.tls.trust import cas_of
 from actors.tls.x509 import issue_for_request
 from protocol.errors import ActdError, ConfigError, DiskFailed, StartRefused
 from protocol.urls import Address, parse_url
 from tools.pki import port
-from tools.pki.authorities import SIDES, Side
+from tools.pki.authorities import SIDES, Authorities, Caller, Side
 from tools.pki.directory import NodeDirectory, listen_address
 
 CONNECTIONS_MAX: Final = 64
@@ -152,37 +155,59 @@ class Keeper:
                 plain.settimeout(STRANGER_S_MAX)
                 with clients.wrap_socket(plain, server_side=True) as connection:
                     name = common_name_of(connection.getpeercert() or {})
-                    is_member = bool(name) and connection.context is not clients
-                    bytes_max = port.MESSAGE_BYTES_MAX if is_member else STRANGER_BYTES_MAX
+                    side: Side = "clients" if connection.context is clients else "members"
+                    certificate = connection.getpeercert(binary_form=True) or b""
+                    caller = Caller(plain_host(host), name, side, certificate, cas_of(connection.context))
+                    bytes_max = port.MESSAGE_BYTES_MAX if name and side == "members" else STRANGER_BYTES_MAX
                     request = port.REQUEST.validate_json(port.receive(connection, bytes_max, STRANGER_S_MAX))
-                    reply = self._reply(request, user="" if is_member else name, is_member=is_member)
+                    reply = self._reply(request, caller)
                     connection.settimeout(STRANGER_S_MAX)
                     port.send(connection, reply)
         finally:
             self._callers.remove(host)
 
-    def _reply(self, request: port.Request, *, user: str, is_member: bool) -> port.Reply:
+    def _reply(self, request: port.Request, caller: Caller) -> port.Reply:
         try:
             match request:
                 case port.Hello():
-                    return port.Reply(certificates=self._node.authorities().certificates())
+                    own = self._node.authorities()
+                    return port.Reply(certificates=own.certificates(), generations=own.generations, time_s=time.time())
                 case port.Join():
-                    return self._admit(request)
-                case port.Merge() if is_member:
-                    merged = self._node.merge(request.authorities)
-                    return port.Reply(certificates=[merged.signer(side).certificate for side in SIDES])
-                case port.Renew() if user:
-                    return self._renew_user(user, request)
+                    return self._admit(request, caller)
+                case port.Merge() if caller.name and caller.side == "members":
+                    return self._merge(request, caller)
+                case port.Renew() if caller.name and caller.side == "clients":
+                    return self._renew_user(request, caller)
             return port.Reply(refusal="this request needs another certificate")
         except actd.ActdError as error:
             return port.Reply(refusal=str(error), is_temporary=True)
         except (ActdError, OSError, ValueError) as error:
             return port.Reply(refusal=str(error))
 
-    def _admit(self, request: port.Join) -> port.Reply:
-        self._node.authorities().check_token(request.token)
+    def _merge(self, request: port.Merge, caller: Caller) -> port.Reply:
+        merged = self._node.merge(request.authorities, caller)
+        is_finished = not merged.is_rotating
+        self._log.warning("authorities_received", caller=caller.host, **merged.generations, is_finished=is_finished)
+        for peer_url in request.recipients:
+            self._log.warning("rotation_recipient", peer_url=peer_url, caller=caller.host)
+        return port.Reply(certificates=[merged.signer(side).certificate for side in SIDES])
+
+    def _authorities_for(self, token: str, caller: Caller) -> Authorities:
+        """Return the present authorities if the token is valid for them; otherwise log it, and raise `ConfigError`."""
+        authorities = self._node.authorities()
+        try:
+            authorities.check_token(token)
+        except ConfigError as error:
+            self._log.warning("join_token_refused", caller=caller.host, reason=str(error).partition(";")[0])
+            raise
+        return authorities
+
+    def _admit(self, request: port.Join, caller: Caller) -> port.Reply:
+        self._authorities_for(request.token, caller)
+        self._log.warning("join_token_used", caller=caller.host, peer_url=request.peer_url)
         with self._node.client(CALL_S_MAX) as client:
-            members = client.members()
+            # The quorum can depend on a member that has missed a rotation, and that returns with its data.
+            members = client.members(linearizable=request.peer_url is not None)
             if request.peer_url and not any(request.peer_url in member.peer_urls for member in members):
                 _check_reachable(parse_url(request.peer_url))
                 try:
@@ -193,13 +218,13 @@ class Keeper:
                 self._log.info("member_admitted", peer_url=request.peer_url)
                 members = client.members()
         self._node.remember(members)
-        # Read after the change: a rotation that these authorities lack finds the new member in the list.
-        authorities = self._node.authorities()
-        authorities.check_token(request.token)
+        authorities = self._authorities_for(request.token, caller)  # a rotation can have ended the token meanwhile
+        self._log.warning("authorities_sent", caller=caller.host, **authorities.generations)
         return port.Reply(authorities=authorities, members=list(members), shared_flags=self._node.shared_flags())
 
-    def _renew_user(self, user: str, request: port.Renew) -> port.Reply:
-        authorities = self._node.authorities()
+    def _renew_user(self, request: port.Renew, caller: Caller) -> port.Reply:
+        authorities, user = self._node.authorities(), caller.name
+        authorities.check_caller(caller)
         signer = authorities.signer("clients")
         if signer.predecessors_end_s is None:
             # Otherwise the thief of the previous key could get a certificate that outlasts `--grace 0s`.
@@ -209,7 +234,7 @@ class Keeper:
                 return port.Reply(refusal=f"the user {user} was deleted")
             members = client.members()
         certificate = issue_for_request(signer.pair, request.signing_request, user, authorities.lifetime_s / DAY_S)
-        self._log.info("certificate_issued", user=user, until=f"{certificate.not_valid_after_utc}")
+        self._log.info("certificate_issued", user=user, caller=caller.host, until=f"{certificate.not_valid_after_utc}")
         files = [authorities.bundle("clients"), authorities.chain("clients", certificate)]
         return port.Reply(certificates=files, members=list(members))
 

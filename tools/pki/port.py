@@ -16,7 +16,7 @@ from actd import Member
 from actors.tls.contexts import reason_of
 from protocol.errors import ConfigError
 from protocol.urls import Address, parse_url
-from tools.pki.authorities import Authorities
+from tools.pki.authorities import Authorities, Side
 
 MEMBERS_NAME: Final = "members.actd.invalid"
 ABOVE_PEER_PORT: Final = 3
@@ -27,7 +27,7 @@ EXCHANGE_S_MAX: Final = 30.0
 
 
 class Hello(BaseModel):
-    """Anybody asks for the certificates of the members' authorities."""
+    """Anybody asks for the certificates of the members' authorities, the generations, and the time."""
 
     kind: Literal["hello"] = "hello"
 
@@ -42,10 +42,12 @@ class Join(BaseModel):
 
 
 class Merge(BaseModel):
-    """A member passes on its authorities."""
+    """`actd rotate` passes on the authorities of its member."""
 
     kind: Literal["merge"] = "merge"
     authorities: Authorities
+    recipients: list[str] = []
+    """For the log: the peer URLs of all members that get new keys."""
 
 
 class Renew(BaseModel):
@@ -69,6 +71,10 @@ class Reply(BaseModel):
     authorities: Authorities | None = None
     members: list[Member] = []
     shared_flags: dict[str, str] = {}
+    generations: dict[Side, int] = {}
+    """To `Hello`: of both signers. Release 0.3 sends neither this nor the time."""
+    time_s: float | None = None
+    """To `Hello`: the keeper's Unix time."""
 
 
 def keeper_address(url: str, above: int = ABOVE_PEER_PORT) -> Address:

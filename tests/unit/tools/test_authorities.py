@@ -100,6 +100,14 @@ def test_concurrent_rotations_merge_to_the_same_authorities_in_any_order() -> No
     assert len(results) == 1
 
 
+def test_merge_keeps_the_key_of_a_known_authority() -> None:
+    authorities = rotated(Authorities.make(HOUR_S), "members")
+    forged, key = authorities.model_copy(deep=True), authorities.signer("members").key
+    forged.signer("members").key, forged.signer("members").predecessors_end_s = Authority.make("members").key, -1
+    authorities.merge(forged)
+    assert (authorities.signer("members").key, authorities.signer("members").predecessors_end_s) == (key, -1)
+
+
 def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -> None:
     authorities, now = Authorities.make(HOUR_S), int(time.time())
     valid, expired = authorities.token(now + HOUR_S), authorities.token(now - 1)
@@ -108,6 +116,7 @@ def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -
         (authorities, expired.text, "has expired"),
         (authorities, expired._replace(end_s=valid.end_s).text, "is wrong"),
         (rotated(authorities, "members"), valid.text, "older than a rotation"),
+        (rotated(authorities, "clients"), valid.text, "older than a rotation"),
         (authorities, valid.text[:-1], "not a whole token"),
     ):
         with pytest.raises(ConfigError, match=reason):

@@ -144,6 +144,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_tls_certificate_renewal_overdue": Description(
         _G, "Whether a certificate that renews itself is in the last sixth of its life: 1 is yes."
     ),
+    "actd_tls_rotation_unfinished": Description(
+        _G, "Whether `actd rotate` has begun and not finished at this member: 1 is yes.", from_start=False
+    ),
     "actd_tls_crl_next_update_timestamp_seconds": Description(
         _G, "Unix time at which a revocation list is past its date, by listener.", from_start=False
     ),

@@ -1,0 +1,168 @@
+"""Keepers in threads, without their nodes: whom they trust, what they log, and the rounds of a rotation."""
+
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import typer
+from structlog.testing import capture_logs
+
+from actd import Member
+from actors.tls.expiry import ROTATING_FILE
+from actors.tls.x509 import make_key, signing_request
+from protocol.errors import ConfigError
+from tools import rotate
+from tools.pki import keeper, port
+from tools.pki.authorities import SIDES, Authorities, Authority, Side
+from tools.pki.directory import NodeDirectory, new_member
+
+WAIT_S = 60
+HOUR_S = 3600
+AT_ONCE: dict[Side, float] = dict.fromkeys(SIDES, 0)
+
+
+@contextmanager
+def kept_node(path: Path, authorities: Authorities) -> Iterator[NodeDirectory]:
+    """A node's directory, whose keeper answers."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        node, own = NodeDirectory(path), new_member("127.0.0.1", listener.getsockname()[1] - port.ABOVE_CLIENT_PORT)
+        node.create(own, [own], authorities.model_copy(deep=True))
+        serving = keeper.Keeper(path)
+
+        def serve() -> None:
+            with suppress(OSError):
+                while True:
+                    connection, (host, _) = listener.accept()
+                    serving._callers.append(host)
+                    threading.Thread(target=serving._serve, args=(connection, host), daemon=True).start()
+
+        accepting = threading.Thread(target=serve, daemon=True)
+        accepting.start()
+        yield node
+        listener.shutdown(socket.SHUT_RDWR)
+        accepting.join()
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[list[NodeDirectory]]:
+    authorities = Authorities.make(HOUR_S)
+    with ExitStack() as stack:
+        yield [stack.enter_context(kept_node(tmp_path / name, authorities)) for name in "ab"]
+
+
+def rotation_at(node: NodeDirectory, nodes: list[NodeDirectory]) -> rotate.Rotation:
+    return rotate.Rotation(node, [each.member() for each in nodes], SIDES)
+
+
+def files_of(nodes: list[NodeDirectory]) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for node in nodes for path in node.path.rglob("*") if path.is_file()}
+
+
+def test_rotation_is_unfinished_between_its_steps_and_each_keeper_logs_each_recipient(
+    nodes: list[NodeDirectory],
+) -> None:
+    rotation, before = rotation_at(nodes[1], nodes), files_of(nodes)
+    rotation.check()
+    assert files_of(nodes) == before
+    with capture_logs() as logs:
+        rotation.begin()
+    urls = [node.member().peer_urls[0] for node in reversed(nodes)]
+    assert [each["peer_url"] for each in logs if each["event"] == "rotation_recipient"] == urls * 2
+    assert [(node.pki / ROTATING_FILE).exists() for node in nodes] == [True, True]
+    rotation.finish(AT_ONCE)
+    assert [(node.pki / ROTATING_FILE).exists() for node in nodes] == [False, False]
+    assert nodes[0].authorities() == nodes[1].authorities()
+
+
+@pytest.mark.parametrize(("ahead_s", "text"), [(2 * HOUR_S, "behind"), (-300, "ahead of")])
+def test_first_round_refuses_a_wrong_clock(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch, ahead_s: int, text: str
+) -> None:
+    monkeypatch.setattr(rotate, "time", SimpleNamespace(time=lambda: time.time() + ahead_s))
+    with pytest.raises(ConfigError, match=f"{text} this one"):
+        rotation_at(nodes[0], nodes).check()
+
+
+def test_rotation_supersedes_an_interrupted_one_that_its_member_has_missed(nodes: list[NodeDirectory]) -> None:
+    for _ in range(2):
+        rotation_at(nodes[0], nodes[:1]).begin()
+    rotation = rotation_at(nodes[1], nodes)
+    rotation.check()
+    rotation.begin()
+    rotation.finish(AT_ONCE)
+    assert [node.ca("members").read_bytes() for node in nodes] == [rotation._authorities.bundle("members")] * 2
+
+
+def test_authority_that_a_thief_plants_between_the_steps_fails_the_rotation(nodes: list[NodeDirectory]) -> None:
+    stolen, rotation = nodes[0].authorities(), rotation_at(nodes[0], nodes)
+    rotation.begin()
+    for _ in range(2):
+        stolen.sides["clients"].append(Authority.make("clients", stolen.signer("clients")))
+    nodes[1].merge(stolen)
+    with pytest.raises(ConfigError, match="somebody else has begun a rotation"):
+        rotation.finish(AT_ONCE)
+
+
+@pytest.mark.parametrize("side", SIDES)
+def test_request_is_refused_if_its_authority_has_ended_since_the_handshake(
+    nodes: list[NodeDirectory], side: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "STRANGER_S_MAX", WAIT_S)
+    node, planted = nodes[0], Authorities.make(HOUR_S)
+    planted.signer("members").generation = 9
+    request, certificate, name = {
+        "members": (port.Merge(authorities=planted), node.certificate("members"), port.MEMBERS_NAME),
+        "clients": (port.Renew(signing_request=signing_request(make_key())), node.root.certificate, "node"),
+    }[side]
+    address = port.keeper_address(node.member().peer_urls[0])
+    context = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", certificate)
+    plain = socket.create_connection((address.host, address.port), WAIT_S)
+    with context.wrap_socket(plain, server_hostname=name) as connection:
+        rotation = rotation_at(node, nodes)
+        rotation.begin()
+        rotation.finish(AT_ONCE)
+        port.send(connection, request)
+        assert b"was replaced" in port.receive(connection, port.MESSAGE_BYTES_MAX, WAIT_S)
+    assert node.authorities().generations == {"clients": 2, "members": 2}
+
+
+def test_wrong_token_is_logged_with_its_caller_and_without_its_text(nodes: list[NodeDirectory]) -> None:
+    expired = nodes[0].authorities().token(1)
+    address = port.keeper_address(nodes[0].member().peer_urls[0])
+    with capture_logs() as logs:
+        for text in (expired.text, expired._replace(end_s=2).text, "nonsense"):
+            with pytest.raises(ConfigError):
+                port.ask(address, port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b""), port.Join(token=text, peer_url=None))
+    assert [(each["event"], each["caller"]) for each in logs] == [("join_token_refused", "127.0.0.1")] * 3
+    assert expired.secret not in str(logs)
+
+
+MEMBERS = [
+    Member(id=1, name="a", peer_urls=("https://a:2380",)),
+    Member(id=2, name="b", peer_urls=("https://b:12380",)),
+    Member(id=3, name="\x1b[2Ka", peer_urls=("https://thief:2380", "https://a:2380"), is_learner=True),
+]
+
+
+def test_named_recipients_can_lack_only_learners(capsys: pytest.CaptureFixture[str]) -> None:
+    assert rotate.choose_recipients(MEMBERS, "a, b:12380") == MEMBERS[:2]
+    assert capsys.readouterr().out.splitlines()[-1].split() == ["thief", "3", "learner", r"\x1b[2Ka"]
+    for named, reason in (("a,thief", "lacks the voter at b:12380"), ("a,b", "no member has the address 'b'")):
+        with pytest.raises(ConfigError, match=reason):
+            rotate.choose_recipients(MEMBERS, named)
+
+
+def test_list_is_confirmed_only_at_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    for is_terminal, answer in ((False, True), (True, False), (True, True)):
+        monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda is_terminal=is_terminal: is_terminal))
+        monkeypatch.setattr(typer, "confirm", lambda _question, answer=answer: answer)
+        recipients = None
+        with suppress(typer.Exit):
+            recipients = rotate.choose_recipients(MEMBERS, "")
+        assert recipients == (MEMBERS if is_terminal and answer else None)
