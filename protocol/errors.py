@@ -89,6 +89,7 @@ class ErrorCode(IntEnum):
     MEMBER_BAD_URLS = 56
     TIMEOUT_LEADER_TRANSFER = 57
     CLUSTER_VERSION_TOO_OLD = 58
+    REPAIR_NOT_HELD = 59
     ROOT_USER_NOT_EXIST = 60
     ROOT_ROLE_NOT_EXIST = 61
     USER_ALREADY_EXISTS = 62
@@ -197,6 +198,9 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
     ),
     ErrorCode.CLUSTER_VERSION_TOO_OLD: WireError(
         _G.FAILED_PRECONDITION, "actd: the request needs a newer cluster version, see actdctl status"
+    ),
+    ErrorCode.REPAIR_NOT_HELD: WireError(
+        _G.FAILED_PRECONDITION, "actd: no repair of this member waits for a person, see actdctl doctor"
     ),
     ErrorCode.UNIMPLEMENTED: WireError(_G.UNIMPLEMENTED, "unknown method"),
     ErrorCode.RANGE_STREAM_SORTED: WireError(_G.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),

@@ -47,7 +47,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
             "configuration/3"
         ),
     },
-    V0_4: {},
+    V0_4: {"change": "ALLOW_REPAIR"},
 }
 """The names of what each version has added, by category. The first also has those of all versions before it."""
 OLDEST: Final = min(ADDED)

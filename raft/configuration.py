@@ -24,6 +24,7 @@ from protocol.versions import NEWEST, Version, cluster_version_of, require_reada
 CONFIGURATION_FORMAT_VERSION = 3
 FIELDS_ENCODED_MIN = 7
 RECORD_FIELDS_ENCODED_MIN = 5
+RETURNING_FIELDS_ENCODED_MIN = 6
 REMOVED_REMEMBERED_MAX = 1000
 """Number of removed members that are kept. Their ids depend on the time of creation, so old ones are not issued again.
 """
@@ -36,6 +37,9 @@ class MemberRecord(NamedTuple):
 
     `store` is 0 until the member's data directory is known. `auto_promote`: the member was added as a voter, and is a
     learner only until it has caught up. `spare`: the learner takes the place of a dead voter.
+
+    From cluster version 0.4 (`actors.raft.lost_disks`): `has_lost_disk`: the machine was repaired from an empty
+    directory within the last hour. `is_held`: its repair waits for a person. `is_allowed`: a person has agreed to it.
     """
 
     name: str
@@ -44,6 +48,9 @@ class MemberRecord(NamedTuple):
     store: StoreId
     auto_promote: bool = False
     spare: bool = False
+    has_lost_disk: bool = False
+    is_held: bool = False
+    is_allowed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +98,9 @@ class Configuration:
         values["members"] = [
             (member, *_trimmed(self.members[member], RECORD_FIELDS_ENCODED_MIN)) for member in sorted(self.members)
         ]
-        values["returning"] = [(member, *record) for member, record in self.returning.items()]
+        values["returning"] = [
+            (member, *_trimmed(record, RETURNING_FIELDS_ENCODED_MIN)) for member, record in self.returning.items()
+        ]
         parts = _trimmed(list(values.values()), FIELDS_ENCODED_MIN)
         packed: bytes = msgpack.packb((CONFIGURATION_FORMAT_VERSION, version, is_held, *parts))
         return packed

@@ -122,6 +122,8 @@ def propose_change(state: MemberState, change: MemberChange) -> ErrorCode:
         table[member] = table[member]._replace(peer_urls=change.peer_urls)
     elif change.kind in (ChangeKind.MARK_SPARE, ChangeKind.UNMARK_SPARE):
         table[member] = table[member]._replace(spare=change.kind == ChangeKind.MARK_SPARE)
+    elif change.kind == ChangeKind.ALLOW_REPAIR:
+        table[member] = table[member]._replace(is_allowed=True)
     else:
         table[member] = table[member]._replace(name=change.name, client_urls=change.client_urls)
     if change.kind == ChangeKind.PUBLISH and table == configuration.members:
@@ -150,7 +152,9 @@ def swap(state: MemberState, voter: MemberId, spare: MemberId) -> ErrorCode:
     return change_members(state, voters, tuple([member for member in table if member not in voters]), table)
 
 
-def replace_member(state: MemberState, old: MemberId, new: MemberId, store: StoreId) -> None:
+def replace_member(
+    state: MemberState, old: MemberId, new: MemberId, store: StoreId, *, has_lost_disk: bool = False
+) -> None:
     """Propose that the learner `new`, with the data directory `store`, takes the place of `old`.
 
     `old` is a member or a returning one. If it was a voter, `new` becomes one when it has caught up.
@@ -158,7 +162,13 @@ def replace_member(state: MemberState, old: MemberId, new: MemberId, store: Stor
     configuration = state.configuration
     table = dict(configuration.members)
     record = table.pop(old) if old in table else configuration.returning[old]
-    table[new] = record._replace(store=store, auto_promote=record.auto_promote or configuration.is_voter(old))
+    table[new] = record._replace(
+        store=store,
+        auto_promote=record.auto_promote or configuration.is_voter(old),
+        has_lost_disk=has_lost_disk or record.has_lost_disk,
+        is_held=False,
+        is_allowed=False,
+    )
     voters = tuple([member for member in configuration.voters if member != old])
     learners = tuple([member for member in table if member not in voters])
     code = change_members(state, voters, learners, table, lost=(old,) if old in configuration.members else ())
@@ -242,8 +252,12 @@ def should_bind_store(state: MemberState, member: MemberId) -> bool:
 def bind_store(state: MemberState, member: MemberId, store: StoreId) -> None:
     """Log the data directory that `member` uses; packets from other directories are refused from then on."""
     assert should_bind_store(state, member), f"the store of {member:x} cannot be bound now"
-    record = state.configuration.members[member]
-    _propose(state, state.configuration.with_member(member, record._replace(store=store)))
+    update_member(state, member, state.configuration.members[member]._replace(store=store))
+
+
+def update_member(state: MemberState, member: MemberId, record: MemberRecord) -> None:
+    """Propose `record` for `member`, whose role stays. The caller has checked `can_change`."""
+    _propose(state, state.configuration.with_member(member, record))
 
 
 def begin_generation(state: MemberState, generation: int) -> None:
@@ -284,7 +298,8 @@ def _started(configuration: Configuration, members: list[MemberId]) -> int:
     return sum(bool(configuration.members[member].name) for member in members)
 
 
-def _is_active(state: MemberState, member: MemberId) -> bool:
+def is_active(state: MemberState, member: MemberId) -> bool:
+    """Whether `member` is this one, or has answered this leader within the election timeout."""
     if member == state.member:
         return True
     progress = state.leading.progress.get(member) if state.leading is not None else None
@@ -293,7 +308,7 @@ def _is_active(state: MemberState, member: MemberId) -> bool:
 
 def _connected(state: MemberState, members: list[MemberId]) -> int:
     """Return how many of `members` are active, including this leader."""
-    return sum(_is_active(state, member) for member in members)
+    return sum(is_active(state, member) for member in members)
 
 
 def _add(state: MemberState, change: MemberChange) -> ErrorCode:
@@ -339,7 +354,7 @@ def _remove(state: MemberState, change: MemberChange) -> ErrorCode:
         if known and state.leading is not None and not quorum_is_active(state, state.leading):
             return ErrorCode.UNHEALTHY
         # Otherwise the removal of an inactive member is safe: the current quorum does not include it.
-        if known and _is_active(state, change.member) and _connected(state, voters) - 1 < majority(len(remaining)):
+        if known and is_active(state, change.member) and _connected(state, voters) - 1 < majority(len(remaining)):
             return ErrorCode.UNHEALTHY
     if not known:
         return ErrorCode.MEMBER_NOT_FOUND
@@ -381,6 +396,13 @@ def _mark_spare(state: MemberState, change: MemberChange) -> ErrorCode:
     return ErrorCode.MEMBER_NOT_LEARNER if _votes(state.configuration, change.member) else ErrorCode.OK
 
 
+def _allow_repair(state: MemberState, change: MemberChange) -> ErrorCode:
+    record = state.configuration.members.get(change.member)
+    if record is None:
+        return ErrorCode.MEMBER_NOT_FOUND
+    return ErrorCode.OK if record.is_held else ErrorCode.REPAIR_NOT_HELD
+
+
 _RULES = {
     ChangeKind.ADD: _add,
     ChangeKind.REMOVE: _remove,
@@ -391,6 +413,7 @@ _RULES = {
     ChangeKind.RESUME_VERSION: _is_member,
     ChangeKind.MARK_SPARE: _mark_spare,
     ChangeKind.UNMARK_SPARE: _is_member,
+    ChangeKind.ALLOW_REPAIR: _allow_repair,
 }
 
 

@@ -5,7 +5,7 @@ from typing import Final, Self
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 REPAIR_WINDOW_S: Final = 3600
-"""The time in which `max_repairs` counts."""
+"""The time in which `max_repairs` counts, and in which a second lost disk waits for a person."""
 
 
 class RaftConfig(BaseModel):
@@ -47,6 +47,9 @@ class RaftConfig(BaseModel):
     )
     max_repairs: int = Field(
         3, ge=0, le=100, description="how often in an hour a damaged member repairs itself before it stops; 0: never"
+    )
+    disposable_disks: bool = Field(
+        False, description="disks are replaced on purpose, so a second lost disk within an hour waits for nobody"
     )
     learners_serve_clients: bool = Field(
         False, description="a learner serves clients as a follower does, also watches and linearizable reads"

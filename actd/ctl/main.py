@@ -34,6 +34,7 @@ COMMANDS: Final = {
     "du": "usage:du",
     "upgrade": "upgrade:app",
     "spare": "spare:app",
+    "repair": "repair:app",
 }
 """The function or the `typer.Typer` of each command, in a module of this package. Only the one that runs is loaded."""
 

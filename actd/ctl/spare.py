@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from actd import Client, Member
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.output import print_line
@@ -14,14 +15,20 @@ app = typer.Typer(help="Choose the learners that replace dead voters.", no_args_
 Learner = Annotated[str, typer.Argument(metavar="MEMBER", help="name or id of a learner")]
 
 
+def find_member(client: Client, name: str) -> Member:
+    """Return the member with this name or hexadecimal id. Raise `Failure` unless there is exactly one."""
+    found = [member for member in client.members() if name and name in (member.name, f"{member.id:x}")]
+    if len(found) != 1:
+        raise Failure(f"{len(found)} members are called {name!r}: give an id from `actdctl status`", Exit.USAGE)
+    return found[0]
+
+
 def _request(connection: Connection, name: str, *, is_spare: bool) -> None:
     with connection.client() as client:
-        found = [member for member in client.members() if name and name in (member.name, f"{member.id:x}")]
-        if len(found) != 1:
-            raise Failure(f"{len(found)} members are called {name!r}: give an id from `actdctl status`", Exit.USAGE)
-        if is_spare and not found[0].is_learner:
+        member = find_member(client, name)
+        if is_spare and not member.is_learner:
             raise Failure(f"{name} is a voter: only a member that was added as a learner can be a spare", Exit.REFUSED)
-        with client.documents(MARK_SPARE, Spare(member=MemberId(found[0].id), is_spare=is_spare)) as responses:
+        with client.documents(MARK_SPARE, Spare(member=MemberId(member.id), is_spare=is_spare)) as responses:
             next(responses)
 
 

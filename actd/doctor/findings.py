@@ -1,7 +1,7 @@
 """The rules by which readings become findings. docs/doctor.md lists them with their thresholds.
 
 Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause. Only a gap
-in the backup is named for a day.
+in the backup is named for a day, and a lost disk for an hour.
 """
 
 import shlex
@@ -62,6 +62,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         return [Finding("unreachable", "bad", "No member answers", "; ".join(reasons), remedy)]
     earlier = {finding.title for finding in _passing(before)} if before is not now else set()
     found = [*_absent(now), *_awaited(now), *(finding for finding in _passing(now) if finding.title in earlier)]
+    found += _lost_disks(now)
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
@@ -115,8 +116,11 @@ def _absent(reading: Reading) -> Iterator[Finding]:
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
         remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
         yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, ("actd recover",))
+    held = {labels["member"] for labels in reading.info("actd_repair_held_info")}
     for each in absent:
-        if repair := waiting.get(each.id):
+        if each.id in held:
+            yield _held(each, reading)
+        elif repair := waiting.get(each.id):
             evidence = f"Cause: {repair['cause']}. It waits for {repair['waits_for']}."
             yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, "It goes on by itself.")
         elif each in down:
@@ -131,6 +135,29 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             evidence = f"{_sentence(each.error)} The other members hear it."
             remedy = "Check its firewall and its --advertise-client-urls. Nothing else is known of it from here."
             yield Finding("unreachable", "warn", f"{each.name} does not answer clients", evidence, remedy)
+
+
+def _held(member: MemberReading, reading: Reading) -> Finding:
+    evidence = (
+        "It has started with an empty directory within an hour after another member did, so their volumes are probably "
+        f"not mounted. {tolerance_text(reading)}"
+    )
+    remedy = (
+        "Stop no other member. Mount its volume, and restart it. If you replace disks on purpose, start all members "
+        "with --disposable-disks. Only if its data is really gone:"
+    )
+    steps = (f"actdctl repair allow {member.id}",)
+    return Finding("repair_held", "bad", f"The repair of {member.name} waits for you", evidence, remedy, steps)
+
+
+def _lost_disks(reading: Reading) -> Iterator[Finding]:
+    for each in reading.info("actd_repair_lost_disk_info"):
+        evidence = "It has started with an empty directory, and gets the data from the others."
+        remedy = (
+            "If you have not replaced its disk, check that its volume is mounted. For an hour, the next member with an "
+            "empty directory waits for you; then this finding ends."
+        )
+        yield Finding("lost_disk", "warn", f"{each['name']} has lost its disk", evidence, remedy)
 
 
 def _awaited(reading: Reading) -> Iterator[Finding]:

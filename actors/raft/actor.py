@@ -19,6 +19,7 @@ from actors.raft import metrics
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import LostData
+from actors.raft.lost_disks import LostDisks
 from actors.raft.members import MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
 from actors.raft.probes import PeerProbes
@@ -179,6 +180,7 @@ class RaftActor(ActorEffects):
         self.probes = PeerProbes(self)
         self.lost_data = LostData(self)
         self.repairs = Repairs(self)
+        self.lost_disks = LostDisks()
         self.admission = PeerAdmission(self, self.addresses, self.removal, self.lost_data)
         self.recovery = Recovery(self, self.addresses)
         self._trace = RaftTrace(identity)
@@ -280,6 +282,7 @@ class RaftActor(ActorEffects):
         self.snapshots.wake(now)
         if now >= self.probes.due:
             self.probes.wake(core, now)
+            self.lost_disks.wake(core, now)
         if self._stopping_until is not None and now >= self._stopping_until:
             self.halt(Halt("stopped"))
         return self._take_effects()

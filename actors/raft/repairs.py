@@ -1,7 +1,7 @@
 """The cluster's side of a repair: its answers to a damaged node, and the metrics that tell the story.
 
 A damaged node asks again and again (`actors.supervisor.repair`), and each answer follows from the log as it is now. So
-nothing here must survive a restart or an election.
+nothing here must survive a restart or an election. `actors.raft.lost_disks` says when a repair waits for a person.
 
 Anyone can send a request, but answers go to the member's address. The leader acts only on a request with the ticket of
 an earlier answer, which shows that the node, and so no running member, is at this address. A member that
@@ -15,6 +15,7 @@ import hashlib
 from typing import Final, NamedTuple
 
 from actors.raft.effects import ActorEffects
+from actors.raft.lost_disks import disk_verdict
 from actors.raft.peers import is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
@@ -26,7 +27,7 @@ from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.urls import parse_peer_urls
 from protocol.versions import too_old_reason
 from raft import membership
-from raft.configuration import Configuration
+from raft.configuration import Configuration, MemberRecord
 from raft.core import Raft
 from raft.recovery import moved_urls
 from raft.settings import REPAIR_WINDOW_S
@@ -98,6 +99,9 @@ class Repairs:
         waits_for = _obstacle(core, member) if has_ticket else "the leader's check of its address"
         if waits_for:
             return "wait", waits_for
+        disk = disk_verdict(committed, member, request.damage, is_disposable=core.config.disposable_disks)
+        if disk == "hold":
+            return "wait", self._hold(core, member)
         count = sum(urls == record.peer_urls for _, urls in self._replaced)
         if count >= core.config.max_repairs:
             return "refused", f"the leader has replaced this member {count} times within an hour, which is its limit"
@@ -112,8 +116,19 @@ class Repairs:
             return "wait", ""  # a late copy of a request that was granted long ago
         self._replaced.append((core.now, record.peer_urls))
         self._actor.log("member_replaced", {"member": f"{member:x}", "by": f"{new:x}", "cause": request.damage})
-        membership.replace_member(core, member, new, request.store)
+        membership.replace_member(core, member, new, request.store, has_lost_disk=disk == "count")
         return "wait", "the change of members"
+
+    def _hold(self, core: Raft, member: MemberId) -> str:
+        """Note in the member table that a repair waits for a person, and return the text that says so."""
+        record = core.configuration.members[member]
+        if not record.is_held:
+            self._actor.log("repair_held", {"member": f"{member:x}"})
+            membership.update_member(core, member, record._replace(is_held=True))
+        return (
+            "a person, because another member has just lost its disk too. If a volume is not mounted, mount it and "
+            f"restart this member. If its data is really gone, run `actdctl repair allow {member:x}`"
+        )
 
     def measure(self, core: Raft) -> None:
         """Update the gauges of waiting and awaited nodes, and of this node's last repair; log the end of that."""
@@ -125,12 +140,18 @@ class Repairs:
             if waiting.waits_for:
                 labels = _labels(member=f"{member:x}", cause=waiting.damage, waits_for=waiting.waits_for)
                 gauges[f"actd_repair_waiting_info{labels}"] = 1
-        for member, record in membership.committed_configuration(core).awaited().items():
-            gauges[f"actd_repair_awaited_info{_labels(member=f'{member:x}', name=record.name or f'{member:x}')}"] = 1
+        committed = membership.committed_configuration(core)
+        for member, record in committed.awaited().items():
+            gauges[f"actd_repair_awaited_info{_member_labels(member, record)}"] = 1
+        for member, record in committed.members.items():
+            if record.has_lost_disk:
+                gauges[f"actd_repair_lost_disk_info{_member_labels(member, record)}"] = 1
+            if record.is_held and not record.is_allowed:
+                gauges[f"actd_repair_held_info{_member_labels(member, record)}"] = 1
         story = self._actor.identity.repair
         if story is None:
             return
-        own = membership.committed_configuration(core).members.get(core.member)
+        own = committed.members.get(core.member)
         is_catching_up = core.lacks_store or own is None or own.auto_promote or own.store == NO_STORE
         if self._is_catching_up and not is_catching_up:
             self._actor.log("repair_finished", {"member": f"{core.member:x}", "kept": story.kept})
@@ -166,6 +187,10 @@ def _obstacle(core: Raft, member: MemberId) -> str:
             if record.auto_promote and record.store != NO_STORE:
                 return f"member {other:x}, which is catching up"
     return ""
+
+
+def _member_labels(member: MemberId, record: MemberRecord) -> str:
+    return _labels(member=f"{member:x}", name=record.name or f"{member:x}")
 
 
 def _labels(**labels: str) -> str:

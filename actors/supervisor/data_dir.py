@@ -314,7 +314,9 @@ class DataDirectory:
             raise refusal
         if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
             log = (self.path / WAL_DIR).resolve()
-            raise Damaged(Damage.LOG, f"{log} is missing, so this member has lost its votes and entries")
+            # A log on a volume of its own can be missing because that is not mounted, as a whole directory can.
+            damage = Damage.EMPTY if (self.path / WAL_DIR).is_symlink() else Damage.LOG
+            raise Damaged(damage, f"{log} is missing, so this member has lost its votes and entries")
 
     def _check_version(self) -> None:
         """Refuse a log of a cluster version that this build does not support, while no byte has changed.

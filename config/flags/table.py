@@ -422,6 +422,14 @@ CLUSTER_FLAGS: Final = (
         is_actd_only=True,
     ),
     Flag(
+        "disposable-disks",
+        Kind.BOOLEAN,
+        "false",
+        _S,
+        "disks are replaced on purpose, so a second lost disk within an hour waits for nobody",
+        is_actd_only=True,
+    ),
+    Flag(
         "learners-serve-clients",
         Kind.BOOLEAN,
         "false",

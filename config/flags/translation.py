@@ -322,6 +322,7 @@ def raft_table(settings: Settings) -> dict[str, int | bool]:
     return {
         **table,
         "strict_reconfig_check": settings.boolean("strict-reconfig-check"),
+        "disposable_disks": settings.boolean("disposable-disks"),
         "learners_serve_clients": settings.boolean("learners-serve-clients"),
     }
 

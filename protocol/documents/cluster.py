@@ -19,6 +19,12 @@ class Spare(Document):
     is_spare: bool
 
 
+class HeldRepair(Document):
+    """Let the repair of a member go on that waits for a person."""
+
+    member: MemberId
+
+
 class Changed(Document):
     """The change is committed, and `cluster_version` is at least as new as it."""
 
@@ -27,3 +33,4 @@ class Changed(Document):
 
 HOLD_VERSION: Final = Rpc(176, "actd.Cluster", "HoldVersion", Changed)
 MARK_SPARE: Final = Rpc(177, "actd.Cluster", "MarkSpare", Changed)
+ALLOW_REPAIR: Final = Rpc(185, "actd.Cluster", "AllowRepair", Changed)

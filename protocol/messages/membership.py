@@ -21,6 +21,8 @@ class ChangeKind(IntEnum):
     MARK_SPARE = 22
     """Lets a learner take the place of a dead voter (`raft.spares`), until `UNMARK_SPARE`."""
     UNMARK_SPARE = 23
+    ALLOW_REPAIR = 24
+    """Lets the repair of a member go on that waits for a person (`actors.raft.lost_disks`)."""
 
 
 class MemberChange(NamedTuple):

@@ -180,10 +180,9 @@ def test_older_copy_is_replaced_also_if_its_identity_was_replaced_since(members:
 
 
 @pytest.mark.long
-@pytest.mark.long
 def test_older_copy_that_knows_no_current_id_is_replaced(tmp_path: Path) -> None:
     """It can ask nobody, and accepts no packet for its successor."""
-    with cluster(tmp_path) as members:
+    with cluster(tmp_path, "--disposable-disks") as members:
         member = members[0]
         write(member, 3)
         member.kill()

@@ -130,7 +130,7 @@ def test_member_that_has_not_caught_up_lets_no_empty_majority_start() -> None:
 
 
 def test_older_copy_that_knows_no_current_id_is_replaced() -> None:
-    world = started()
+    world = started(disposable_disks=True)
     node = world.nodes[0]
     restore = copy_directory(node)
     for each in world.nodes:

@@ -66,7 +66,8 @@ MOVE_LEADER: Final = Method(
 )
 HOLD_VERSION: Final = stream_method(documents.HOLD_VERSION)
 MARK_SPARE: Final = stream_method(documents.MARK_SPARE)
-METHODS: Final = (LIST, ADD, REMOVE, UPDATE, PROMOTE, MOVE_LEADER, HOLD_VERSION, MARK_SPARE)
+ALLOW_REPAIR: Final = stream_method(documents.ALLOW_REPAIR)
+METHODS: Final = (LIST, ADD, REMOVE, UPDATE, PROMOTE, MOVE_LEADER, HOLD_VERSION, MARK_SPARE, ALLOW_REPAIR)
 _OWN_CHANGE: Final = internal("Cluster.Change", None, _ROOT, AtLearner.ALWAYS)
 """The call behind the streams of `actd.Cluster`; its body is `_KIND_AND_MEMBER`."""
 _KIND_AND_MEMBER: Final = Struct(">BQ")
@@ -103,6 +104,7 @@ class ClusterService:
         core.serve_steps(_OWN_CHANGE, self._own_change)
         core.streams.serve(HOLD_VERSION, with_request(documents.Hold, self._hold))
         core.streams.serve(MARK_SPARE, with_request(documents.Spare, self._mark_spare))
+        core.streams.serve(ALLOW_REPAIR, with_request(documents.HeldRepair, self._allow_repair))
         core.handlers.add(
             MembersAnswered, lambda answer: self._on_answer(answer.batch_number, answer.code, answer.members)
         )
@@ -166,6 +168,9 @@ class ClusterService:
     def _mark_spare(self, stream: Stream, request: documents.Spare) -> ServerStream:
         kind = ChangeKind.MARK_SPARE if request.is_spare else ChangeKind.UNMARK_SPARE
         return self._request_own_change(stream, kind, request.member)
+
+    def _allow_repair(self, stream: Stream, request: documents.HeldRepair) -> ServerStream:
+        return self._request_own_change(stream, ChangeKind.ALLOW_REPAIR, request.member)
 
     def _request_own_change(self, stream: Stream, kind: ChangeKind, member: MemberId) -> ServerStream:
         def answer(code: int, _body: bytes) -> None:

@@ -54,6 +54,7 @@ def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | N
     story, founders = rng.choice(STORIES), rng.choice(FOUNDERS)
     config = options.config or draw_config(seed, options.nodes or founders, options.extreme_settings)
     settings = {"max_repairs": 100, "snapshot_count": rng.choice((2, 2, config.raft.snapshot_count))}
+    settings["disposable_disks"] = True
     config = config.model_copy(update={"raft": config.raft.model_copy(update=settings)})
     # With all of its faults a cluster seldom has a leader for long enough, and repairs would begin only after them.
     spared = rng.sample(FAULT_KINDS, rng.choice((0, len(FAULT_KINDS) // 2, len(FAULT_KINDS) * 3 // 4)))

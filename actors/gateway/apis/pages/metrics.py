@@ -129,6 +129,12 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_repair_awaited_info": Description(
         _G, "1 for each member that `actd recover` has removed, until it returns or is given up.", from_start=False
     ),
+    "actd_repair_lost_disk_info": Description(
+        _G, "1 for each voter that was repaired from an empty directory within the last hour.", from_start=False
+    ),
+    "actd_repair_held_info": Description(
+        _G, "1 for each member whose repair waits for `actdctl repair allow`. Alert if there is one.", from_start=False
+    ),
     "actd_repair_waiting_info": Description(
         _G, "1 for each damaged member that has asked this one for a repair, with what it waits for.", from_start=False
     ),

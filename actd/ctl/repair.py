@@ -1,0 +1,26 @@
+"""The command `repair allow` (docs/repair.md)."""
+
+from typing import Annotated
+
+import typer
+
+from actd.ctl.connection import Connection, with_connection
+from actd.ctl.output import print_line
+from actd.ctl.spare import find_member
+from protocol.documents.cluster import ALLOW_REPAIR, HeldRepair
+from protocol.types import MemberId
+
+app = typer.Typer(help="Decide about repairs that wait for a person.", no_args_is_help=True, rich_markup_mode=None)
+
+
+@app.command()
+@with_connection
+def allow(
+    connection: Connection, member: Annotated[str, typer.Argument(metavar="MEMBER", help="name or id of a member")]
+) -> None:
+    """Let a member start over on its empty directory, although another one has just lost its disk too."""
+    with connection.client() as client:
+        request = HeldRepair(member=MemberId(find_member(client, member).id))
+        with client.documents(ALLOW_REPAIR, request) as responses:
+            next(responses)
+    print_line(f"The repair of {member} goes on. `actdctl status` shows when it has finished.")
