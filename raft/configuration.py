@@ -84,6 +84,12 @@ class Configuration:
         """Whether `member` votes in either half."""
         return member in self.voters or member in self.outgoing
 
+    def is_joining(self, member: MemberId) -> bool:
+        """Whether `member` is not in the table yet, waits for its promotion, or is in the middle of it."""
+        record = self.members.get(member)
+        is_half_promoted = self.joint and member in self.voters and member not in self.outgoing
+        return record is None or record.auto_promote or is_half_promoted
+
     def all_members(self) -> tuple[MemberId, ...]:
         """Return all members that replicate the log, sorted."""
         return tuple(sorted({*self.voters, *self.outgoing, *self.learners, *self.learners_next}))

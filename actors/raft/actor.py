@@ -633,6 +633,7 @@ class RaftActor(ActorEffects):
             members=configuration.views(),
             version=configuration.version,
             is_sudden=core.leader == NO_MEMBER and core.elections.has_heard_leader(),
+            is_joining=configuration.is_joining(core.member),
         )
         self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)

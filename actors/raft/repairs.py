@@ -151,8 +151,8 @@ class Repairs:
         story = self._actor.identity.repair
         if story is None:
             return
-        own = committed.members.get(core.member)
-        is_catching_up = core.lacks_store or own is None or own.auto_promote or own.store == NO_STORE
+        is_joining = committed.is_joining(core.member)
+        is_catching_up = core.lacks_store or is_joining or committed.members[core.member].store == NO_STORE
         if self._is_catching_up and not is_catching_up:
             self._actor.log("repair_finished", {"member": f"{core.member:x}", "kept": story.kept})
         self._is_catching_up = is_catching_up

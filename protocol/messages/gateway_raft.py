@@ -136,7 +136,8 @@ class LeadershipChanged(LocalMessage):
     """Term, leader, committed members or cluster version changed. `leader` is NO_MEMBER while none is known.
 
     Proposals that were pending under another term or leader may be lost. `is_sudden`: the last leader was heard within
-    the election timeout, so the lack of one does not show that this member is cut off.
+    the election timeout, so the lack of one does not show that this member is cut off. `is_joining`: the change that
+    makes this member a voter is not complete, although `members` shows it as one.
     """
 
     term: Term
@@ -144,6 +145,7 @@ class LeadershipChanged(LocalMessage):
     members: tuple[MemberView, ...]
     version: Version = NEWEST
     is_sudden: bool = False
+    is_joining: bool = False
 
 
 class BatchCommitted(LocalMessage):

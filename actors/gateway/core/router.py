@@ -75,8 +75,10 @@ class Core:
         self.leader_since = Millis(0)
         self.members: tuple[MemberView, ...] = ()
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
+        self.is_joining = False
+        """Whether this member is to vote, but the change is not complete: the quorum cannot count on it yet."""
         self._version = OLDEST
-        """The cluster version in that table. It can be too high until this member has caught up."""
+        """The cluster version in the newest table. It can be too high until this member has caught up."""
         self._new_commands = {int(CommandKind[name]): name for name in too_new("command", OLDEST)}
         self._is_restricted = False
         """Whether this member is a learner that serves only what etcd's learners serve."""
@@ -354,6 +356,7 @@ class Core:
 
     def _on_leadership_changed(self, message: LeadershipChanged) -> None:
         self.members, self._version = message.members, message.version
+        self.is_joining = message.is_joining
         self._update_role()
         now = self.scheduler.now
         self.streams.require_leader.on_leader_changed(message.leader, now, is_sudden=message.is_sudden)

@@ -20,7 +20,7 @@ class Readiness:
 
     def __init__(self, core: Core, cluster: ClusterService) -> None:
         self.on_ready: Callable[[], None] | None = None
-        """Called once, when the node has caught up and the member table has its client URLs."""
+        """Called once, when the node has caught up, votes if it is meant to, and has published its client URLs."""
         self._core = core
         self._restarts = 0
         self._is_asking = False
@@ -41,7 +41,7 @@ class Readiness:
                 self._is_asking = True
                 core.request(_CATCH_UP, b"", NO_CREDENTIALS, partial(self._on_answer, self._restarts))
             return True
-        if self.on_ready is not None and self._is_published():
+        if self.on_ready is not None and not core.is_joining and self._is_published():
             on_ready, self.on_ready = self.on_ready, None
             on_ready()
         return self.on_ready is not None

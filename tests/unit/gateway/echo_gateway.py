@@ -60,6 +60,7 @@ class EchoCore:
         self.metrics = ActorMetrics()
         self.answers: list[tuple[int, int, bytes]] = []
         self.leader = MemberId(0x1F)
+        self.is_joining = False
         self.leader_since = Millis(0)
         self.errors: list[str] = []
         self.learner = False

@@ -41,9 +41,10 @@ Check = Callable[[], Awaitable[None]]
 class HealthChecks:
     """The checks of one node, and their results as metrics."""
 
-    def __init__(self, dispatcher: Dispatcher, has_leader: Callable[[], bool]) -> None:
+    def __init__(self, dispatcher: Dispatcher, has_leader: Callable[[], bool], is_joining: Callable[[], bool]) -> None:
         self._dispatcher = dispatcher
         self._has_leader = has_leader
+        self._is_joining = is_joining
         self._health = {True: 0, False: 0}
         self._checked: dict[tuple[str, str], bool] = {}
         self._check_counts: dict[tuple[str, str, bool], int] = {}
@@ -92,6 +93,8 @@ class HealthChecks:
     async def _check_non_learner(self) -> None:
         if (await self.status()).isLearner:
             raise CheckFailed("this member is a learner")
+        if self._is_joining():
+            raise CheckFailed("this member does not vote yet")
 
     async def run_checks(self, page: str, names: Iterable[str]) -> dict[str, str]:
         """Run checks of a page; return for each name why it failed, or an empty string."""
@@ -123,6 +126,9 @@ class HealthChecks:
             await self.read(serializable=serializable)
         except CheckFailed as failed:
             return Health(healthy=False, reason=f"RANGE ERROR:{failed}")
+        # Not for a serializable check, which is a liveness probe. After the read, which waits for a current table.
+        if not serializable and self._is_joining():
+            return Health(healthy=False, reason="RAFT NO VOTER YET")
         return Health(healthy=True)
 
     def samples(self) -> Iterator[Sample]:

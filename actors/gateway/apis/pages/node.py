@@ -115,6 +115,7 @@ class NodeCore(CoreInterface, Protocol):
 
     leader: MemberId
     members: tuple[MemberView, ...]
+    is_joining: bool
     leader_since: Millis
     """When the leader became known."""
 
@@ -138,7 +139,7 @@ class NodeView:
         self._missing_reports: set[str] = set()
         """The actors that have not answered the newest request for metrics."""
         self._all_reported = asyncio.Event()
-        self.health_checks = HealthChecks(shared.dispatcher, lambda: core.leader != NO_MEMBER)
+        self.health_checks = HealthChecks(shared.dispatcher, lambda: core.leader != NO_MEMBER, lambda: core.is_joining)
 
     def members(self) -> tuple[Sequence[MemberView], MemberId]:
         return self._core.members, self._core.leader
