@@ -71,6 +71,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "skip-entry": "tools.skip_entry",
         "snapshot": "tools.snapshot",
         "takeover": "tools.takeover.__main__",
+        "unshared": "tools.unshared",
     }
 )
 """The modules of `actd COMMAND`: the tools that operators need, also without a checkout."""

@@ -49,9 +49,7 @@ def save_snapshot(directory: Path, file: Path) -> int:
             raise Corruption(reader.problems[0])
         if log.last_index == 0:
             raise StartRefused(f"{directory}: has no log entries; save another member")
-        is_staged = log.mark.stage and (directory / stage_path(log.mark.stage)).exists()
-        source = directory / (stage_path(log.mark.stage) if is_staged else STORE_DIR)
-        shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
+        copy_store(directory, log.mark.stage, work)
         with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
             store = MvccStore(engine, ClusterId(0), NO_MEMBER)
             if not log.mark.index <= store.applied <= log.last_index:
@@ -61,6 +59,13 @@ def save_snapshot(directory: Path, file: Path) -> int:
                 store.apply(entry)
             write_snapshot(engine, work, file)
     return store.revision
+
+
+def copy_store(directory: Path, stage: str, work: Path) -> None:
+    """Copy the store of `directory` into `work`, or the snapshot `stage` if that has not replaced it yet."""
+    is_staged = stage and (directory / stage_path(stage)).exists()
+    source = directory / (stage_path(stage) if is_staged else STORE_DIR)
+    shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
 
 
 def _link_or_copy(source: str, target: str) -> None:

@@ -2,6 +2,7 @@
 
 The first line names the prefix and the revision. A line for each pair follows in the order of the keys, as from
 `get --json`. The last line has their number, so that a file that is cut off is noticed before anything is written.
+`actd unshared export` also writes lines with `deleted` in place of a value.
 """
 
 import base64
@@ -42,6 +43,7 @@ class _Plan:
     overwritten: int = 0
     unchanged: int = 0
     left_out: int = 0
+    deleted: int = 0
     examples: list[bytes] = field(default_factory=list)
     """The first of the overwritten keys."""
 
@@ -81,11 +83,13 @@ def import_(
     with connection.client() as client, tempfile.TemporaryFile() as spool:
         _compare(client, _read(file, None if to is None else os.fsencode(to), leased, plan), plan, spool)
         if as_json:
-            print_json({name: count for name, count in vars(plan).items() if name != "examples"})
+            print_json({name: count for name, count in vars(plan).items() if name not in ("examples", "deleted")})
         else:
             print_line(f"{plan.new:,} new, {plan.overwritten:,} to overwrite, {plan.unchanged:,} unchanged")
         if plan.left_out:
             note(f"{counted(plan.left_out)} with a lease left out: with --leased they are stored without one")
+        if plan.deleted:
+            note(f"{counted(plan.deleted)} marked as deleted left out: an import deletes nothing")
         if dry_run:
             return
         examples = ", ".join(map(escaped, plan.examples)) + (", ..." if plan.overwritten > PLAN_KEYS else "")
@@ -118,7 +122,9 @@ def _read(file: IO[bytes], to: bytes | None, leased: bool, plan: _Plan) -> Itera
             if key <= last or not key.startswith(prefix):
                 raise Failure(f"line {number}: the key is out of order, or not of the prefix", Exit.USAGE)
             last = key
-            if "lease" in fields and not leased:
+            if fields.get("deleted") is True:
+                plan.deleted += 1
+            elif "lease" in fields and not leased:
                 plan.left_out += 1
             else:
                 yield _Write(key if to is None else to + key[len(prefix) :], _bytes(fields, "value"))

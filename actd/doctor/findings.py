@@ -1,7 +1,7 @@
 """The rules by which readings become findings. docs/doctor.md lists them with their thresholds.
 
 Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause. Only a gap
-in the backup is named for a day, and a lost disk for an hour.
+in the backup is named for a day, a lost disk for an hour, and unshared writes until somebody dismisses them.
 """
 
 import shlex
@@ -67,7 +67,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
-        found += _slow_disk(member, old)
+        found += [*_slow_disk(member, old), *_unshared(member)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old), *_twin(member, old)]
     return sorted(found, key=lambda finding: finding.severity != "bad")
@@ -158,6 +158,20 @@ def _lost_disks(reading: Reading) -> Iterator[Finding]:
             "empty directory waits for you; then this finding ends."
         )
         yield Finding("lost_disk", "warn", f"{each['name']} has lost its disk", evidence, remedy)
+
+
+def _unshared(member: MemberReading) -> Iterator[Finding]:
+    for each in member.labels("actd_unshared_writes_info"):
+        folder = shlex.quote(each["folder"])
+        evidence = f"A repair has moved its old data to {each['folder']}. Those writes can be acknowledged ones."
+        remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
+        steps = (
+            f"actd unshared export {folder} unshared.jsonl",
+            "actdctl import --dry-run unshared.jsonl",
+            f"actd unshared dismiss {folder}",
+        )
+        title = f"{member.name} has old data with writes that the cluster lacks"
+        yield Finding("unshared_writes", "bad", title, evidence, remedy, steps)
 
 
 def _awaited(reading: Reading) -> Iterator[Finding]:

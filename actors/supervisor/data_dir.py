@@ -32,7 +32,8 @@ import structlog
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.repair import KEPT_DIR, STORIES_FILE, Repair, move_aside, read_stories
+from actors.supervisor.kept_data import KEPT_DIR, Unshared, mark_folder, move_aside
+from actors.supervisor.repair import DATA, STORIES_FILE, Repair, read_stories
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
@@ -346,7 +347,7 @@ class DataDirectory:
         """
         try:
             if repair.joined is not None:
-                self._move_linked_log()
+                self._move_linked_log(repair.unshared(PosixDisk(self.path), int(time.time())))
             story = repair.set_aside(PosixDisk(self.path), int(time.time()))
             if repair.joined is not None:
                 if story.kept and (self.path / IDENTITY_FILE).exists():
@@ -359,11 +360,18 @@ class DataDirectory:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
         return story
 
-    def _move_linked_log(self) -> None:
+    def _move_linked_log(self, mark: Unshared | None) -> None:
         """Move a log outside of the data directory aside where it is, because that can be another file system."""
         link = self.path / WAL_DIR
         for log in {link.resolve(), (self._log_parent / WAL_DIR).resolve()} - {self.path.resolve() / WAL_DIR}:
-            move_aside(PosixDisk(log.parent), (log.name,))
+            disk, names = PosixDisk(log.parent), (log.name,)
+            if mark is not None and log == link.resolve() and log.exists():
+                # The folder in the data directory is the one that people are told of, so it links to the log.
+                kept = self.path / mark_folder(PosixDisk(self.path), DATA, mark)
+                (kept / WAL_DIR).unlink(missing_ok=True)
+                (kept / WAL_DIR).symlink_to(log.parent / mark_folder(disk, names, mark) / log.name)
+                PosixDisk(kept).sync_dir(".")
+            move_aside(disk, names, mark)
         for name in (WAL_DIR, PARTIAL_DIR):
             if (self.path / name).is_symlink():
                 (self.path / name).unlink()

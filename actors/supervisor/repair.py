@@ -6,12 +6,9 @@ aside. `Repair` has no sockets and no clock, so the simulator runs it too.
 There is no journal: after a crash at any step the node is still damaged, and begins again. It then asks with a new id
 for its data directory, so no member id is ever used with two logs.
 
-Invariants: without the leader's consent no file changes; old data is deleted only when a newer copy of all its parts is
-durable.
+Invariant: without the leader's consent no file changes. `actors.supervisor.kept_data` says what becomes of old data.
 """
 
-import json
-import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
@@ -24,6 +21,7 @@ from actors.links.poller import SocketPoller
 from actors.links.push import PushSocket
 from actors.links.zmtp import pack_packet, unpack_packet
 from actors.runtime.bootstrap import ANONYMOUS_HEADER, JOIN_POLL_MS, RETRY_MS, JoinedCluster, open_peer_port
+from actors.supervisor.kept_data import Unshared, move_aside, read_mark, replace_json, unfinished_folder
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.damage import Damaged, RepairStory
@@ -40,7 +38,6 @@ from storage.wal.reader import WAL_DIR
 
 STORIES_FILE: Final = "repairs.json"
 STORIES_MAX: Final = 100
-KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 DATA: Final = (WAL_DIR, END_FILE, STORE_DIR, STAGE_DIR)
 """What a node gives up with its identity. The log is first, because without it the rest never starts again."""
 ASK_INTERVAL_MS: Final = 200
@@ -128,6 +125,17 @@ class Repair:
         others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))
         self.contacts = list(dict.fromkeys((*self.contacts, *others)))[:CONTACTS_MAX]
 
+    def unshared(self, disk: Disk, unix_s: int) -> Unshared | None:
+        """Return the mark for the old data if it can have writes that the cluster lacks.
+
+        An attempt that a crash has interrupted counts too: this one may only have found that the log is missing.
+        """
+        folder = unfinished_folder(disk, self._old_store, DATA) if self.joined is not None else ""
+        earlier, after = read_mark(disk, folder) if folder else None, self.damaged.unshared_after
+        if after is None or (earlier is not None and earlier.after <= after):
+            return earlier
+        return Unshared(after, self._old_store, unix_s, str(self.damaged))
+
     def set_aside(self, disk: Disk, unix_s: int) -> RepairStory:
         """Move the old data aside, and note the repair. The caller then stores the new identity, if there is one.
 
@@ -135,16 +143,11 @@ class Repair:
             DiskFailed: a disk error.
         """
         assert self.is_granted, "without a quorum everything stays where it is"
-        kept = move_aside(disk, DATA if self.joined is not None else (STORE_DIR,))
+        kept = move_aside(disk, DATA if self.joined is not None else (STORE_DIR,), self.unshared(disk, unix_s))
         replaced = self._member if self.joined is not None else NO_MEMBER
         story = RepairStory(unix_s, self.damaged.damage.value, str(self.damaged), replaced, kept)
         stories = [each._asdict() for each in (*read_stories(disk), story)[-STORIES_MAX:]]
-        with closing(disk.open(f"{STORIES_FILE}.new", create=True)) as file:
-            file.truncate(0)
-            file.write_at(0, json.dumps(stories, indent=2).encode())
-            file.sync()
-        disk.rename(f"{STORIES_FILE}.new", STORIES_FILE)
-        disk.sync_dir(".")
+        replace_json(disk, ".", STORIES_FILE, stories)
         return story
 
 
@@ -158,24 +161,6 @@ def read_stories(disk: Disk) -> list[RepairStory]:
         return TypeAdapter(list[RepairStory]).validate_json(data)
     except ValueError:
         return []
-
-
-def move_aside(disk: Disk, names: Sequence[str]) -> str:
-    """Move these files into a new folder beside them, and return its name; "" if none of them exists."""
-    present = [name for name in names if disk.exists(name)]
-    if not present:
-        return ""
-    older = {int(match[1]): name for name in disk.list("") if (match := KEPT_DIR.fullmatch(name))}
-    kept = f"damaged.{max(older, default=0) + 1}"
-    disk.make_dir(kept)
-    for name in present:
-        disk.rename(name, f"{kept}/{name}")
-        disk.sync_dir(kept)
-        disk.sync_dir(".")
-    for folder in older.values():
-        if {WAL_DIR, STORE_DIR}.intersection(disk.list(folder)).issubset(present):
-            disk.remove_tree(folder)
-    return kept
 
 
 def ask_for_repair(

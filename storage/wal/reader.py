@@ -16,7 +16,7 @@ from protocol.entries import LOG_START, Entry, HardState, LogMark
 from protocol.errors import Corruption
 from protocol.types import NO_MEMBER, Index, Term
 from storage.engine.engine import ProgressCallback, no_report
-from storage.wal.end import is_torn
+from storage.wal.end import END_BYTES, END_FILE, is_torn, unpack_end
 from storage.wal.format import (
     HEAD_BYTES,
     Frame,
@@ -107,6 +107,20 @@ class SegmentScan(NamedTuple):
     def last_index(self) -> Index:
         """The largest index of its entries (0: no entries)."""
         return Index(max((entry.index for _, frame in self.frames for entry in frame.entries), default=0))
+
+    def lost_end(self, note: bytes, store: int) -> str:
+        """Return why a log whose newest segment this is has lost its end, or may have; "" if it has not.
+
+        `note` is the content of `END_FILE` in the data directory `store`.
+        """
+        assert self.head is not None, "only segments with a head are kept"
+        segment_number, offset, size_bytes = unpack_end(note[:END_BYTES], store)
+        if (self.head.segment_number, self.end) < (segment_number, offset):
+            durable = f"{END_FILE} says that it was durable up to offset {offset} of segment {segment_number}"
+            return f"{self.path}: offset {self.end}: the log ends here, but {durable}"
+        if self.head.segment_number == segment_number and self.bytes_allocated < size_bytes:
+            return f"{self.path}: offset {self.bytes_allocated}: the file is cut; it had {size_bytes} bytes"
+        return "" if self.is_torn else f"{self.path}: offset {self.end}: the last frame is complete, but damaged"
 
 
 def scan_segment(name: str, data: bytes, on_progress: ProgressCallback = no_report) -> SegmentScan:

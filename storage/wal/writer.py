@@ -22,7 +22,7 @@ from protocol.types import NO_MEMBER, Index
 from storage.engine.disk import Disk, DiskFile
 from storage.engine.engine import ProgressCallback, no_report
 from storage.snapshot_dirs import STORE_DIR
-from storage.wal.end import END_BYTES, END_FILE, pack_end, unpack_end
+from storage.wal.end import END_FILE, pack_end
 from storage.wal.format import HEAD_BYTES, SEAL, Frame, SegmentHead, pack_frame, pack_head, segment_name
 from storage.wal.reader import EMPTY_MARK, EMPTY_STATE, WAL_DIR, LogReader, SegmentScan
 
@@ -245,17 +245,8 @@ class Wal:
 
     def _check_end(self, newest: SegmentScan) -> None:
         """Raise `Corruption` if the log has lost its end, or may have. An operator who accepts it removes the note."""
-        assert newest.head is not None, "only segments with a head are kept"
-        segment_number, offset, size_bytes = unpack_end(self._content(END_FILE)[:END_BYTES], self._owner.store)
-        if (newest.head.segment_number, newest.end) < (segment_number, offset):
-            durable = f"{END_FILE} says that it was durable up to offset {offset} of segment {segment_number}"
-            raise Corruption(f"{newest.path}: offset {newest.end}: the log ends here, but {durable}")
-        if newest.head.segment_number == segment_number and newest.bytes_allocated < size_bytes:
-            raise Corruption(
-                f"{newest.path}: offset {newest.bytes_allocated}: the file is cut; it had {size_bytes} bytes"
-            )
-        if not newest.is_torn:
-            raise Corruption(f"{newest.path}: offset {newest.end}: the last frame is complete, but damaged")
+        if problem := newest.lost_end(self._content(END_FILE), self._owner.store):
+            raise Corruption(problem)
 
     def _content(self, path: str) -> bytes:
         file = self._disk.open(path)

@@ -292,7 +292,7 @@ def test_nearly_full_disk_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_status_tells_the_story_of_a_repair_and_doctor_finds_nothing_after_it(three: ActdTarget) -> None:
+def test_status_tells_the_story_of_a_repair_and_doctor_names_only_the_lost_disk(three: ActdTarget) -> None:
     leader, one, _ = roles(three)
     await_findings(urls(three))
     endpoints = ("--endpoints", urls(three, leader), *SOON)
@@ -301,4 +301,4 @@ def test_status_tells_the_story_of_a_repair_and_doctor_finds_nothing_after_it(th
     three.launch(one)
     story = rf"{one} has repaired itself \(.* UTC\): .* is empty"
     wait_until(lambda: re.search(story, ctl("status", *endpoints, code=None).out.decode()), 120)
-    await_findings(urls(three))
+    await_findings(urls(three), f"{one} has lost its disk")

@@ -9,7 +9,8 @@ from seeds import seeds
 
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import ANONYMOUS_HEADER, JoinedCluster
-from actors.supervisor.repair import Repair, move_aside
+from actors.supervisor.kept_data import move_aside
+from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.node import InitialCluster
 from protocol.types import StoreId

@@ -138,6 +138,11 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_repair_waiting_info": Description(
         _G, "1 for each damaged member that has asked this one for a repair, with what it waits for.", from_start=False
     ),
+    "actd_unshared_writes_info": Description(
+        _G,
+        "1 for each folder with old data that can have writes which the cluster lacks. Alert if there is one.",
+        from_start=False,
+    ),
     "actd_peer_two_clusters_total": Description(
         _C, "Messages that show a second cluster with the same member ids and other data. Alert if it grows."
     ),

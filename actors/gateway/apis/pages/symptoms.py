@@ -13,9 +13,12 @@ from pathlib import Path
 from typing import Final
 
 from actors.runtime.actor import Sample
+from actors.supervisor.kept_data import unshared_folders
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
+from protocol.errors import DiskFailed
 from protocol.messages.lifecycle import MetricsReported
+from storage.engine.disk import PosixDisk
 
 RECENT_MS: Final = 600_000
 LEADER_CHANGES_MAX: Final = 1000
@@ -63,6 +66,9 @@ def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, has_auth
             usage = shutil.disk_usage(directory)
             yield "actd_disk_free_bytes", {"directory": directory}, usage.free
             yield "actd_disk_size_bytes", {"directory": directory}, usage.used + usage.free
+    with contextlib.suppress(OSError, DiskFailed):
+        for folder in unshared_folders(PosixDisk(data_dir)):
+            yield "actd_unshared_writes_info", {"folder": str(data_dir / folder)}, 1
     for port, tls in (
         ("client", node.client_transport_security),
         ("peer", node.peer_transport_security),

@@ -1,0 +1,117 @@
+"""The folders `damaged.N`, in which a repair keeps old data, and the mark of those with writes that the cluster lacks.
+
+A repair has no journal, so the mark also names the data directory whose files it expects. After a crash between two
+moves the next attempt finds it, and moves the rest into the same folder, whatever damage it has found itself.
+
+Invariants: a mark is durable before the first file moves into its folder; a marked folder is never deleted; another one
+only when a newer copy of all its parts is durable.
+"""
+
+import json
+import re
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Final, NamedTuple
+
+from pydantic import TypeAdapter
+
+from storage.engine.disk import Disk
+from storage.snapshot_dirs import STORE_DIR
+from storage.wal.reader import WAL_DIR
+
+KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
+MARK_FILE: Final = "unshared.json"
+
+
+class Unshared(NamedTuple):
+    """The mark of a folder whose data can have acknowledged writes that the cluster lacks."""
+
+    after: int
+    """These writes follow this index of the folder's log; 0: all of its data."""
+    store: int
+    """The id of the data directory that the files are from; 0 if that was unreadable."""
+    unix_s: int
+    reason: str
+
+
+def kept_folders(disk: Disk) -> dict[int, str]:
+    """Return the names of the folders by their numbers, oldest first."""
+    return dict(sorted((int(match[1]), name) for name in disk.list("") if (match := KEPT_DIR.fullmatch(name))))
+
+
+def unshared_folders(disk: Disk) -> list[str]:
+    """Return the marked folders that have data, oldest first. A damaged mark counts too."""
+    contents = {folder: disk.list(folder) for folder in kept_folders(disk).values() if _is_marked(disk, folder)}
+    return [folder for folder, names in contents.items() if any(not name.startswith(MARK_FILE) for name in names)]
+
+
+def read_mark(disk: Disk, folder: str) -> Unshared | None:
+    """Return the mark of a folder; None if it has none, or a damaged one."""
+    if not _is_marked(disk, folder):
+        return None
+    with closing(disk.open(f"{folder}/{MARK_FILE}")) as file:
+        data = file.read_at(0, file.size())
+    try:
+        return TypeAdapter(Unshared).validate_json(data)
+    except ValueError:
+        return None
+
+
+def _is_marked(disk: Disk, folder: str) -> bool:
+    return disk.exists(f"{folder}/{MARK_FILE}")
+
+
+def unfinished_folder(disk: Disk, store: int, names: Sequence[str]) -> str:
+    """Return the marked folder that still waits for these files of the data directory `store`; "" if none does."""
+    present = [name for name in names if disk.exists(name)]
+    for folder in reversed(kept_folders(disk).values()):
+        mark = read_mark(disk, folder)
+        if mark is not None and mark.store == store and not any(disk.exists(f"{folder}/{name}") for name in present):
+            return folder
+    return ""
+
+
+def mark_folder(disk: Disk, names: Sequence[str], mark: Unshared) -> str:
+    """Return the folder for these files, which now has a durable mark. A repeated call returns the same folder."""
+    folder = unfinished_folder(disk, mark.store, names) or _new_folder(disk)
+    replace_json(disk, folder, MARK_FILE, mark._asdict())
+    disk.sync_dir(".")
+    return folder
+
+
+def _new_folder(disk: Disk) -> str:
+    folder = f"damaged.{max(kept_folders(disk), default=0) + 1}"
+    disk.make_dir(folder)
+    return folder
+
+
+def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None) -> str:
+    """Move these files into a folder beside them, and return its name; "" if none of them exists or was moved before.
+
+    Raises:
+        DiskFailed: a disk error.
+    """
+    present = [name for name in names if disk.exists(name)]
+    if not present:
+        return "" if mark is None else unfinished_folder(disk, mark.store, names)
+    kept = _new_folder(disk) if mark is None else mark_folder(disk, names, mark)
+    for name in present:
+        disk.rename(name, f"{kept}/{name}")
+        disk.sync_dir(kept)
+        disk.sync_dir(".")
+    for folder in kept_folders(disk).values():
+        is_superseded = folder != kept and {WAL_DIR, STORE_DIR}.intersection(disk.list(folder)).issubset(present)
+        if is_superseded and not _is_marked(disk, folder):
+            disk.remove_tree(folder)
+    return kept
+
+
+def replace_json(disk: Disk, folder: str, name: str, content: object) -> None:
+    """Write a file durably, so that a crash leaves the old content or the new one. `folder` can be "."."""
+    path = name if folder == "." else f"{folder}/{name}"
+    with closing(disk.open(f"{path}.new", create=True)) as file:
+        file.truncate(0)
+        file.write_at(0, json.dumps(content, indent=2).encode())
+        file.sync()
+    disk.rename(f"{path}.new", path)
+    disk.sync_dir(folder)

@@ -1,0 +1,125 @@
+"""Old data with writes that the cluster lacks: its mark survives each crash, and no repair deletes it."""
+
+import os
+import random
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from test_data_dir import config
+
+from actors.runtime.bootstrap import JoinedCluster
+from actors.supervisor.data_dir import DataDirectory, new_store_id
+from actors.supervisor.kept_data import MARK_FILE, read_mark, unshared_folders
+from actors.supervisor.repair import Repair
+from protocol.damage import Damage, Damaged
+from protocol.errors import StartRefused
+from protocol.types import MemberId, StoreId
+from storage.engine.disk import Disk, PosixDisk
+from testing.simulator.runs.failures import PowerCut
+from testing.simulator.storage.faulty_disk import FaultyDisk
+from testing.simulator.storage.power_cut_disk import SimDisk
+from tools import unshared
+
+
+def granted(store: int, unshared_after: int | None) -> Repair:
+    damaged = Damaged(Damage.REMOVED, "why", unshared_after)
+    repair = Repair(damaged, (MemberId(1), StoreId(store)), new_store_id(), (), ())
+    repair.is_granted, repair.joined = True, JoinedCluster(config().founding(), config().founding().member_id("n1"))
+    return repair
+
+
+def fill(disk: Disk) -> None:
+    for name in ("wal", "store"):
+        disk.make_dir(name)
+    disk.sync_dir(".")
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_power_cut_at_each_step_leaves_log_and_store_in_one_marked_folder(seed: int) -> None:
+    """Once something has moved, the next attempt only knows that a part is missing."""
+    for operations in count():
+        disk = SimDisk(random.Random(seed))
+        fill(disk)
+        faulty = FaultyDisk(disk, lambda: 0)
+        faulty.cut_power_after(operations)
+        is_finished = False
+        with suppress(PowerCut):
+            is_finished = granted(5, 7).set_aside(faulty, 0) is not None
+        disk.crash()
+        is_untouched = disk.exists("wal") and disk.exists("store")
+        story = granted(5, 7 if is_untouched else None).set_aside(disk, 0)
+        assert unshared_folders(disk) == [story.kept]
+        assert {"wal", "store"} <= set(disk.list(story.kept))
+        assert read_mark(disk, story.kept) == (7, 5, 0, "why")
+        if is_finished:
+            break
+
+
+def test_later_repairs_keep_marked_folders_and_do_not_inherit_their_mark() -> None:
+    """The third repair is of an older copy, which has the id of the first directory. A damaged mark protects too."""
+    disk = SimDisk(random.Random(0))
+    for store, after in ((5, 7), (6, 0), (5, None), (8, None)):
+        fill(disk)
+        granted(store, after).set_aside(disk, 0)
+        if after == 0:
+            disk.flip_bit(f"damaged.2/{MARK_FILE}", 0)
+    assert disk.list("") == ["damaged.1", "damaged.2", "damaged.4", "repairs.json"]
+    assert unshared_folders(disk) == ["damaged.1", "damaged.2"]
+
+
+def opened(path: Path) -> DataDirectory:
+    plain = config()
+    node = plain.nodes[0].model_copy(update={"wal_dir": str(path / "ssd")})
+    return DataDirectory(path / "data", plain.model_copy(update={"nodes": (node,)}), "n1")
+
+
+def repair_with_wal_dir(path: Path, after: int | None, *, syncs: int = 1000) -> bool:
+    """Start the member and repair it; return False if the sync after `syncs` others has interrupted that."""
+    with closing(opened(path)) as directory:
+        try:
+            directory.open()
+            directory.next_incarnation()
+            (directory.path / "store").mkdir(exist_ok=True)
+        except Damaged:
+            after = None
+        with mock.patch.object(os, "fsync", side_effect=[None] * syncs + [OSError(5, "crash")]):
+            try:
+                directory.repair(granted(directory.store, after))
+            except StartRefused:
+                return False
+    return True
+
+
+def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path: Path) -> None:
+    for syncs in count():
+        path = tmp_path / str(syncs)
+        with closing(opened(path)) as directory:
+            directory.open()
+            first = (path / "data" / "wal").resolve().stat().st_ino
+        is_finished = repair_with_wal_dir(path, 7, syncs=syncs)
+        if not is_finished and not (path / "data" / "repairs.json").exists():
+            assert repair_with_wal_dir(path, 7)
+        for _ in range(3):
+            assert repair_with_wal_dir(path, None)
+        (folder,) = (path / "data" / name for name in unshared_folders(PosixDisk(path / "data")))
+        assert ((folder / "wal").stat().st_ino, (folder / "store").is_dir()) == (first, True)
+        if is_finished:
+            break
+    log = (folder / "wal").resolve()
+    unshared.dismiss(folder)
+    assert (unshared_folders(PosixDisk(path / "data")), log.is_dir(), (folder / "store").is_dir()) == ([], True, True)
+    assert repair_with_wal_dir(path, None)
+    assert (log.exists(), folder.exists()) == (False, False)
+
+
+def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.next_incarnation()
+    (tmp_path / "ssd").rename(tmp_path / "not mounted")
+    with closing(opened(tmp_path)) as directory, pytest.raises(Damaged) as raised:
+        directory.open()
+    assert raised.value.damage is Damage.EMPTY
