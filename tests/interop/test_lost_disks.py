@@ -63,7 +63,7 @@ def test_rolling_restart_onto_volumes_that_are_not_mounted_stops_at_the_second_m
 def passes(member: Member, page: str) -> bool:
     host, _, port = member.endpoint.partition(":")
     with suppress(OSError):
-        return http_get((host, int(port)), page) in (b"ok\n", b'{"health":"true","reason":""}')
+        return http_get((host, int(port)), page).startswith(b"HTTP/1.1 200")
     return False
 
 

@@ -62,7 +62,7 @@ def test_member_and_cluster_ids_equal_etcds() -> None:
             GOOD + "[raft]\nelection_timeout = 400\n",
             "raft.election_timeout: unknown key; did you mean election_timeout_ms?",
         ),
-        (GOOD + "[raft]\ncolour = 400\n", "raft.colour: unknown key; known keys are election_timeout_ms,"),
+        (GOOD + "[raft]\ncolour = 400\n", "raft.colour: unknown key; known keys are disposable_disks,"),
         ("gateways = 2\n" + GOOD, "gateways: this setting was removed, so delete its line: a node has one gateway"),
         (GOOD + "[raft]\ncommit_update_delay_ms = 0\n", "raft.commit_update_delay_ms: this setting was removed"),
         (GOOD + 'colour = "red"\n', "nodes.0.colour: unknown key; known keys are advertise_client_urls,"),
