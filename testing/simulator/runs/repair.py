@@ -10,11 +10,13 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Final
 
+from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, NO_STORE
 from testing.simulator.checks.linearizability import check_linearizable
 from testing.simulator.checks.log_replay import check_history
 from testing.simulator.clients.history import History
 from testing.simulator.clients.membership_administrator import FIRST_CALL_ID, Administrator, machine_peer_urls
+from testing.simulator.clients.operator import request_change
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.settings import draw_config
 from testing.simulator.cluster.world import World
@@ -54,7 +56,7 @@ def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | N
     story, founders = rng.choice(STORIES), rng.choice(FOUNDERS)
     config = options.config or draw_config(seed, options.nodes or founders, options.extreme_settings)
     settings = {"max_repairs": 100, "snapshot_count": rng.choice((2, 2, config.raft.snapshot_count))}
-    settings["disposable_disks"] = True
+    settings["disposable_disks"] = random.Random(f"{seed}/disks").random() < 0.5
     config = config.model_copy(update={"raft": config.raft.model_copy(update=settings)})
     # With all of its faults a cluster seldom has a leader for long enough, and repairs would begin only after them.
     spared = rng.sample(FAULT_KINDS, rng.choice((0, len(FAULT_KINDS) // 2, len(FAULT_KINDS) * 3 // 4)))
@@ -64,6 +66,8 @@ def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | N
     world.think_us *= 2
     administrator = _add_administrator(world) if story == "members" else None
     damage = DamageInjector(world, hits_majority=story == "majority")
+    if not config.raft.disposable_disks:
+        _allow_held_repairs(world)
     report = new_report(world, options)
     with reporting(world, report):
         run_fault_phase(world, options)
@@ -81,6 +85,17 @@ def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | N
             check_linearizable(world.history, check_history(world.history, world.logs.committed.entries))
         _check_replacements(world, damage)
     return report
+
+
+def _allow_held_repairs(world: World) -> None:
+    """Be the person for whom a second lost disk waits, and look again after each election timeout."""
+    leader = world.leader()
+    for committed in world.logs.configurations.committed[-1:]:
+        for member, record in committed.configuration.members.items():
+            if leader is not None and record.is_held and not record.is_allowed:
+                world.counts["repair_allowed"] += 1
+                request_change(leader, MemberChange(ChangeKind.ALLOW_REPAIR, member))
+    world.at(world.now_us + world.config.raft.election_timeout_ms * 1000, _allow_held_repairs, world)
 
 
 def _add_administrator(world: World) -> Administrator:
