@@ -49,6 +49,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
     },
     V0_4: {
         "message": "TimelineReport TimelineChosen",
+        "change": "ALLOW_REPAIR",
     },
 }
 """The names of what each version has added, by category. The first also has those of all versions before it."""

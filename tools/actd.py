@@ -72,6 +72,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "snapshot": "tools.snapshot",
         "timeline": "tools.timeline",
         "takeover": "tools.takeover.__main__",
+        "unshared": "tools.unshared",
     }
 )
 """The modules of `actd COMMAND`: the tools that operators need, also without a checkout."""

@@ -1,7 +1,7 @@
 """The rules by which readings become findings. docs/doctor.md lists them with their thresholds.
 
 Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause. Only a gap
-in the backup is named for a day.
+in the backup is named for a day, a lost disk for an hour, and unshared writes until somebody dismisses them.
 """
 
 import shlex
@@ -87,11 +87,12 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         *_timelines(now),
         *(finding for finding in _passing(now) if finding.title in earlier),
     ]
+    found += _lost_disks(now)
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
-        found += _slow_disk(member, old)
+        found += [*_slow_disk(member, old), *_unshared(member)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
     return sorted(found, key=lambda finding: finding.severity != "bad")
@@ -145,8 +146,11 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             evidence += f" {_names(replaced)} run on directories that a repair has replaced by newer ones."
             remedy, first_steps = "Start all members on their latest directories, which can be below a mount point.", ()
         yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, first_steps)
+    held = {labels["member"] for labels in reading.info("actd_repair_held_info")}
     for each in absent:
-        if repair := waiting.get(each.id):
+        if each.id in held:
+            yield _held(each, reading)
+        elif repair := waiting.get(each.id):
             evidence = f"Cause: {repair['cause']}. It waits for {repair['waits_for']}."
             yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, "It goes on by itself.")
         elif each in down:
@@ -161,6 +165,43 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             evidence = f"{_sentence(each.error)} The other members hear it."
             remedy = "Check its firewall and its --advertise-client-urls. Nothing else is known of it from here."
             yield Finding("unreachable", "warn", f"{each.name} does not answer clients", evidence, remedy)
+
+
+def _held(member: MemberReading, reading: Reading) -> Finding:
+    evidence = (
+        "It has started with an empty directory within an hour after another member did, so their volumes are probably "
+        f"not mounted. {tolerance_text(reading)}"
+    )
+    remedy = (
+        "Stop no other member. Mount its volume, and restart it. If you replace disks on purpose, start all members "
+        "with --disposable-disks. Only if its data is really gone:"
+    )
+    steps = (f"actdctl repair allow {member.id}",)
+    return Finding("repair_held", "bad", f"The repair of {member.name} waits for you", evidence, remedy, steps)
+
+
+def _lost_disks(reading: Reading) -> Iterator[Finding]:
+    for each in reading.info("actd_repair_lost_disk_info"):
+        evidence = "It has started with an empty directory, and gets the data from the others."
+        remedy = (
+            "If you have not replaced its disk, check that its volume is mounted. For an hour, the next member with an "
+            "empty directory waits for you; then this finding ends."
+        )
+        yield Finding("lost_disk", "warn", f"{each['name']} has lost its disk", evidence, remedy)
+
+
+def _unshared(member: MemberReading) -> Iterator[Finding]:
+    for each in member.labels("actd_unshared_writes_info"):
+        folder = shlex.quote(each["folder"])
+        evidence = f"A repair has moved its old data to {each['folder']}. Those writes can be acknowledged ones."
+        remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
+        steps = (
+            f"actd unshared export {folder} unshared.jsonl",
+            "actdctl import --dry-run unshared.jsonl",
+            f"actd unshared dismiss {folder}",
+        )
+        title = f"{member.name} has old data with writes that the cluster lacks"
+        yield Finding("unshared_writes", "bad", title, evidence, remedy, steps)
 
 
 def _awaited(reading: Reading) -> Iterator[Finding]:

@@ -19,6 +19,7 @@ from actors.raft import metrics
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
+from actors.raft.lost_disks import LostDisks
 from actors.raft.members import MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
 from actors.raft.probes import PeerProbes
@@ -178,6 +179,7 @@ class RaftActor(ActorEffects):
         self.backup = BackupFeed(self)
         self.health = NodeHealth(self)
         self.repairs = Repairs(self)
+        self.lost_disks = LostDisks()
         self.admission = PeerAdmission(self, self.addresses, self.removal)
         self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs)
         self._trace = RaftTrace(identity)
@@ -282,6 +284,7 @@ class RaftActor(ActorEffects):
         self.snapshots.wake(now)
         if now >= self.probes.due:
             self.probes.wake(core, now)
+            self.lost_disks.wake(core, now)
         if now >= self.timelines.due:
             self.timelines.wake(core, now)
         if self._stopping_until is not None and now >= self._stopping_until:
@@ -646,6 +649,7 @@ class RaftActor(ActorEffects):
             members=configuration.views(),
             version=configuration.version,
             is_sudden=core.leader == NO_MEMBER and core.elections.has_heard_leader(),
+            is_joining=configuration.is_joining(core.member),
         )
         self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)

@@ -9,7 +9,8 @@ from seeds import seeds
 
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.repair import Repair, move_aside
+from actors.supervisor.kept_data import move_aside
+from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.node import InitialCluster
 from protocol.peer_header import ANONYMOUS_HEADER
@@ -132,7 +133,7 @@ def test_member_that_has_not_caught_up_lets_no_empty_majority_start() -> None:
 
 
 def test_older_copy_that_knows_no_current_id_is_replaced() -> None:
-    world = started()
+    world = started(disposable_disks=True)
     node = world.nodes[0]
     restore = copy_directory(node)
     for each in world.nodes:
